@@ -5,15 +5,19 @@
 
 mod founding;
 mod members;
+mod reads;
+mod requests;
 mod snapshots;
 mod stages;
+mod status;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap_storage::types::{Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{Entry, HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
 pub use self::founding::Founding;
@@ -25,15 +29,10 @@ pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job, Met};
 use super::log_time::LogClock;
 use super::older::{Older, Unreadable};
 use super::sync_times::SyncTimes;
-use super::waiting::{ReadWaiter, Waiting};
-use crate::kv::{self, KEY_BYTES_MAX, Owner, Proposal, StateMachine};
-use crate::raft::entry::{self, Kind};
-use crate::raft::wishes::{Wish, WishError};
-use crate::raft::{
-    Contradiction, Forgot, ProposeError, Raft, ReadError, ReadIndexError, Ready, Regression, RoleKind,
-    SoftState,
-};
-use crate::wire::client::{Answer, Ask, Figures, NodeStatus, Query, Refusal, Request, Response, answer_to};
+use super::waiting::Waiting;
+use crate::kv::StateMachine;
+use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
+use crate::wire::client::Refusal;
 
 /// A replica's own settings.
 #[derive(Clone, Debug)]
@@ -105,23 +104,9 @@ pub enum Advanced {
     Partly,
 }
 
-/// Bytes that a payload needs beside key and value, at most. What it has room for stays in memory as long as the
-/// entry does.
-const PAYLOAD_ROOM: usize = 64;
-
-/// Cost of the reads that are answered in one go. A read of a value or of the length costs 1.
-const READS_AT_ONCE: usize = 256;
-/// Cost of a read of a page, which has up to a mebibyte.
-const PAGE_COST: usize = 64;
-
 /// Most ticks that a leader which is asked to stop waits for the next leader: a supervisor may give the node
 /// no more than a second.
 const LEAVE_TICKS: u32 = 50;
-
-/// Ticks between two entries that only move log time on.
-const EXPIRY_PAUSE_TICKS: u32 = 100;
-/// The same while there are keys that go by themselves.
-const ENDS_PAUSE_TICKS: u32 = 10;
 
 impl Replica {
     /// A replica that goes on from `raft` and `map`, which stand at the same snapshot.
@@ -346,244 +331,7 @@ impl Replica {
         self.expire(now);
     }
 
-    // ---- Clients ----
-
-    fn ask(&mut self, now: Duration, client: ClientId, owner: Owner, request: Request, host: &mut impl Host) {
-        let id = request.id;
-        let write = match request.body {
-            Ask::Open => kv::Request::Open { owner },
-            Ask::Close { session } => kv::Request::Close { owner, session },
-            Ask::Write(write) => {
-                if let Err(error) = write.command.check(self.map.limits()) {
-                    let refusal = Refusal::TooLarge { what: error.to_string() };
-                    return host.reply(client, Response { id, body: Err(refusal) });
-                }
-                kv::Request::Write { owner, write }
-            }
-            Ask::Transact(transact) => {
-                let allowed = transact.transaction.check(self.map.limits());
-                let allowed = allowed.map_err(|error| Refusal::TooLarge { what: error.to_string() });
-                if let Err(refusal) = allowed.and_then(|()| self.knows_transactions()) {
-                    return host.reply(client, Response { id, body: Err(refusal) });
-                }
-                kv::Request::Transact { owner, transact }
-            }
-            Ask::Read(query) | Ask::Stale(query) if query.longest_key() > KEY_BYTES_MAX as usize => {
-                let what = format!("a key of more than {KEY_BYTES_MAX} bytes");
-                return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
-            }
-            Ask::Read(query) => return self.queue_read(ReadWaiter { client, id, query }, host),
-            // It would answer that there is nothing.
-            Ask::Stale(_) | Ask::Image { .. } if !self.raft.has_begun() => {
-                return host.reply(client, Response { id, body: Err(self.not_leader()) });
-            }
-            Ask::Stale(_) if self.waiting.is_full_of_reads() => {
-                return host.reply(client, Response { id, body: Err(Refusal::Busy) });
-            }
-            Ask::Stale(_) if self.map.applied().index < self.found && self.raft.waits_in_vain() => {
-                return host.reply(client, Response { id, body: Err(self.not_leader()) });
-            }
-            Ask::Stale(query) if self.map.applied().index < self.found => {
-                return self.waiting.read_what_was_found(ReadWaiter { client, id, query });
-            }
-            Ask::Stale(query) => return self.waiting.read_as_it_is(ReadWaiter { client, id, query }),
-            Ask::Status => {
-                let body = Ok(Answer::Status(Box::new(self.status())));
-                return host.reply(client, Response { id, body });
-            }
-            Ask::Figures => {
-                let body = Ok(Answer::Figures(self.figures(host)));
-                return host.reply(client, Response { id, body });
-            }
-            Ask::Image { at_least } if self.map.applied_index() < at_least => {
-                return host.reply(client, Response { id, body: Err(Refusal::Busy) });
-            }
-            Ask::Image { .. } => {
-                let (image, roster) = self.image();
-                return host.start(Job::HoldImage { asker: Asker { client, id }, image, roster });
-            }
-            Ask::Part { image, offset } => {
-                return host.start(Job::GivePart { asker: Asker { client, id }, image, offset });
-            }
-            Ask::Digest => return host.start(Job::Digest { client, id, image: self.map.image() }),
-            Ask::Members => {
-                let body = Ok(Answer::Members(Box::new(self.members())));
-                return host.reply(client, Response { id, body });
-            }
-            Ask::Wish(wish) => {
-                let body = self.wish(&wish, host);
-                return host.reply(client, Response { id, body });
-            }
-        };
-        if let Err(refusal) = self.propose(now, client, id, write) {
-            host.reply(client, Response { id, body: Err(refusal) });
-        }
-    }
-
-    /// Does the next step towards a wish about the members.
-    fn wish(&mut self, wish: &Wish, host: &impl Host) -> Result<Answer, Refusal> {
-        if let Wish::Revoke(key) = wish
-            && self.soft.role == RoleKind::Leader
-        {
-            let refused = |why| Refusal::Wish(WishError::Refused(why));
-            host.may_revoke(*key, self.raft.roster()).map_err(refused)?;
-        }
-        self.raft.wish(wish).map(|()| Answer::Granted).map_err(|error| match error {
-            WishError::NotLeader { .. } => self.not_leader(),
-            error => Refusal::Wish(error),
-        })
-    }
-
-    /// Members of 0.1.0 stop at an entry that holds one.
-    fn knows_transactions(&self) -> Result<(), Refusal> {
-        self.raft.is_raised().map_err(|error| match error {
-            WishError::NotLeader { .. } => self.not_leader(),
-            error => Refusal::Wish(error),
-        })
-    }
-
-    fn propose(
-        &mut self,
-        now: Duration,
-        client: ClientId,
-        id: u64,
-        request: kv::Request,
-    ) -> Result<(), Refusal> {
-        if self.soft.role != RoleKind::Leader {
-            return Err(self.not_leader());
-        }
-        let write = match &request {
-            kv::Request::Write { owner, write } => {
-                Some((write.session, write.sequence, *owner, write.command.fingerprint()))
-            }
-            kv::Request::Transact { owner, transact } => {
-                let fingerprint = transact.transaction.fingerprint();
-                Some((transact.session, transact.sequence, *owner, fingerprint))
-            }
-            kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => None,
-        };
-        if write.is_some_and(|write| {
-            !self.waiting.is_full_of_writes() && self.waiting.write_again(&write, client, id)
-        }) {
-            sometimes!("a write came again before its entry was applied");
-            return Ok(());
-        }
-        if self.raft.no_space() {
-            sometimes!("a write was refused for a full disk");
-            return Err(Refusal::NoSpace);
-        }
-        if self.waiting.is_full_of_writes() {
-            sometimes!("a write was refused for those that wait");
-            return Err(Refusal::Busy);
-        }
-        let position = self.append(now, request)?;
-        self.waiting.write(position, write, client, id);
-        self.stages.proposed(now);
-        Ok(())
-    }
-
-    /// One entry, stamped with log time.
-    fn append(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
-        let content = match &request {
-            kv::Request::Write { write, .. } => write.command.key().len() + write.command.value_len(),
-            kv::Request::Open { .. }
-            | kv::Request::Close { .. }
-            | kv::Request::Transact { .. }
-            | kv::Request::Tick => 0,
-        };
-        let mut payload = Vec::with_capacity(PAYLOAD_ROOM + content);
-        payload.extend_from_slice(&entry::command(&[]));
-        Proposal { at: self.clock.stamp(now), request }
-            .encode_into(&mut payload, self.map.limits())
-            .map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
-        self.raft.propose(payload.into()).map_err(|error| match error {
-            ProposeError::NotLeader { .. } => self.not_leader(),
-            ProposeError::LogFull { .. } if self.snapshot.no_space() => {
-                sometimes!("a write was refused for a snapshot that had no room");
-                Refusal::NoSpace
-            }
-            ProposeError::Busy { .. } | ProposeError::HandingOver | ProposeError::LogFull { .. } => {
-                Refusal::Busy
-            }
-            ProposeError::OwnKind | ProposeError::Kind(_) => Refusal::BadRequest { what: error.to_string() },
-        })
-    }
-
-    /// Sessions and keys go by log time. It stands still where nobody writes, unless the leader moves it on.
-    fn expire(&mut self, now: Duration) {
-        // On a full disk nobody can use a session or renew a key, so none ages.
-        if self.soft.role != RoleKind::Leader || self.is_disk_full() {
-            return;
-        }
-        let (now_logged, end) = (self.clock.stamp(now), self.map.next_end());
-        let due = [end, self.map.next_expiry()].into_iter().flatten().min();
-        if self.expiring > 0 || due.is_none_or(|due| due > now_logged) {
-            return;
-        }
-        sometimes!("a leader moved log time on where nobody wrote");
-        // Refused at a bound: the next pause is over soon enough.
-        self.expiring = match end {
-            // More than one entry could remove.
-            Some(end) if end <= self.map.log_time() => 1,
-            Some(_) => ENDS_PAUSE_TICKS,
-            None => EXPIRY_PAUSE_TICKS,
-        };
-        let _position = self.append(now, kv::Request::Tick);
-    }
-
-    fn queue_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
-        let refusal = if self.soft.role != RoleKind::Leader {
-            self.not_leader()
-        } else if self.waiting.is_full_of_reads() {
-            Refusal::Busy
-        } else {
-            return self.waiting.queue_read(read);
-        };
-        host.reply(read.client, Response { id: read.id, body: Err(refusal) });
-    }
-
-    /// Every read that arrived since the last round shares the next one.
-    fn start_read_round(&mut self, host: &mut impl Host) {
-        if !self.waiting.has_queued_reads() {
-            return;
-        }
-        match self.raft.read_index() {
-            Ok(id) => self.waiting.start_round(id),
-            // The term's first entry is not committed yet (thesis 6.4, step 1): reads wait for it.
-            Err(ReadIndexError::NotReady | ReadIndexError::Busy { .. }) => {}
-            Err(ReadIndexError::NotLeader { .. }) => self.waiting.fail_queued_reads(&self.not_leader(), host),
-        }
-    }
-
-    fn answer_reads(&mut self, host: &mut impl Host) {
-        let applied = self.map.applied().index;
-        self.waiting.applied(applied);
-        if applied >= self.found {
-            self.waiting.found_is_applied();
-        }
-        let mut cost = 0;
-        while cost < READS_AT_ONCE
-            && let Some(read) = self.waiting.next_readable()
-        {
-            cost += match read.query {
-                Query::Get { .. } | Query::Len => 1,
-                Query::Scan(_) => PAGE_COST,
-                Query::Select(ref select) => PAGE_COST + select.cost(),
-            };
-            let body = Ok(self.answer(&read.query));
-            host.reply(read.client, Response { id: read.id, body });
-        }
-    }
-
-    fn answer(&self, query: &Query) -> Answer {
-        let index = self.map.applied().index;
-        match query {
-            Query::Get { key } => Answer::Got { index, found: self.map.get(key) },
-            Query::Scan(scan) => Answer::Page { index, page: self.map.scan(scan) },
-            Query::Len => Answer::Len { index, pairs: self.map.len() as u64 },
-            Query::Select(select) => Answer::Selected { index, selected: self.map.select(select) },
-        }
-    }
+    // ---- Who leads ----
 
     fn not_leader(&self) -> Refusal {
         let leader = self.soft.leader.filter(|_| self.soft.role != RoleKind::Leader);
@@ -617,89 +365,7 @@ impl Replica {
         host.changed(state);
     }
 
-    // ---- The map ----
-
-    fn apply(&mut self, now: Duration, committed: Vec<Entry>, host: &mut impl Host) -> Result<(), Fault> {
-        let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
-        self.stages.committed(last, now);
-        let (begun, mut answers) = (host.time(), Vec::new());
-        let applied = committed.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut answers));
-        let (answered, done) = (answers.len(), host.time());
-        answers.into_iter().for_each(|(client, response)| host.reply(client, response));
-        self.stages.answered(answered, done.saturating_sub(begun), host.time().saturating_sub(done));
-        applied?;
-        self.raft.applied(last);
-        Ok(())
-    }
-
-    /// Executes one entry. What is to be said of it joins `answers`.
-    fn apply_one(
-        &mut self,
-        now: Duration,
-        entry: &Entry,
-        host: &mut impl Host,
-        answers: &mut Vec<(ClientId, Response)>,
-    ) -> Result<(), Fault> {
-        let position = entry.position;
-        let undecodable = |what: String| Fault::Entry { index: position.index, term: position.term, what };
-        match entry::kind(&entry.payload).map_err(|error| undecodable(error.to_string()))? {
-            Kind::NoOp => {
-                self.map.skip(position);
-                if self.soft.role == RoleKind::Leader && position.term == self.soft.term {
-                    // Everything of earlier terms is applied: log time goes on from the latest of it.
-                    self.clock.lead_from(now, self.map.log_time());
-                }
-            }
-            Kind::Bootstrap => self.map.skip(position),
-            Kind::Roster => {
-                self.map.skip(position);
-                host.settled(self.raft.settled_roster());
-            }
-            Kind::Command => {
-                let body = entry.payload.get(1..).unwrap_or_default();
-                let outcome = self.map.apply_bytes(position, body);
-                let body = answer_to(outcome.map_err(|error| undecodable(error.to_string()))?);
-                let askers = self.waiting.take_write(position, host);
-                answers.extend(askers.map(|(client, id)| (client, Response { id, body: body.clone() })));
-            }
-        }
-        Ok(())
-    }
-
     // ---- Looking in ----
-
-    /// How this node is.
-    pub fn status(&self) -> NodeStatus {
-        let raft = self.raft.status();
-        let (fsync_p50_us, fsync_p99_us) = self.syncs.percentiles();
-        NodeStatus {
-            id: raft.id,
-            role: role_name(raft.role).into(),
-            term: raft.term,
-            leader: raft.leader,
-            last: raft.last.index,
-            committed: raft.committed,
-            applied: self.map.applied().index,
-            durable: raft.durable,
-            raft_state_bytes: raft.raft_state_bytes,
-            max_raft_state: self.log_bound(),
-            disk_bytes: self.disk_bytes,
-            snapshot: raft.snapshot,
-            fsync_p50_us,
-            fsync_p99_us,
-            syncs: self.syncs.count(),
-            pairs: self.map.len() as u64,
-            sessions: self.map.sessions_len() as u64,
-            no_space: self.is_disk_full(),
-        }
-    }
-
-    /// What this node has counted. A new counter of the replica's is a line here; others have their lists.
-    fn figures(&self, host: &impl Host) -> Figures {
-        let own = [("raft_regressions", self.regressions.0)];
-        let own = own.into_iter().chain(self.stages.named());
-        own.chain(self.log_counters.named()).chain(host.counters()).collect()
-    }
 
     /// Whether the disk lacks room for more log, or for the snapshot that would let the log go.
     fn is_disk_full(&self) -> bool {
@@ -753,13 +419,4 @@ pub const BOOTSTRAP_HARD_STATE: HardState = HardState { term: Term(1), vote: Non
 
 fn listed(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn role_name(role: RoleKind) -> &'static str {
-    match role {
-        RoleKind::Follower => "follower",
-        RoleKind::PreCandidate => "pre-candidate",
-        RoleKind::Candidate => "candidate",
-        RoleKind::Leader => "leader",
-    }
 }

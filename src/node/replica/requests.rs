@@ -1,0 +1,113 @@
+//! What clients ask: each request is answered here, or handed to the writes or the reads.
+
+use std::time::Duration;
+
+use super::{Asker, ClientId, Host, Job, Replica};
+use crate::kv::{self, KEY_BYTES_MAX, Owner};
+use crate::node::waiting::ReadWaiter;
+use crate::raft::RoleKind;
+use crate::raft::wishes::{Wish, WishError};
+use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
+
+impl Replica {
+    pub(super) fn ask(
+        &mut self,
+        now: Duration,
+        client: ClientId,
+        owner: Owner,
+        request: Request,
+        host: &mut impl Host,
+    ) {
+        let id = request.id;
+        let write = match request.body {
+            Ask::Open => kv::Request::Open { owner },
+            Ask::Close { session } => kv::Request::Close { owner, session },
+            Ask::Write(write) => {
+                if let Err(error) = write.command.check(self.map.limits()) {
+                    let refusal = Refusal::TooLarge { what: error.to_string() };
+                    return host.reply(client, Response { id, body: Err(refusal) });
+                }
+                kv::Request::Write { owner, write }
+            }
+            Ask::Transact(transact) => {
+                let allowed = transact.transaction.check(self.map.limits());
+                let allowed = allowed.map_err(|error| Refusal::TooLarge { what: error.to_string() });
+                if let Err(refusal) = allowed.and_then(|()| self.knows_transactions()) {
+                    return host.reply(client, Response { id, body: Err(refusal) });
+                }
+                kv::Request::Transact { owner, transact }
+            }
+            Ask::Read(query) | Ask::Stale(query) if query.longest_key() > KEY_BYTES_MAX as usize => {
+                let what = format!("a key of more than {KEY_BYTES_MAX} bytes");
+                return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
+            }
+            Ask::Read(query) => return self.queue_read(ReadWaiter { client, id, query }, host),
+            // It would answer that there is nothing.
+            Ask::Stale(_) | Ask::Image { .. } if !self.raft.has_begun() => {
+                return host.reply(client, Response { id, body: Err(self.not_leader()) });
+            }
+            Ask::Stale(_) if self.waiting.is_full_of_reads() => {
+                return host.reply(client, Response { id, body: Err(Refusal::Busy) });
+            }
+            Ask::Stale(_) if self.map.applied().index < self.found && self.raft.waits_in_vain() => {
+                return host.reply(client, Response { id, body: Err(self.not_leader()) });
+            }
+            Ask::Stale(query) if self.map.applied().index < self.found => {
+                return self.waiting.read_what_was_found(ReadWaiter { client, id, query });
+            }
+            Ask::Stale(query) => return self.waiting.read_as_it_is(ReadWaiter { client, id, query }),
+            Ask::Status => {
+                let body = Ok(Answer::Status(Box::new(self.status())));
+                return host.reply(client, Response { id, body });
+            }
+            Ask::Figures => {
+                let body = Ok(Answer::Figures(self.figures(host)));
+                return host.reply(client, Response { id, body });
+            }
+            Ask::Image { at_least } if self.map.applied_index() < at_least => {
+                return host.reply(client, Response { id, body: Err(Refusal::Busy) });
+            }
+            Ask::Image { .. } => {
+                let (image, roster) = self.image();
+                return host.start(Job::HoldImage { asker: Asker { client, id }, image, roster });
+            }
+            Ask::Part { image, offset } => {
+                return host.start(Job::GivePart { asker: Asker { client, id }, image, offset });
+            }
+            Ask::Digest => return host.start(Job::Digest { client, id, image: self.map.image() }),
+            Ask::Members => {
+                let body = Ok(Answer::Members(Box::new(self.members())));
+                return host.reply(client, Response { id, body });
+            }
+            Ask::Wish(wish) => {
+                let body = self.wish(&wish, host);
+                return host.reply(client, Response { id, body });
+            }
+        };
+        if let Err(refusal) = self.propose(now, client, id, write) {
+            host.reply(client, Response { id, body: Err(refusal) });
+        }
+    }
+
+    /// Does the next step towards a wish about the members.
+    fn wish(&mut self, wish: &Wish, host: &impl Host) -> Result<Answer, Refusal> {
+        if let Wish::Revoke(key) = wish
+            && self.soft.role == RoleKind::Leader
+        {
+            let refused = |why| Refusal::Wish(WishError::Refused(why));
+            host.may_revoke(*key, self.raft.roster()).map_err(refused)?;
+        }
+        self.raft.wish(wish).map(|()| Answer::Granted).map_err(|error| match error {
+            WishError::NotLeader { .. } => self.not_leader(),
+            error => Refusal::Wish(error),
+        })
+    }
+
+    /// Members of 0.1.0 stop at an entry that holds one.
+    fn knows_transactions(&self) -> Result<(), Refusal> {
+        self.raft.is_raised().map_err(|error| match error {
+            WishError::NotLeader { .. } => self.not_leader(),
+            error => Refusal::Wish(error),
+        })
+    }
+}

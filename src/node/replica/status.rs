@@ -1,0 +1,49 @@
+//! How this node is, and what it has counted.
+
+use super::{Host, Replica};
+use crate::raft::RoleKind;
+use crate::wire::client::{Figures, NodeStatus};
+
+impl Replica {
+    /// How this node is.
+    pub fn status(&self) -> NodeStatus {
+        let raft = self.raft.status();
+        let (fsync_p50_us, fsync_p99_us) = self.syncs.percentiles();
+        NodeStatus {
+            id: raft.id,
+            role: role_name(raft.role).into(),
+            term: raft.term,
+            leader: raft.leader,
+            last: raft.last.index,
+            committed: raft.committed,
+            applied: self.map.applied().index,
+            durable: raft.durable,
+            raft_state_bytes: raft.raft_state_bytes,
+            max_raft_state: self.log_bound(),
+            disk_bytes: self.disk_bytes,
+            snapshot: raft.snapshot,
+            fsync_p50_us,
+            fsync_p99_us,
+            syncs: self.syncs.count(),
+            pairs: self.map.len() as u64,
+            sessions: self.map.sessions_len() as u64,
+            no_space: self.is_disk_full(),
+        }
+    }
+
+    /// What this node has counted. A new counter of the replica's is a line here; others have their lists.
+    pub(super) fn figures(&self, host: &impl Host) -> Figures {
+        let own = [("raft_regressions", self.regressions.0)];
+        let own = own.into_iter().chain(self.stages.named());
+        own.chain(self.log_counters.named()).chain(host.counters()).collect()
+    }
+}
+
+fn role_name(role: RoleKind) -> &'static str {
+    match role {
+        RoleKind::Follower => "follower",
+        RoleKind::PreCandidate => "pre-candidate",
+        RoleKind::Candidate => "candidate",
+        RoleKind::Leader => "leader",
+    }
+}

@@ -1,0 +1,164 @@
+//! Writes: from a request to its entry, and from a committed entry to the map and to whoever waits for it.
+
+use std::time::Duration;
+
+use raftmap_storage::types::{Entry, Position};
+
+use super::{ClientId, Host, Replica};
+use crate::kv::{self, Proposal};
+use crate::node::fault::Fault;
+use crate::raft::entry::{self, Kind};
+use crate::raft::{ProposeError, RoleKind};
+use crate::wire::client::{Refusal, Response, answer_to};
+
+/// Bytes that a payload needs beside key and value, at most. What it has room for stays in memory as long as the
+/// entry does.
+const PAYLOAD_ROOM: usize = 64;
+
+/// Ticks between two entries that only move log time on.
+const EXPIRY_PAUSE_TICKS: u32 = 100;
+/// The same while there are keys that go by themselves.
+const ENDS_PAUSE_TICKS: u32 = 10;
+
+impl Replica {
+    pub(super) fn propose(
+        &mut self,
+        now: Duration,
+        client: ClientId,
+        id: u64,
+        request: kv::Request,
+    ) -> Result<(), Refusal> {
+        if self.soft.role != RoleKind::Leader {
+            return Err(self.not_leader());
+        }
+        let write = match &request {
+            kv::Request::Write { owner, write } => {
+                Some((write.session, write.sequence, *owner, write.command.fingerprint()))
+            }
+            kv::Request::Transact { owner, transact } => {
+                let fingerprint = transact.transaction.fingerprint();
+                Some((transact.session, transact.sequence, *owner, fingerprint))
+            }
+            kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => None,
+        };
+        if write.is_some_and(|write| {
+            !self.waiting.is_full_of_writes() && self.waiting.write_again(&write, client, id)
+        }) {
+            sometimes!("a write came again before its entry was applied");
+            return Ok(());
+        }
+        if self.raft.no_space() {
+            sometimes!("a write was refused for a full disk");
+            return Err(Refusal::NoSpace);
+        }
+        if self.waiting.is_full_of_writes() {
+            sometimes!("a write was refused for those that wait");
+            return Err(Refusal::Busy);
+        }
+        let position = self.append(now, request)?;
+        self.waiting.write(position, write, client, id);
+        self.stages.proposed(now);
+        Ok(())
+    }
+
+    /// One entry, stamped with log time.
+    fn append(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
+        let content = match &request {
+            kv::Request::Write { write, .. } => write.command.key().len() + write.command.value_len(),
+            kv::Request::Open { .. }
+            | kv::Request::Close { .. }
+            | kv::Request::Transact { .. }
+            | kv::Request::Tick => 0,
+        };
+        let mut payload = Vec::with_capacity(PAYLOAD_ROOM + content);
+        payload.extend_from_slice(&entry::command(&[]));
+        Proposal { at: self.clock.stamp(now), request }
+            .encode_into(&mut payload, self.map.limits())
+            .map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
+        self.raft.propose(payload.into()).map_err(|error| match error {
+            ProposeError::NotLeader { .. } => self.not_leader(),
+            ProposeError::LogFull { .. } if self.snapshot.no_space() => {
+                sometimes!("a write was refused for a snapshot that had no room");
+                Refusal::NoSpace
+            }
+            ProposeError::Busy { .. } | ProposeError::HandingOver | ProposeError::LogFull { .. } => {
+                Refusal::Busy
+            }
+            ProposeError::OwnKind | ProposeError::Kind(_) => Refusal::BadRequest { what: error.to_string() },
+        })
+    }
+
+    /// Sessions and keys go by log time. It stands still where nobody writes, unless the leader moves it on.
+    pub(super) fn expire(&mut self, now: Duration) {
+        // On a full disk nobody can use a session or renew a key, so none ages.
+        if self.soft.role != RoleKind::Leader || self.is_disk_full() {
+            return;
+        }
+        let (now_logged, end) = (self.clock.stamp(now), self.map.next_end());
+        let due = [end, self.map.next_expiry()].into_iter().flatten().min();
+        if self.expiring > 0 || due.is_none_or(|due| due > now_logged) {
+            return;
+        }
+        sometimes!("a leader moved log time on where nobody wrote");
+        // Refused at a bound: the next pause is over soon enough.
+        self.expiring = match end {
+            // More than one entry could remove.
+            Some(end) if end <= self.map.log_time() => 1,
+            Some(_) => ENDS_PAUSE_TICKS,
+            None => EXPIRY_PAUSE_TICKS,
+        };
+        let _position = self.append(now, kv::Request::Tick);
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        now: Duration,
+        committed: Vec<Entry>,
+        host: &mut impl Host,
+    ) -> Result<(), Fault> {
+        let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
+        self.stages.committed(last, now);
+        let (begun, mut answers) = (host.time(), Vec::new());
+        let applied = committed.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut answers));
+        let (answered, done) = (answers.len(), host.time());
+        answers.into_iter().for_each(|(client, response)| host.reply(client, response));
+        self.stages.answered(answered, done.saturating_sub(begun), host.time().saturating_sub(done));
+        applied?;
+        self.raft.applied(last);
+        Ok(())
+    }
+
+    /// Executes one entry. What is to be said of it joins `answers`.
+    fn apply_one(
+        &mut self,
+        now: Duration,
+        entry: &Entry,
+        host: &mut impl Host,
+        answers: &mut Vec<(ClientId, Response)>,
+    ) -> Result<(), Fault> {
+        let position = entry.position;
+        let undecodable = |what: String| Fault::Entry { index: position.index, term: position.term, what };
+        match entry::kind(&entry.payload).map_err(|error| undecodable(error.to_string()))? {
+            Kind::NoOp => {
+                self.map.skip(position);
+                if self.soft.role == RoleKind::Leader && position.term == self.soft.term {
+                    // Everything of earlier terms is applied: log time goes on from the latest of it.
+                    self.clock.lead_from(now, self.map.log_time());
+                }
+            }
+            Kind::Bootstrap => self.map.skip(position),
+            Kind::Roster => {
+                self.map.skip(position);
+                host.settled(self.raft.settled_roster());
+            }
+            Kind::Command => {
+                let body = entry.payload.get(1..).unwrap_or_default();
+                let outcome = self.map.apply_bytes(position, body);
+                let body = answer_to(outcome.map_err(|error| undecodable(error.to_string()))?);
+                let askers = self.waiting.take_write(position, host);
+                answers.extend(askers.map(|(client, id)| (client, Response { id, body: body.clone() })));
+            }
+        }
+        Ok(())
+    }
+}
