@@ -155,8 +155,8 @@ pub mod wire;
 pub use raftmap_net as net;
 
 pub use crate::clerk::{
-    Attempt, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Lease, Lock, MemberError,
-    Pending, Written,
+    Attempt, Change, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Event, Follower, Lease,
+    Lock, MemberError, Pending, Reads, Registration, Update, View, Watch, Written,
 };
 pub use crate::config::{
     ConfigError, Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, NodeConfig, Timing,
@@ -165,8 +165,8 @@ pub use crate::config::{
 pub use crate::error::chain;
 pub use crate::error::{Error, Limit, Result};
 pub use crate::kv::{
-    Command, Condition, Keys, LimitError, Obstacle, Page, Pair, Reply, Scan, Transacted, Transaction, Undone,
-    Versioned,
+    Command, Condition, Keys, LimitError, Living, Obstacle, Page, Pair, Reply, Scan, Transacted, Transaction,
+    Undone, Versioned,
 };
 pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError};

@@ -174,7 +174,7 @@ fn a_put_over_a_value_as_long_allocates_nothing() {
         let position = Position::new(map.applied().index.0 + 1, 1);
         let before = HEAP.current_usage();
         HEAP.reset_peak_usage();
-        let outcome = map.apply_bytes(position, &entry);
+        let outcome = map.apply_bytes(position, &entry, |_, _| {});
         assert!(matches!(outcome, Ok(Outcome::Executed { .. })), "{outcome:?}");
         HEAP.peak_usage() - before
     };
@@ -197,7 +197,7 @@ fn server() -> World {
     let log = Options { segment_bytes: 4 * MIB as u64, payload_max, spares: 1, batch_bytes: 4 * MIB };
     setup.nodes = 1;
     (setup.limits, setup.max_raft_state, setup.inbox) = (limits, None, Bounds::default());
-    setup.sizes = Sizes { log, tail_bytes: 0, ..Sizes::new(None, payload_max) };
+    setup.sizes = Sizes { log, tail_bytes: 0, history_bytes: 0, ..Sizes::new(None, payload_max) };
     (setup.clocks, setup.syncs) = (vec![1_000], vec![Duration::from_millis(1)]);
     setup.offsets = vec![Duration::ZERO];
     setup.faults = Faults::none();

@@ -22,7 +22,7 @@ fn entries(pairs: u64) -> impl FnMut() -> Vec<u8> {
 #[divan::bench(args = PAIRS)]
 fn put_over_a_value(bencher: Bencher<'_, '_>, pairs: u64) {
     let mut map = map(pairs);
-    let apply = |entry: Vec<u8>| map.apply_bytes(next(&map), &entry).expect("a proposal");
+    let apply = |entry: Vec<u8>| map.apply_bytes(next(&map), &entry, |_, _| {}).expect("a proposal");
     bencher.with_inputs(entries(pairs)).bench_local_values(apply);
 }
 
@@ -33,7 +33,7 @@ fn put_beside_an_image(bencher: Bencher<'_, '_>, pairs: u64) {
     let mut entries = entries(pairs);
     let first = entries();
     let apply = |mut map: StateMachine| {
-        map.apply_bytes(next(&map), &first).expect("a proposal");
+        map.apply_bytes(next(&map), &first, |_, _| {}).expect("a proposal");
         map
     };
     bencher.with_inputs(|| full.clone()).bench_local_values(apply);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{Clerk, copy, random};
+use super::{Clerk, Reads, copy, random};
 use crate::error::{Error, Result};
 use crate::kv::{
     COUNTED_MAX, Condition, Keys, Pair, Scan, Select, Selected, Transacted, Transaction, Versioned, Wanted,
@@ -68,17 +68,32 @@ impl Attempt {
     /// # Errors
     /// As [`Clerk::get`]. [`Error::Contended`]: what was read before has changed. Return it; the next attempt follows.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let key = copy(key);
+        Ok(self.read_keys(vec![copy(key)]).await?.pop().flatten())
+    }
+
+    /// As [`get`](Self::get) for several keys, in one round trip.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get) and [`Clerk::get_many`].
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Versioned>>> {
+        self.read_keys(keys.into_iter().map(copy).collect()).await
+    }
+
+    async fn read_keys(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Versioned>>> {
         let _in_turn = self.reads.lock().await;
-        if let Some(known) = self.notes().known(&key) {
-            return Ok(known);
+        let new: Vec<Bytes> = keys.iter().filter(|key| self.notes().known(key).is_none()).cloned().collect();
+        if !new.is_empty() {
+            let wanted = Wanted::Keys(new.iter().cloned().map(WantedKey).collect());
+            match self.select(wanted).await?.1 {
+                Selected::Values(values) => self.notes().read.extend(new.into_iter().zip(values)),
+                other => return Err(unexpected(&other)),
+            }
         }
-        let found = match self.select(Wanted::Keys(vec![WantedKey(key.clone())])).await?.1 {
-            Selected::Values(values) => values.into_iter().next().flatten(),
-            other => return Err(unexpected(&other)),
-        };
-        self.notes().read.insert(key, found.clone());
-        Ok(found)
+        let notes = self.notes();
+        Ok(keys.iter().map(|key| notes.known(key).flatten()).collect())
     }
 
     /// All pairs of a stretch of the map, keys rising: up to 1,024 of them, with up to 1 MiB.
@@ -187,7 +202,8 @@ impl Clerk {
     {
         let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
         loop {
-            let clerk = self.with_deadline(self.deadline.saturating_sub(begun.elapsed()));
+            let clerk =
+                self.with_reads(Reads::Newest).with_deadline(self.deadline.saturating_sub(begun.elapsed()));
             let attempt = Attempt { clerk, notes: Arc::default(), reads: Arc::default() };
             let result = body(attempt.clone()).await;
             let transaction = attempt.notes().succeeds_by();

@@ -3,11 +3,12 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
+use super::awake;
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
 use super::machine::{CallId, Ending, Machine, Output, ServerId, Unsent};
 use crate::wire::WireError;
@@ -21,7 +22,8 @@ const LINGER: Duration = Duration::from_secs(1);
 pub(super) struct Shared {
     state: Mutex<State>,
     connector: Connector,
-    started: Instant,
+    /// By a clock that runs on in sleep: how old a read may be depends on it.
+    started: Duration,
     timer: Arc<Notify>,
     /// Answers of a node in this process arrive on its thread, outside the runtime.
     runtime: Handle,
@@ -51,7 +53,7 @@ impl Shared {
     pub(super) fn start(machine: Machine, connector: Connector) -> Arc<Self> {
         let state = State::new(machine);
         let timer = Arc::new(Notify::new());
-        let (started, runtime) = (Instant::now(), Handle::current());
+        let (started, runtime) = (awake::now(), Handle::current());
         let shared =
             Arc::new(Self { state: Mutex::new(state), connector, started, timer: timer.clone(), runtime });
         tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
@@ -68,7 +70,7 @@ impl Shared {
     /// One input to the machine, and everything that comes of it.
     pub(super) fn act<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration) -> T) -> T {
         let mut state = self.lock();
-        let result = input(&mut state, self.started.elapsed());
+        let result = input(&mut state, self.now());
         let work = state.collect();
         drop(state);
         self.carry_out(work);
@@ -130,6 +132,10 @@ impl Shared {
     /// Whether the clerk has no server any more, now or later.
     pub(super) fn has_nobody(&self) -> bool {
         self.lock().machine.has_nobody()
+    }
+
+    fn now(&self) -> Duration {
+        awake::now().saturating_sub(self.started)
     }
 
     /// The machine changes in whole steps, so a panic elsewhere leaves it usable.
@@ -304,7 +310,7 @@ async fn run_timer(clock: Clock, timer: Arc<Notify>) {
         let wait = {
             let mut state = strong.lock();
             state.armed = state.machine.wake_at();
-            state.armed.map(|at| at.saturating_sub(strong.started.elapsed()))
+            state.armed.map(|at| at.saturating_sub(strong.now()))
         };
         if wait == Some(Duration::ZERO) {
             strong.act(|state, now| state.machine.tick(now));

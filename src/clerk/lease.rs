@@ -1,18 +1,15 @@
 //! Keys that are there as long as this process is: one task renews all of a lease's keys in one transaction, and the
 //! cluster removes them when it does not.
-//!
-//! The holder counts from when it first sent what was answered, the cluster from the entry, which is later; and the
-//! last tenth is left for clocks that run differently. So the holder gives up before the cluster does.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::runtime::Handle;
 
-use super::{Clerk, awake};
+use super::leasing::{Line, Place, sure_until};
+use super::{Clerk, Reads, awake};
 use crate::error::{Error, Result};
 use crate::kv::{Condition, Transacted, Transaction};
 
@@ -47,13 +44,7 @@ pub(super) struct Keeper {
     pub(super) clerk: Clerk,
     pub(super) ttl: Duration,
     runtime: Handle,
-    kept: Mutex<BTreeMap<Bytes, Kept>>,
-}
-
-#[derive(Clone, Debug)]
-struct Kept {
-    version: u64,
-    sure: Arc<Sure>,
+    kept: Mutex<BTreeMap<Place, Arc<Sure>>>,
 }
 
 /// Until when a key is surely there, in milliseconds of [`awake::now`]; 0: it is gone.
@@ -64,8 +55,7 @@ struct Sure(AtomicU64);
 #[derive(Debug)]
 pub(super) struct Held {
     keeper: Arc<Keeper>,
-    key: Bytes,
-    version: u64,
+    pub(super) place: Place,
     sure: Arc<Sure>,
 }
 
@@ -76,18 +66,20 @@ impl Clerk {
     /// # Errors
     /// As [`commit`](Self::commit). [`Error::TooLarge`]: `ttl` is shorter than a second or longer than a day.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
-        if ttl < TTL.0 || ttl > TTL.1 {
-            return Err(Error::TooLarge(format!(
-                "a lease of {ttl:?} is outside of {:?} to {:?}",
-                TTL.0, TTL.1
-            )));
-        }
+        check_ttl(ttl)?;
         // Whoever cannot have locks learns it here.
         self.done(Transaction::new()).await?;
-        let (clerk, runtime) = (self.clone(), Handle::current());
+        let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
         let keeper = Arc::new(Keeper { clerk, ttl, runtime, kept: Mutex::default() });
         tokio::spawn(renew(Arc::downgrade(&keeper), ttl));
         Ok(Lease { keeper })
+    }
+}
+
+pub(super) fn check_ttl(ttl: Duration) -> Result<()> {
+    match (TTL.0..=TTL.1).contains(&ttl) {
+        true => Ok(()),
+        false => Err(Error::TooLarge(format!("a lease of {ttl:?} is outside of {:?} to {:?}", TTL.0, TTL.1))),
     }
 }
 
@@ -102,10 +94,10 @@ async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
 }
 
 impl Keeper {
-    /// Stores a value under a new key that begins with `prefix`, if the condition is met, and keeps it.
+    /// Takes the last place in a line, if the condition is met, and keeps it.
     pub(super) async fn insert(
         self: &Arc<Self>,
-        prefix: &[u8],
+        line: &Line,
         value: &[u8],
         condition: Option<Condition>,
     ) -> Result<Option<Held>> {
@@ -113,7 +105,7 @@ impl Keeper {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }
         let sent = awake::now();
-        let insert = Transaction::new().insert_for(prefix, value, self.ttl);
+        let insert = line.join(value, self.ttl);
         let insert = condition.into_iter().fold(insert, Transaction::when);
         let transacted = match self.clerk.commit(insert).await {
             // Where nobody answers at all, the key goes by itself.
@@ -121,32 +113,30 @@ impl Keeper {
             other => other?,
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
-        let key = Bytes::from([prefix, format!("{version:016x}000").as_bytes()].concat());
+        let place = line.place(version);
         let sure = Arc::new(Sure(AtomicU64::new(0)));
         sure.renewed(sent, self.ttl);
-        self.kept().insert(key.clone(), Kept { version, sure: sure.clone() });
-        Ok(Some(Held { keeper: self.clone(), key, version, sure }))
+        self.kept().insert(place.clone(), sure.clone());
+        Ok(Some(Held { keeper: self.clone(), place, sure }))
     }
 
     /// Whether all keys are renewed, or known to be gone.
     async fn renew(&self) -> bool {
-        let mut left: Vec<(Bytes, Kept)> =
-            self.kept().iter().map(|(key, kept)| (key.clone(), kept.clone())).collect();
+        let mut left: Vec<_> = self.kept().clone().into_iter().collect();
         let mut at_once = AT_ONCE;
         while !left.is_empty() {
             at_once = at_once.min(left.len());
-            let touch = left[..at_once].iter().fold(Transaction::new(), |all, (key, kept)| {
-                all.when(Condition::at(key, kept.version)).touch(key, self.ttl)
-            });
+            let touch =
+                left[..at_once].iter().fold(Transaction::new(), |all, (place, _)| place.renew(all, self.ttl));
             let sent = awake::now();
             match self.clerk.with_deadline(self.ttl / 4).commit(touch).await {
                 Ok(Transacted::Done { .. }) => {
-                    left.drain(..at_once).for_each(|(_, kept)| kept.sure.renewed(sent, self.ttl));
+                    left.drain(..at_once).for_each(|(_, sure)| sure.renewed(sent, self.ttl));
                 }
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
-                    let (key, kept) = left.remove(condition);
-                    kept.sure.0.store(0, Ordering::Relaxed);
-                    self.kept().remove(&key);
+                    let (place, sure) = left.remove(condition);
+                    sure.0.store(0, Ordering::Relaxed);
+                    self.kept().remove(&place);
                 }
                 // The cluster may allow short values alone, and so short transactions.
                 Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
@@ -159,7 +149,7 @@ impl Keeper {
         true
     }
 
-    fn kept(&self) -> MutexGuard<'_, BTreeMap<Bytes, Kept>> {
+    fn kept(&self) -> MutexGuard<'_, BTreeMap<Place, Arc<Sure>>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -167,7 +157,7 @@ impl Keeper {
 impl Sure {
     /// Only one that is still there is renewed; and an answer that comes late takes nothing back.
     fn renewed(&self, sent: Duration, ttl: Duration) {
-        let until = sent + ttl.mul_f64(0.9);
+        let until = sure_until(sent, ttl);
         self.0.fetch_max(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
@@ -177,19 +167,6 @@ impl Sure {
 }
 
 impl Held {
-    pub(super) fn key(&self) -> &Bytes {
-        &self.key
-    }
-
-    /// The key's version, which it has for as long as it is there.
-    pub(super) fn version(&self) -> u64 {
-        self.version
-    }
-
-    pub(super) fn condition(&self) -> Condition {
-        Condition::at(&self.key, self.version)
-    }
-
     pub(super) fn is_sure(&self) -> bool {
         !self.sure.left().is_zero()
     }
@@ -207,9 +184,9 @@ impl Held {
 
     /// Removes the key, and returns once it is gone.
     pub(super) async fn release(&self) -> Result<()> {
-        self.keeper.kept().remove(&self.key);
+        self.keeper.kept().remove(&self.place);
         self.sure.0.store(0, Ordering::Relaxed);
-        let remove = Transaction::new().when(self.condition()).delete(&self.key);
+        let remove = self.place.leave();
         match self.keeper.clerk.commit(remove).await {
             // Not met: it was gone.
             Ok(Transacted::Done { .. } | Transacted::Unmet { .. }) => Ok(()),
@@ -222,11 +199,11 @@ impl Held {
 impl Drop for Held {
     /// Where that does not arrive, the key goes by itself.
     fn drop(&mut self) {
-        if self.keeper.kept().remove(&self.key).is_none() {
+        if self.keeper.kept().remove(&self.place).is_none() {
             return;
         }
         self.sure.0.store(0, Ordering::Relaxed);
-        let remove = Transaction::new().when(self.condition()).delete(&self.key);
+        let remove = self.place.leave();
         let clerk = self.keeper.clerk.with_deadline(self.keeper.ttl);
         self.keeper.runtime.spawn(async move {
             let _goes_by_itself = clerk.commit(remove).await;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::Clerk;
+use super::{Clerk, copy};
 use crate::error::{Error, Result};
-use crate::kv::{Transacted, Transaction};
+use crate::kv::{Living, Select, Selected, Transacted, Transaction, Wanted, WantedKey};
 
 impl Clerk {
     /// As [`put`](Self::put), for a time: then `key` goes by itself. Not before, and while the cluster has a leader
@@ -70,6 +70,30 @@ impl Clerk {
     /// As [`add`](Self::add).
     pub async fn add_for(&self, key: impl AsRef<[u8]>, by: i64, life: Duration) -> Result<i64> {
         Ok(self.done(Transaction::new().add_for(key, by, life)).await?.1)
+    }
+
+    /// As [`get_many`](Self::get_many), with what is left of each key's life.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.put_for("code", "4711", std::time::Duration::from_secs(60)).await?;
+    /// let code = map.lives(["code"]).await?.remove(0).ok_or("gone")?;
+    /// assert!(code.left.is_some_and(|left| left.as_secs() <= 60));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get_many`](Self::get_many).
+    pub async fn lives(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Living>>> {
+        let wanted = Wanted::Lives(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
+        match self.select(Select { conditions: Vec::new(), wanted }).await? {
+            (_, Selected::Lives(lives)) => Ok(lives),
+            (_, other) => Err(Error::Protocol(format!("the server answered another question: {other:?}"))),
+        }
     }
 
     /// The version and the number of a transaction without conditions.

@@ -1,15 +1,18 @@
-//! Locks, permits and elections: one thing, a line. Each who wants in inserts a key behind all others, and the first
-//! so many hold. That cannot change back, for whoever comes later stands behind.
+//! Locks, permits and elections: waiting in a line, and holding.
 
 use std::time::Duration;
 
-use super::Clerk;
+use super::following::Cursor;
 use super::lease::{Held, Lease};
+use super::leasing::{Line, Turn};
+use super::watch::WAIT_MS;
+use super::{Clerk, Reads, unexpected};
 use crate::error::{Error, Result};
-use crate::kv::{Condition, Keys, Scan, Versioned};
+use crate::kv::{Condition, Scan, Versioned};
+use crate::wire::client::{Answer, Query};
 
-/// Between two looks whether it is one's turn.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+/// Between a look that failed and the next one.
+const PAUSE: Duration = Duration::from_millis(100);
 /// Who may hold at the same time, at most.
 const PERMITS_MAX: u32 = 1_000;
 
@@ -59,8 +62,9 @@ impl Lease {
     /// # Errors
     /// As [`Clerk::commit`].
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let nobody = Condition::Count { keys: line(name.as_ref()), pairs: 0..=0, since: u64::MAX };
-        Ok(self.keeper.insert(&prefix(name.as_ref()), b"", Some(nobody)).await?.map(|held| Lock { held }))
+        let line = Line::of(name.as_ref());
+        let nobody = Condition::Count { keys: line.keys(), pairs: 0..=0, since: u64::MAX };
+        Ok(self.keeper.insert(&line, b"", Some(nobody)).await?.map(|held| Lock { held }))
     }
 
     /// One of `permits` places, 1 to 1,000, that as many may hold at the same time. All have to name the same number.
@@ -84,9 +88,10 @@ impl Lease {
     }
 
     async fn stand_in_line(&self, name: &[u8], value: &[u8], permits: u32) -> Result<Lock> {
+        let line = Line::of(name);
         loop {
-            let Some(held) = self.keeper.insert(&prefix(name), value, None).await? else { continue };
-            if self.waits_its_turn(&line(name), &held, permits).await {
+            let Some(held) = self.keeper.insert(&line, value, None).await? else { continue };
+            if self.waits_its_turn(&line, &held, permits).await {
                 return Ok(Lock { held });
             }
             // An outage was longer than the lease: whoever waits stands behind the others now.
@@ -94,31 +99,48 @@ impl Lease {
     }
 
     /// Whether its turn came while its place was surely there.
-    async fn waits_its_turn(&self, line: &Keys, held: &Held, permits: u32) -> bool {
-        let mut pause = PAUSES.0;
-        while held.is_sure() {
-            let first = Scan { keys: line.clone(), after: None, limit: permits };
-            match self.keeper.clerk.with_deadline(self.keeper.ttl / 4).scan(first).await {
-                Ok(page) if page.pairs.iter().any(|pair| pair.key == held.key()) => return held.is_sure(),
-                Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "nobody could say whose turn it is"),
+    async fn waits_its_turn(&self, line: &Line, held: &Held, permits: u32) -> bool {
+        loop {
+            let looked = tokio::select! {
+                looked = self.look(line, held, permits) => looked,
+                () = held.lost() => return false,
+            };
+            match looked {
+                Ok(Turn::Holds) => return held.is_sure(),
+                Ok(Turn::Gone) => return false,
+                Ok(Turn::Waits(_)) => {}
+                Err(error) => {
+                    tracing::debug!(%error, "nobody could say whose turn it is");
+                    tokio::time::sleep(PAUSE).await;
+                }
             }
-            tokio::time::sleep(pause).await;
-            pause = PAUSES.1.min(pause * 2);
         }
-        false
+    }
+
+    /// How it stands. Where it has to wait, this returns once that may have changed.
+    async fn look(&self, line: &Line, held: &Held, permits: u32) -> Result<Turn> {
+        let clerk = &self.keeper.clerk;
+        let (after, turn) = match clerk.read(Query::Scan(line.look(&held.place)), Reads::Newest).await? {
+            Answer::Page { index, page } => (index.0, held.place.turn(&page, permits)),
+            other => return Err(unexpected(&other)),
+        };
+        if let Turn::Waits(keys) = &turn {
+            let mut cursor = Cursor { keys: keys.clone(), after };
+            while cursor.take(clerk.keep_asking(&cursor.question(WAIT_MS)).await?).is_empty() {}
+        }
+        Ok(turn)
     }
 }
 
 impl Lock {
     /// Higher than that of everybody who held this lock before: for whatever it protects outside of the map.
     pub fn token(&self) -> u64 {
-        self.held.version()
+        self.held.place.version
     }
 
     /// For transactions: the lock is held at that place in the log.
     pub fn held(&self) -> Condition {
-        self.held.condition()
+        self.held.place.held()
     }
 
     /// Returns when the lock can no longer be relied on: before anybody else can hold it, unless this process stood
@@ -152,18 +174,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let page = self.scan(Scan { keys: line(name.as_ref()), after: None, limit: 1 }).await?;
+        let page = self.scan(Scan { keys: Line::of(name.as_ref()).keys(), after: None, limit: 1 }).await?;
         Ok(page.pairs.into_iter().next().map(|pair| Versioned { value: pair.value, version: pair.version }))
     }
-}
-
-/// What the keys of a lock begin with.
-fn prefix(name: &[u8]) -> Vec<u8> {
-    [name, b"/"].concat()
-}
-
-/// Where they lie: each goes on with the 16 hex digits of its version, which begin with zeros, so that `jobs/report` does
-/// not stand in the line of `jobs`.
-fn line(name: &[u8]) -> Keys {
-    Keys::Range { start: [name, b"/0000"].concat().into(), end: Some([name, b"/0001"].concat().into()) }
 }

@@ -10,7 +10,7 @@
 //! | `calls`    | the calls under way, each in one state, and when each is due           |
 //! | `links`    | connections that come and go, and which server a call is asked at      |
 //! | `writes`   | their numbers, as many at once as the window has room for              |
-//! | `reads`    | stale reads, which find what this clerk has written                    |
+//! | `reads`    | how new a read must be, and who may answer it                          |
 //! | `sessions` | opening a session and giving it back                                   |
 //! | `answers`  | what an answer or a refusal means for its call, and how calls end      |
 //! | `members`  | keeps the list of servers up to date                                   |
@@ -31,13 +31,14 @@ use raftmap_storage::types::Index;
 
 use self::calls::{Call, Calls, Change, State, What};
 use self::members::Lessons;
+pub use self::reads::Reads;
 use self::sessions::Opening;
 use super::numbers::Numbers;
 use super::servers::{SILENCE, Servers};
 pub use super::servers::{ServerAddress, ServerId, Unreached};
 use crate::error::Limit;
 use crate::kv::{Command, SessionId, Transaction};
-use crate::wire::client::{Answer, Ask, Query, Refusal, Request};
+use crate::wire::client::{Answer, Ask, Refusal, Request};
 use crate::wire::members::Address;
 
 /// Pauses before asking again where the leader is at a limit: doubled from the first to the last.
@@ -113,6 +114,8 @@ pub struct Machine {
     requests: BTreeMap<u64, CallId>,
     /// The newest state that an answer told of.
     seen: Index,
+    /// When the latest read began that a majority has confirmed: `seen` has all that was acknowledged before.
+    confirmed: Option<Duration>,
     /// A stale read found nobody who has applied that, and no answer since was up to date.
     looked_in_vain: bool,
     next_call: u64,
@@ -146,6 +149,7 @@ impl Machine {
             lessons: Lessons::default(),
             requests: BTreeMap::new(),
             seen: Index(0),
+            confirmed: None,
             looked_in_vain: false,
             next_call: 1,
             next_request: 1,
@@ -207,15 +211,6 @@ impl Machine {
     /// A transaction, until `deadline`.
     pub fn transact(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
         self.begin(now, deadline, What::Write { number: None, change: Change::Transaction(transaction) })
-    }
-
-    /// A linearizable read, or a stale one: of what a node has applied, this clerk's own writes included.
-    pub fn read(&mut self, now: Duration, deadline: Duration, query: Query, stale: bool) -> CallId {
-        let what = match stale {
-            true => What::Stale { query, seen: self.seen, behind: Vec::new() },
-            false => What::Read(query),
-        };
-        self.begin(now, deadline, what)
     }
 
     /// A question about the cluster, or a wish about its members.
@@ -360,8 +355,12 @@ impl Machine {
         let Some(call) = self.calls.get_mut(id) else { return };
         call.attempts.push(request);
         self.requests.insert(request, id);
-        self.calls.set_state(id, State::Sent { server, at: self.now, check: self.now + SILENCE });
-        self.servers.asked(self.now, server);
+        // A server that was allowed to wait owes nothing before then.
+        let at = self.now + call.what.wait();
+        self.calls.set_state(id, State::Sent { server, at, check: at + SILENCE });
+        if at == self.now {
+            self.servers.asked(self.now, server);
+        }
         self.outputs.push(Output::Send(server, Request { id: request, body }));
     }
 
@@ -369,7 +368,10 @@ impl Machine {
     fn question(&mut self, id: CallId) -> Option<Ask> {
         match &self.calls.get(id)?.what {
             What::Write { .. } => self.numbered_write(id),
-            What::Read(query) => Some(Ask::Read(query.clone())),
+            What::Read { query, .. } => Some(Ask::Read(query.clone())),
+            What::ReadAt { query, at_least, .. } => {
+                Some(Ask::ReadAt { at_least: *at_least, query: query.clone() })
+            }
             What::About(ask) => Some(ask.clone()),
             What::Stale { query, .. } => Some(Ask::Stale(query.clone())),
             What::Close(Some(session)) => Some(Ask::Close { session: *session }),

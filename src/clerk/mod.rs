@@ -12,11 +12,18 @@
 //! | `servers` | which servers are connected, which were silent, which one is asked now      |
 //! | `numbers` | the numbers of one session, and which are unresolved                        |
 //! | `members` | who the members are, and who shall be                                       |
+//! | `reads`   | calls that read, and how new what they find must be                         |
+//! | `within`  | several maps in one, by prefixes                                            |
 //! | `transactions` | several keys at once, and numbers that are added to                    |
 //! | `attempt` | reading and writing in one transaction, again where others came first       |
 //! | `lives`   | keys that go by themselves                                                  |
 //! | `lease`   | keys that are there as long as this process is                              |
 //! | `lock`    | locks, permits and elections                                                |
+//! | `leasing` | what a holder may be sure of, and whose turn it is                          |
+//! | `register` | a key that is there while its process lives                                 |
+//! | `following` | what answers make of a copy, and of a stream of events                      |
+//! | `follower` | a copy that stays up to date                                                |
+//! | `watch`   | each change, in order                                                       |
 //! | `awake`   | a clock that runs on while the machine sleeps                               |
 //! | `link`    | how a server is reached: over QUIC, or straight into a node of this process |
 //! | `line`    | a connection, and the clerks that share it                                  |
@@ -25,7 +32,10 @@
 mod attempt;
 mod awake;
 mod driver;
+mod follower;
+pub mod following;
 mod lease;
+pub mod leasing;
 mod line;
 pub(crate) mod link;
 mod lives;
@@ -33,8 +43,12 @@ mod lock;
 pub mod machine;
 mod members;
 pub mod numbers;
+mod reads;
+mod register;
 pub mod servers;
 mod transactions;
+mod watch;
+mod within;
 
 #[cfg(test)]
 mod tests;
@@ -55,17 +69,21 @@ use tokio::sync::oneshot;
 pub use self::attempt::Attempt;
 pub(crate) use self::driver::LinkEvents;
 use self::driver::Shared;
+pub use self::follower::Follower;
+pub use self::following::{Change, Event, Update, View};
 pub use self::lease::Lease;
 use self::link::{Connector, LocalServer};
 pub use self::lock::Lock;
+pub use self::machine::Reads;
 use self::machine::{CallId, Ending, Machine, ServerAddress};
 pub use self::members::MemberError;
+pub use self::register::Registration;
+pub use self::watch::Watch;
 use crate::error::{Error, Result};
 use crate::kv::{
-    Command, KEY_BYTES_MAX, LimitError, Limits, Page, Reply, Scan, Transacted, VALUE_BYTES_MAX, Versioned,
-    WINDOW_MIN,
+    Command, KEY_BYTES_MAX, LimitError, Limits, Prefixed, Reply, Transacted, VALUE_BYTES_MAX, WINDOW_MIN,
 };
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::Answer;
 use crate::wire::members::Address;
 
 /// How long a call may take where nothing else is said.
@@ -99,6 +117,9 @@ const WINDOW: u64 = WINDOW_MIN as u64;
 pub struct Clerk {
     shared: Arc<Shared>,
     deadline: Duration,
+    reads: Reads,
+    /// What all of its keys begin with.
+    prefix: Bytes,
 }
 
 /// How a clerk shows who it is.
@@ -219,7 +240,7 @@ impl Clerk {
         let mut machine = Machine::with_random(servers, WINDOW, random);
         machine.keep_up();
         let shared = Shared::start(machine, connector);
-        Self { shared, deadline: DEFAULT_DEADLINE }
+        Self { shared, deadline: DEFAULT_DEADLINE, reads: Reads::Newest, prefix: Bytes::new() }
     }
 
     /// Lends the clerk a node in this process, as its first server.
@@ -321,122 +342,6 @@ impl Clerk {
         self.write(Command::CompareAndPut { key: copy(key), version, value: copy(value) }).await?.compared()
     }
 
-    /// The value of `key` and its version, `None` where it is absent. Linearizable: a majority has confirmed
-    /// the leader after this call began.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// let version = map.put("color", "green").await?;
-    /// let found = map.get("color").await?.ok_or("absent")?;
-    /// assert_eq!((found.version, &found.value[..]), (version, &b"green"[..]));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// No server answered before the deadline, or all of them refused.
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.get_with_index(key).await?.1)
-    }
-
-    /// As [`get`](Self::get), with the log index of the state that was read: everything up to there is in it.
-    /// A key that is found has a version at or below it.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// let version = map.put("color", "green").await?;
-    /// let (index, found) = map.get_with_index("shape").await?;
-    /// assert!(found.is_none() && index >= version); // absent, in a state that has the color
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn get_with_index(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)> {
-        match self.read(Query::Get { key: copy(key) }, false).await? {
-            Answer::Got { index, found } => Ok((index.0, found)),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// As [`get`](Self::get), but the value may be out of date: it comes from the node in this process, or
-    /// from the one that this clerk is connected to, as that has applied it.
-    ///
-    /// It is no older than what this clerk and its clones have written and read: a node that has not applied
-    /// all of that yet is passed over for another one. Where none is found that has, within half of the
-    /// deadline and at most a second, the older value is returned, so that a node which has lost its majority
-    /// for good stays readable.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// // For a page that may show the banner of a moment ago.
-    /// let banner = map.get_stale("banner").await?;
-    /// assert!(banner.is_none());
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// No server answered before the deadline.
-    pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        self.read(Query::Get { key: copy(key) }, true).await.and_then(got)
-    }
-
-    /// A page of pairs in key order. Each page is linearizable by itself; [`Scan::next`] is for the one
-    /// behind it.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// map.put("user/ada", "1").await?;
-    /// map.put("user/bob", "2").await?;
-    /// let (mut keys, mut rest) = (Vec::new(), Some(raftmap::Scan::prefix("user/")));
-    /// while let Some(scan) = rest {
-    ///     let page = map.scan(scan.clone()).await?;
-    ///     rest = scan.next(&page);
-    ///     keys.extend(page.pairs.into_iter().map(|pair| pair.key));
-    /// }
-    /// assert_eq!(keys, ["user/ada", "user/bob"]);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn scan(&self, scan: Scan) -> Result<Page> {
-        match self.read(Query::Scan(scan), false).await? {
-            Answer::Page { page, .. } => Ok(page),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// The number of pairs.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// map.put("color", "green").await?;
-    /// assert_eq!(map.len().await?, 1);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn len(&self) -> Result<u64> {
-        match self.read(Query::Len, false).await? {
-            Answer::Len { pairs, .. } => Ok(pairs),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// An index up to which everything that was acknowledged before this call has been committed.
-    pub(crate) async fn read_index(&self) -> Result<u64> {
-        match self.read(Query::Len, false).await? {
-            Answer::Len { index, .. } => Ok(index.0),
-            other => Err(unexpected(&other)),
-        }
-    }
-
     /// Gives this clerk's session back to the cluster, if it has one. Later writes open a new one; a
     /// [`Pending`] of this one can then no longer be resolved. The last clone of a clerk does the same when
     /// it is dropped, but nobody learns whether that arrived.
@@ -470,7 +375,11 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`put`](Self::put).
-    pub async fn write(&self, command: Command) -> Result<Written> {
+    pub async fn write(&self, mut command: Command) -> Result<Written> {
+        // An empty key is refused also where the prefix would hide that.
+        if !command.key().is_empty() {
+            command.put_behind(&self.prefix);
+        }
         command.check(&WIDEST).map_err(|error| too_large(&error))?;
         let id = self.begin(|machine, now, deadline| machine.write(now, deadline, command));
         self.finish_write(id).await.and_then(written)
@@ -488,15 +397,6 @@ impl Clerk {
         };
         guard.keep();
         Err(Error::Unknown(Pending { clerk: self.clone(), id: Some(id), doubt }))
-    }
-
-    async fn read(&self, query: Query, stale: bool) -> Result<Answer> {
-        let longest = query.longest_key();
-        if longest > KEY_BYTES_MAX as usize {
-            let limit = KEY_BYTES_MAX;
-            return Err(too_large(&LimitError::KeyTooLong { length: longest as u64, limit }));
-        }
-        self.call(|machine, now, deadline| machine.read(now, deadline, query, stale)).await
     }
 
     async fn call(&self, begin: impl FnOnce(&mut Machine, Duration, Duration) -> CallId) -> Result<Answer> {
@@ -630,13 +530,6 @@ fn too_large(error: &LimitError) -> Error {
 
 fn unexpected(answer: &Answer) -> Error {
     Error::Protocol(format!("the server answered another question: {answer:?}"))
-}
-
-fn got(answer: Answer) -> Result<Option<Versioned>> {
-    match answer {
-        Answer::Got { found, .. } => Ok(found),
-        other => Err(unexpected(&other)),
-    }
 }
 
 /// From the operating system, each time: a generator in this process would draw the same numbers in a copy of

@@ -188,6 +188,11 @@ impl Servers {
         self.list.iter().position(usable).map(ServerId)
     }
 
+    /// The first one in the list that can be asked: the node in this process, or the server that was named first.
+    pub fn nearest(&self, now: Duration) -> Option<ServerId> {
+        self.list.iter().position(|server| server.link == Link::Up && !server.is_suspect(now)).map(ServerId)
+    }
+
     /// Where to connect to.
     pub fn address(&self, server: ServerId) -> Option<&Address> {
         match &self.list.get(server.0)?.address {

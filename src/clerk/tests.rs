@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::{Index, NodeId, Position};
 
+use super::Reads;
 use super::driver::{Connection, State};
 use super::link::{Handed, Link, LocalServer};
 use super::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, Unreached, Unsent};
@@ -339,7 +340,7 @@ fn forgetting_a_call_gives_its_number_up() {
 #[test]
 fn reads_need_no_session_and_follow_the_leader() {
     let mut machine = Machine::new(vec![local(), remote(2)], 4);
-    let call = machine.read(ms(0), ms(1_000), Query::Len, false);
+    let call = machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     let request = sent(&mut machine, A);
     assert_eq!(request.body, Ask::Read(Query::Len));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader: None }));
@@ -357,17 +358,17 @@ fn reads_need_no_session_and_follow_the_leader() {
 fn calls_under_way_are_bounded() {
     let mut machine = Machine::new(vec![remote(1)], 4);
     for _ in 0..65_536 {
-        machine.read(ms(0), ms(1_000), Query::Len, false);
+        machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     }
     machine.outputs();
-    let call = machine.read(ms(0), ms(1_000), Query::Len, false);
+    let call = machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     assert_eq!(ended(&mut machine, call), Ending::Full(Limit::Calls));
 }
 
 #[test]
 fn connecting_is_staggered() {
     let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
-    machine.read(ms(0), ms(1_000), Query::Len, false);
+    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
     machine.tick(ms(99));
     assert!(machine.outputs().is_empty());
@@ -417,7 +418,7 @@ fn a_request_that_found_no_room_is_sent_later_and_casts_no_doubt() {
 #[test]
 fn a_request_that_did_not_leave_disturbs_none_that_did() {
     let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
-    machine.read(ms(0), ms(5_000), Query::Len, false);
+    machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
     machine.outputs();
     machine.link_up(ms(1), A);
     let first = sent(&mut machine, A);
@@ -446,7 +447,7 @@ fn a_request_that_found_no_connection_casts_no_doubt() {
 fn a_redirect_to_the_own_node_stays_in_the_process() {
     let mut machine = Machine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
-    machine.read(ms(0), ms(1_000), Query::Len, false);
+    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     let request = sent(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
@@ -460,12 +461,12 @@ fn a_redirect_to_the_own_node_stays_in_the_process() {
 fn a_stale_read_asks_the_own_node_whoever_leads() {
     let mut machine = Machine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
-    machine.read(ms(0), ms(1_000), Query::Len, false);
+    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     let request = sent(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
     sent(&mut machine, B);
-    machine.read(ms(3), ms(2_000), Query::Len, true);
+    machine.read(ms(3), ms(2_000), Query::Len, Reads::Any);
     assert_eq!(sent(&mut machine, A).body, Ask::Stale(Query::Len));
     // One that does not answer is not asked twice.
     machine.link_up(ms(4), B);
@@ -497,7 +498,7 @@ fn wrote_through_another() -> Machine {
 #[test]
 fn a_stale_read_finds_what_its_clerk_has_written() {
     let mut machine = wrote_through_another();
-    let read = machine.read(ms(10), ms(2_000), Query::Len, true);
+    let read = machine.read(ms(10), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 11, A, first.id, Ok(pairs(8)));
     let second = sent(&mut machine, B);
@@ -505,7 +506,7 @@ fn a_stale_read_finds_what_its_clerk_has_written() {
     respond(&mut machine, 12, B, second.id, Ok(pairs(12)));
     assert_eq!(ended(&mut machine, read), Ending::Done(pairs(12)));
     // What it has read it does not lose again either.
-    let read = machine.read(ms(13), ms(2_000), Query::Len, true);
+    let read = machine.read(ms(13), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 14, A, first.id, Ok(pairs(11)));
     let second = sent(&mut machine, B);
@@ -518,7 +519,7 @@ fn a_stale_read_finds_what_its_clerk_has_written() {
 fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
     let mut machine = wrote_through_another();
     machine.link_down(ms(5), B);
-    let read = machine.read(ms(10), ms(5_010), Query::Len, true);
+    let read = machine.read(ms(10), ms(5_010), Query::Len, Reads::Any);
     let (mut now, mut asked, mut endings) = (ms(10), 0, Vec::new());
     while endings.is_empty() {
         let outputs = machine.outputs();
@@ -544,7 +545,7 @@ fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
     }
     assert_eq!((endings, now), (vec![(read, Ending::Done(pairs(8)))], ms(1_010)));
     assert!((3..30).contains(&asked), "asked {asked} times");
-    let read = machine.read(ms(1_020), ms(5_000), Query::Len, true);
+    let read = machine.read(ms(1_020), ms(5_000), Query::Len, Reads::Any);
     let request = sent(&mut machine, A);
     respond(&mut machine, 1_021, A, request.id, Ok(pairs(8)));
     assert_eq!(ended(&mut machine, read), Ending::Done(pairs(8)));
@@ -555,20 +556,20 @@ fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
 fn a_stale_read_finds_own_writes_again_once_their_leader_can_be_reached() {
     let mut machine = wrote_through_another();
     machine.link_down(ms(5), B);
-    let read = machine.read(ms(10), ms(200), Query::Len, true);
+    let read = machine.read(ms(10), ms(200), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 11, A, first.id, Ok(pairs(8)));
     machine.tick(ms(200));
     assert_eq!(ended(&mut machine, read), Ending::Done(pairs(8)));
 
     // It does not wait, and connects to the leader for those that follow.
-    let read = machine.read(ms(300), ms(2_000), Query::Len, true);
+    let read = machine.read(ms(300), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 301, A, first.id, Ok(pairs(8)));
     assert_eq!(machine.outputs(), [Output::Connect(B), Output::Finish(read, Ending::Done(pairs(8)))]);
     machine.link_up(ms(302), B);
 
-    let read = machine.read(ms(303), ms(2_000), Query::Len, true);
+    let read = machine.read(ms(303), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 304, A, first.id, Ok(pairs(8)));
     let second = sent(&mut machine, B);
@@ -581,25 +582,25 @@ fn a_stale_read_finds_own_writes_again_once_their_leader_can_be_reached() {
 #[test]
 fn calls_with_short_deadlines_leave_a_silent_server_too() {
     let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
-    machine.read(ms(0), ms(200), Query::Len, false);
+    machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
     machine.link_up(ms(0), A);
     machine.link_up(ms(0), B);
     sent(&mut machine, A);
     machine.tick(ms(200));
-    let short = machine.read(ms(200), ms(400), Query::Len, false);
+    let short = machine.read(ms(200), ms(400), Query::Len, Reads::Newest);
     let outputs = machine.outputs();
     assert!(matches!(outputs.as_slice(), [Output::Finish(..), Output::Send(A, _)]), "{outputs:?}");
     machine.tick(ms(400));
     assert_eq!(ended(&mut machine, short), Ending::NoAnswer);
-    machine.read(ms(400), ms(600), Query::Len, false);
+    machine.read(ms(400), ms(600), Query::Len, Reads::Newest);
     sent(&mut machine, B);
 }
 
 #[test]
 fn silence_is_not_counted_from_one_connection_to_the_next() {
     let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
-    let first = machine.read(ms(0), ms(200), Query::Len, false);
+    let first = machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
     machine.link_up(ms(0), A);
     sent(&mut machine, A);
@@ -609,11 +610,11 @@ fn silence_is_not_counted_from_one_connection_to_the_next() {
     machine.tick(ms(200));
     ended(&mut machine, first);
     machine.link_up(ms(60_000), A);
-    machine.read(ms(60_000), ms(60_020), Query::Len, false);
+    machine.read(ms(60_000), ms(60_020), Query::Len, Reads::Newest);
     sent(&mut machine, A);
     machine.tick(ms(60_020));
     machine.outputs();
-    machine.read(ms(60_030), ms(60_050), Query::Len, false);
+    machine.read(ms(60_030), ms(60_050), Query::Len, Reads::Newest);
     sent(&mut machine, A);
 }
 
@@ -649,7 +650,7 @@ fn too_many_writes_at_once_are_no_fault_of_those_that_are_unresolved() {
     machine.tick(ms(20));
     assert_eq!(ended(&mut machine, parked), Ending::Unknown);
     let calls: Vec<CallId> = (0..3).map(|_| machine.write(ms(30), ms(200), put("x"))).collect();
-    let read = machine.read(ms(30), ms(1_000), Query::Len, false);
+    let read = machine.read(ms(30), ms(1_000), Query::Len, Reads::Newest);
     let Some(Output::Send(A, request)) = machine.outputs().pop() else { panic!("the read is sent") };
     respond(&mut machine, 190, A, request.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
     ended(&mut machine, read);
@@ -666,7 +667,7 @@ fn too_many_writes_at_once_are_no_fault_of_those_that_are_unresolved() {
 #[test]
 fn who_could_not_connect_is_told_why() {
     let mut machine = Machine::new(vec![remote(1)], 4);
-    let call = machine.read(ms(0), ms(100), Query::Len, false);
+    let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
     machine.outputs();
     machine.connect_failed(ms(5), A, "unknown authority".into());
     machine.tick(ms(100));
@@ -680,7 +681,7 @@ fn who_is_a_stranger_to_all_servers_is_told_at_once() {
     let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
     for round in 0..2 {
         let at = round * 1_000;
-        let call = machine.read(ms(at), ms(at + 900), Query::Len, false);
+        let call = machine.read(ms(at), ms(at + 900), Query::Len, Reads::Newest);
         assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
         machine.connect_failed(ms(at + 5), A, stranger());
         assert_eq!(machine.outputs(), vec![Output::Connect(B)], "the other one may be no stranger");
@@ -694,7 +695,7 @@ fn who_is_a_stranger_to_all_servers_is_told_at_once() {
 fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
     for refuses in [true, false] {
         let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
-        let call = machine.read(ms(0), ms(5_000), Query::Len, false);
+        let call = machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
         let hint = Refusal::NotLeader { leader: Some((NodeId(3), address(99))) };
         let mut asked = 0;
         for now in 0..1_000 {
@@ -768,7 +769,7 @@ fn a_deadline_costs_little_where_many_wait_for_a_server() {
         if at < calls {
             let (now, deadline) = (us(at), us(at + patience));
             match at % 2 {
-                0 => machine.read(now, deadline, Query::Len, false),
+                0 => machine.read(now, deadline, Query::Len, Reads::Newest),
                 _ => machine.write(now, deadline, put("x")),
             };
         }
@@ -821,7 +822,7 @@ fn the_end_of_an_older_connection_leaves_the_new_one_alone() {
     let mut state = State::new(Machine::new(vec![remote(1)], 4));
     state.link_up(ms(1), A, Connection { link: Link::Local(Arc::new(Nowhere)), generation: 2 });
     state.link_lost(ms(2), A, Some(1));
-    state.machine.read(ms(3), ms(1_000), Query::Len, false);
+    state.machine.read(ms(3), ms(1_000), Query::Len, Reads::Newest);
     assert!(state.links[0].is_some());
     sent(&mut state.machine, A);
     state.link_lost(ms(4), A, Some(2));

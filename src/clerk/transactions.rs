@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::{Clerk, Pending, WIDEST, unexpected};
 use crate::error::{Error, Result};
 use crate::kv::{
-    PARTS_MAX, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned, Wanted, WantedKey,
+    PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned, Wanted,
+    WantedKey,
 };
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
@@ -34,7 +35,9 @@ impl Clerk {
     /// # Errors
     /// As [`put`](Self::put); a condition that is not met is none. [`Error::Undone`]: a step could not be done.
     /// [`Error::Unsupported`]: some members are too old.
-    pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
+    pub async fn commit(&self, mut transaction: Transaction) -> Result<Transacted> {
+        transaction.check_parts(&WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
+        transaction.put_behind(&self.prefix);
         transaction.check(&WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
         let begun = self.begin(|machine, now, deadline| machine.transact(now, deadline, transaction));
         self.finish_write(begun).await.and_then(transacted)
@@ -87,13 +90,14 @@ impl Clerk {
 
     /// Reads under conditions, and says in which state.
     pub(super) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
-        let keys = if let Wanted::Keys(keys) = &select.wanted { keys.len() } else { 0 };
-        if keys.max(select.conditions.len()) > PARTS_MAX || select.memory() > REQUEST_MAX {
+        let keys = select.wanted.keys().len();
+        let bytes = select.memory() + (keys + 2 * select.conditions.len()) * self.prefix.len();
+        if keys.max(select.conditions.len()) > PARTS_MAX || bytes > REQUEST_MAX {
             let words =
                 format!("more than {PARTS_MAX} keys, or {REQUEST_MAX} bytes of them, cannot be read at once");
             return Err(Error::TooLarge(words));
         }
-        match self.read(Query::Select(select), false).await? {
+        match self.read(Query::Select(select), self.reads).await? {
             Answer::Selected { selected: Selected::TooLong, .. } => Err(Error::TooLarge(format!(
                 "values of more than {SELECTED_BYTES_MAX} bytes together cannot be read at once"
             ))),

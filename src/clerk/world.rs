@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::{NodeId, Position};
 
+use super::Reads;
 use super::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, Unsent};
 use crate::kv::{
     self, Command, Limits, LogTime, Outcome, Owner, Proposal, Restore, StateMachine, Transacted, Transaction,
@@ -462,7 +463,7 @@ impl World {
         let time = 20 + self.dice.below(4_000);
         let query = Query::Get { key: Bytes::from_static(b"log") };
         let Client { machine, told, .. } = &mut self.clerks[clerk];
-        let call = machine.read(ms(begun), ms(begun + time), query, true);
+        let call = machine.read(ms(begun), ms(begun + time), query, Reads::Any);
         let reading = Reading { begun, patience: 1_000.min(time / 2), told: told.clone() };
         self.reads.insert((clerk, call), reading);
     }

@@ -1,16 +1,25 @@
-//! Keys that go by themselves. Each has an end in log time, and the first entry from then on removes it: so all replicas
+//! Keys that go by themselves. Each has an end in log time, and an entry from then on removes it: so all replicas
 //! agree, reads need no clock, and while nobody leads nothing goes.
 
 use imbl::{OrdMap, OrdSet};
 
-use super::command::LogTime;
+use super::command::{LogTime, Request};
 use super::key::Key;
 
-/// Pairs that one entry removes because their lives are over, at most: the rest waits for the next entry. Hundreds of
-/// entries may be carried out between two heartbeats.
-pub(super) const ENDED_PER_ENTRY: usize = 64;
+/// Pairs that a write removes because their lives are over, at most. Hundreds of writes are applied together, and
+/// each waits for what all of them remove.
+pub(super) const ENDED_PER_ENTRY: usize = 1;
 /// The same, of an entry that is there for nothing else.
-pub(super) const ENDED_PER_TICK: usize = 1_024;
+const ENDED_PER_TICK: usize = 1_024;
+
+/// How many lives an entry ends at most: more than it can begin, so that no load outruns the removals.
+pub(super) fn ended_by(request: &Request) -> usize {
+    match request {
+        Request::Tick => ENDED_PER_TICK,
+        Request::Transact { transact, .. } => ENDED_PER_ENTRY + transact.transaction.steps.len(),
+        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => ENDED_PER_ENTRY,
+    }
+}
 
 /// The ends of those lives that have one.
 #[derive(Clone, Debug, Default)]

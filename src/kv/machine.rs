@@ -6,10 +6,11 @@ use raftmap_storage::types::{Index, Position};
 
 use super::command::{Fingerprint, LogTime, Outcome, Owner, Proposal, Request, SessionError, SessionId};
 use super::content::{FIRST_VERSION, VERSION};
+use super::history::{Effect, Observer};
 use super::image::Image;
 use super::kept::Kept;
 use super::limits::Limits;
-use super::lives::{ENDED_PER_ENTRY, ENDED_PER_TICK};
+use super::lives::{ENDED_PER_ENTRY, ended_by};
 use super::pairs::{Pairs, Versioned};
 use super::scan::{Page, Scan};
 use super::session::{Executed, Sessions};
@@ -67,38 +68,51 @@ impl StateMachine {
     /// Where `position` is not the one behind [`StateMachine::applied`]: an entry left out or applied twice would make
     /// this replica differ from the others.
     pub fn apply(&mut self, position: Position, proposal: Proposal) -> Outcome {
-        let most = if proposal.request == Request::Tick { ENDED_PER_TICK } else { ENDED_PER_ENTRY };
-        self.begin(position, proposal.at, most);
+        self.apply_decoded(position, proposal, &mut |_: &[u8], _: Effect<'_>| {})
+    }
+
+    fn apply_decoded(
+        &mut self,
+        position: Position,
+        proposal: Proposal,
+        observer: &mut impl Observer,
+    ) -> Outcome {
+        self.begin(position, proposal.at, ended_by(&proposal.request), observer);
         match proposal.request {
             Request::Open { owner } => self.open(owner),
             Request::Close { owner, session } => self.close(owner, session),
-            Request::Write { owner, write } => self.execute(owner, (&write).into()),
+            Request::Write { owner, write } => self.execute(owner, (&write).into(), observer),
             Request::Tick => Outcome::Ticked,
-            Request::Transact { owner, transact } => self.transact(owner, &transact),
+            Request::Transact { owner, transact } => self.transact(owner, &transact, observer),
         }
     }
 
     /// As [`StateMachine::apply`], for a proposal that is still in the bytes of its entry: of a write nothing is copied
-    /// but what the map keeps.
+    /// but what the map keeps. The `observer` is told of each key that changes.
     ///
     /// # Errors
     /// As [`Proposal::decode`], and then nothing has changed.
     ///
     /// # Panics
     /// As [`StateMachine::apply`].
-    pub fn apply_bytes(&mut self, position: Position, bytes: &[u8]) -> Result<Outcome, CodecError> {
+    pub fn apply_bytes(
+        &mut self,
+        position: Position,
+        bytes: &[u8],
+        mut observer: impl FnMut(&[u8], Effect<'_>),
+    ) -> Result<Outcome, CodecError> {
         let Some((at, owner, write)) = write::read(bytes, &self.limits) else {
-            return Ok(self.apply(position, Proposal::decode(bytes, &self.limits)?));
+            return Ok(self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer));
         };
-        self.begin(position, at, ENDED_PER_ENTRY);
-        Ok(self.execute(owner, write))
+        self.begin(position, at, ENDED_PER_ENTRY, &mut observer);
+        Ok(self.execute(owner, write, &mut observer))
     }
 
-    fn begin(&mut self, position: Position, at: LogTime, ended_most: usize) {
+    fn begin(&mut self, position: Position, at: LogTime, ended_most: usize, observer: &mut impl Observer) {
         self.move_to(position);
         self.log_time = self.log_time.max(at);
         self.sessions.expire(self.log_time, &self.limits);
-        self.pairs.end_lives(self.log_time, ended_most);
+        self.pairs.end_lives(self.log_time, ended_most, observer);
     }
 
     /// Passes over a committed entry that carries no proposal: a leader's first, the bootstrap entry.
@@ -140,7 +154,7 @@ impl StateMachine {
         }
     }
 
-    fn execute(&mut self, owner: Owner, write: Numbered<'_>) -> Outcome {
+    fn execute(&mut self, owner: Owner, write: Numbered<'_>, observer: &mut impl Observer) -> Outcome {
         let (at, fingerprint) = (self.applied.index, write.change.fingerprint());
         match self.executed_before(owner, write.number, fingerprint) {
             Err(reason) => Outcome::Refused { reason },
@@ -149,14 +163,14 @@ impl StateMachine {
                 None => Outcome::Refused { reason: SessionError::NumberTaken },
             },
             Ok(None) => {
-                let reply = self.pairs.execute(write.change, at.0, &self.limits);
+                let reply = self.pairs.execute(write.change, at.0, &self.limits, observer);
                 self.record(write.number, fingerprint, reply.into());
                 Outcome::Executed { at, reply }
             }
         }
     }
 
-    fn transact(&mut self, owner: Owner, transact: &Transact) -> Outcome {
+    fn transact(&mut self, owner: Owner, transact: &Transact, observer: &mut impl Observer) -> Outcome {
         self.version = VERSION;
         let (at, fingerprint) = (self.applied.index, transact.transaction.fingerprint());
         let Transact { session, sequence, acked_below, transaction } = transact;
@@ -168,7 +182,7 @@ impl StateMachine {
                 None => Outcome::Refused { reason: SessionError::NumberTaken },
             },
             Ok(None) => {
-                let result = self.pairs.transact(transaction, at.0, self.log_time, &self.limits);
+                let result = self.pairs.transact(transaction, at.0, self.log_time, &self.limits, observer);
                 self.record(number, fingerprint, result.into());
                 Outcome::Transacted { at, result }
             }

@@ -21,6 +21,9 @@
 //! | `key`         | a key in a branch of the tree                          |
 //! | `lives`       | keys that go by themselves                             |
 //! | `scan`        | reading it in pages                                    |
+//! | `history`     | its latest changes                                     |
+//! | `follow`      | what has changed in some keys since an index           |
+//! | `within`      | the same requests, about keys behind a prefix          |
 //! | `content`     | the bytes of a snapshot's content                      |
 //! | `image`       | writing them out, beside the running map               |
 //! | `restore`     | reading them back, piece by piece                      |
@@ -29,6 +32,8 @@
 
 mod command;
 mod content;
+mod follow;
+mod history;
 mod image;
 mod kept;
 mod key;
@@ -46,20 +51,24 @@ mod session;
 mod tests;
 mod transaction;
 mod tree;
+mod within;
 mod write;
 
 pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, SessionError, SessionId, Write,
 };
+pub use self::follow::{Changed, Follow, Followed, Through};
+pub use self::history::{Effect, History, Observer};
 pub use self::image::{Chunks, Image};
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
 pub use self::machine::StateMachine;
 pub use self::pairs::Versioned;
 pub use self::restore::{Restore, RestoreError};
 pub use self::scan::{Keys, PAGE_BYTES, PAGE_PAIRS, Page, Pair, Scan};
-pub use self::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey};
+pub use self::select::{Living, SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey};
 pub use self::transaction::{
     COUNTED_MAX, Condition, Obstacle, PARTS_MAX, Step, Transact, Transacted, Transaction, TransactionError,
     Undone,
 };
+pub use self::within::Prefixed;
 pub use crate::codec::CodecError;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::command::LogTime;
+use super::history::Observer;
 use super::limits::{KEY_BYTES_MAX, Limits};
 use super::pairs::Pairs;
 use super::scan::Keys;
@@ -65,6 +66,7 @@ impl Pairs {
         version: u64,
         now: LogTime,
         limits: &Limits,
+        observer: &mut impl Observer,
     ) -> Result<Transacted, Undone> {
         if transaction.check_parts(limits).is_err() {
             return Err(Undone { step: 0, why: Obstacle::Outside });
@@ -79,8 +81,8 @@ impl Pairs {
         let Overlay { changed, ends, number, .. } = overlay;
         for (key, value) in changed {
             match value {
-                Some(value) => self.put(&key, &value, version),
-                None => _ = self.delete(&key),
+                Some(value) => self.store(&key, &value, version, observer),
+                None => _ = self.remove(&key, observer),
             }
         }
         for (key, end) in ends {
@@ -106,6 +108,7 @@ impl<'a> Overlay<'a> {
                 let whole = [self.value(key).unwrap_or_default(), &value[..]].concat();
                 self.store(key.clone(), whole.into())
             }
+            Step::Replace { key, value } => self.store(key.clone(), value.clone()),
             Step::Delete { key } => {
                 self.remove(key.clone());
                 Ok(())

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{LogTime, Reply};
 use super::content::StoredPair;
+use super::history::{Effect, Observer};
 use super::key::Key;
 use super::limits::Limits;
 use super::lives::Lives;
@@ -47,30 +48,50 @@ impl Pairs {
         Some(Versioned { value: page.value(found), version: found.version })
     }
 
-    /// Carries out one change for the entry at `version`. The only place where the map changes.
-    pub(super) fn execute(&mut self, change: Change<'_>, version: u64, limits: &Limits) -> Reply {
+    /// Carries out one change for the entry at `version`.
+    pub(super) fn execute(
+        &mut self,
+        change: Change<'_>,
+        version: u64,
+        limits: &Limits,
+        observer: &mut impl Observer,
+    ) -> Reply {
         if let Err(error) = change.check(limits) {
             return Reply::OutsideLimits(error);
         }
         let Change { verb, key, value } = change;
         match verb {
             Verb::Put => {
-                self.put(key, value, version);
+                self.store(key, value, version, observer);
                 self.let_live(key, None);
                 Reply::Put { version }
             }
-            Verb::Append => self.append(key, value, version, limits),
-            Verb::Delete => Reply::Delete { existed: self.delete(key) },
+            Verb::Append => self.append(key, value, version, limits, observer),
+            Verb::Delete => Reply::Delete { existed: self.remove(key, observer) },
             Verb::CompareAndPut { version: expected } => {
                 let current = self.find(key).map_or(0, |found| found.version);
                 if current != expected {
                     return Reply::Mismatch { current };
                 }
-                self.put(key, value, version);
+                self.store(key, value, version, observer);
                 self.let_live(key, None);
                 Reply::Swapped { version }
             }
         }
+    }
+
+    pub(super) fn store(&mut self, key: &[u8], value: &[u8], version: u64, observer: &mut impl Observer) {
+        self.put(key, value, version);
+        observer(key, Effect::Stored(value));
+    }
+
+    /// Whether the key was there.
+    pub(super) fn remove(&mut self, key: &[u8], observer: &mut impl Observer) -> bool {
+        let existed = self.delete(key);
+        if existed {
+            observer(key, Effect::Removed);
+        }
+        existed
     }
 
     pub(super) fn put(&mut self, key: &[u8], value: &[u8], version: u64) {
@@ -84,14 +105,21 @@ impl Pairs {
         }
     }
 
-    fn append(&mut self, key: &[u8], tail: &[u8], version: u64, limits: &Limits) -> Reply {
+    fn append(
+        &mut self,
+        key: &[u8],
+        tail: &[u8],
+        version: u64,
+        limits: &Limits,
+        observer: &mut impl Observer,
+    ) -> Reply {
         let head = self.find(key).map_or(&[][..], |found| found.value);
         let length = head.len() as u64 + tail.len() as u64;
         if let Err(error) = limits.check_value(length) {
             return Reply::OutsideLimits(error);
         }
         let value = [head, tail].concat();
-        self.put(key, &value, version);
+        self.store(key, &value, version, observer);
         Reply::Append { version, length }
     }
 
@@ -112,11 +140,12 @@ impl Pairs {
     }
 
     /// Removes pairs whose lives are over, `most` of them at most.
-    pub(super) fn end_lives(&mut self, now: LogTime, most: usize) {
+    pub(super) fn end_lives(&mut self, now: LogTime, most: usize, observer: &mut impl Observer) {
         for _ in 0..most {
             let Some((_, key)) = self.lives.next().filter(|(end, _)| *end <= now).cloned() else { return };
             sometimes!("a key went by itself");
             self.delete(&key);
+            observer(&key, Effect::Expired);
         }
     }
 }

@@ -95,6 +95,17 @@ impl Keys {
         key.as_ref() >= self.first() && self.holds(key.as_ref())
     }
 
+    /// What all of its keys begin with.
+    pub(crate) fn shared(&self) -> &[u8] {
+        match self {
+            Self::Prefix(prefix) => prefix,
+            Self::Range { start, end } => {
+                let end = end.as_deref().unwrap_or_default();
+                &start[..start.iter().zip(end).take_while(|(one, other)| one == other).count()]
+            }
+        }
+    }
+
     /// Bytes of the keys that bound it.
     pub(super) fn length(&self) -> usize {
         match self {

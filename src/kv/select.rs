@@ -1,8 +1,11 @@
 //! Reading under conditions: what a transaction reads belongs to one state, or it begins anew.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::command::LogTime;
 use super::machine::StateMachine;
 use super::pairs::Versioned;
 use super::scan::{Page, Scan};
@@ -29,6 +32,28 @@ pub enum Wanted {
     Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
     /// A page of pairs.
     Page(Scan),
+    /// The values of some keys, and how long they live.
+    Lives(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+}
+
+impl Wanted {
+    /// The keys that it names one by one.
+    pub fn keys(&self) -> &[WantedKey] {
+        match self {
+            Self::Keys(keys) | Self::Lives(keys) => keys,
+            Self::Page(_) => &[],
+        }
+    }
+}
+
+/// A value, and how long its key lives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Living {
+    /// The value and its version.
+    pub found: Versioned,
+    /// What is left of its life; `None`: it lives for ever.
+    pub left: Option<Duration>,
 }
 
 /// One of many keys.
@@ -46,6 +71,23 @@ pub enum Selected {
     Unmet,
     /// The values have more bytes than [`SELECTED_BYTES_MAX`].
     TooLong,
+    /// As `Values`, with their lives.
+    Lives(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Living>>),
+}
+
+impl Selected {
+    /// Bytes that were read for it, about.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Values(values) => values.iter().flatten().map(|found| found.value.len()).sum(),
+            Self::Lives(lives) => lives.iter().flatten().map(|living| living.found.value.len()).sum(),
+            Self::Page(page) => {
+                page.pairs.iter().map(|pair| size_of_val(pair) + pair.key.len() + pair.value.len()).sum()
+            }
+            Self::Unmet => 0,
+            Self::TooLong => SELECTED_BYTES_MAX,
+        }
+    }
 }
 
 impl Select {
@@ -53,7 +95,9 @@ impl Select {
     pub fn longest_key(&self) -> usize {
         let conditions = self.conditions.iter().map(Condition::longest_key).max().unwrap_or_default();
         conditions.max(match &self.wanted {
-            Wanted::Keys(keys) => keys.iter().map(|key| key.0.len()).max().unwrap_or_default(),
+            Wanted::Keys(keys) | Wanted::Lives(keys) => {
+                keys.iter().map(|key| key.0.len()).max().unwrap_or_default()
+            }
             Wanted::Page(scan) => scan.longest_key(),
         })
     }
@@ -62,16 +106,12 @@ impl Select {
     pub fn cost(&self) -> usize {
         let conditions: usize =
             self.conditions.iter().map(|condition| 1 + condition.counted() as usize).sum();
-        conditions + if let Wanted::Keys(keys) = &self.wanted { keys.len() } else { 0 }
+        conditions + self.wanted.keys().len()
     }
 
     /// Bytes of memory that it holds, about.
     pub(crate) fn memory(&self) -> usize {
-        let keys = if let Wanted::Keys(keys) = &self.wanted {
-            keys.iter().map(|key| 32 + key.0.len()).sum()
-        } else {
-            0
-        };
+        let keys: usize = self.wanted.keys().iter().map(|key| 32 + key.0.len()).sum();
         keys + self
             .conditions
             .iter()
@@ -81,24 +121,33 @@ impl Select {
 }
 
 impl StateMachine {
-    /// What is there, if the conditions are met.
-    pub fn select(&self, select: &Select) -> Selected {
+    /// What is there, if the conditions are met. Lives are counted from `now` on, or from the map's log time if
+    /// that is later.
+    pub fn select(&self, select: &Select, now: LogTime) -> Selected {
         if self.pairs.first_unmet(&select.conditions).is_some() {
             return Selected::Unmet;
         }
-        let keys = match &select.wanted {
-            Wanted::Keys(keys) => keys,
-            Wanted::Page(scan) => return Selected::Page(self.scan(scan)),
+        let living = |key: &[u8], found| {
+            let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
+            Living { found, left: self.pairs.lives.ends.get(key).map(left) }
         };
-        let (mut values, mut bytes) = (Vec::new(), 0);
-        for key in keys {
-            let found = self.get(&key.0);
-            bytes += found.as_ref().map_or(0, |found| found.value.len());
-            if bytes > SELECTED_BYTES_MAX {
-                return Selected::TooLong;
+        match &select.wanted {
+            Wanted::Page(scan) => Selected::Page(self.scan(scan)),
+            Wanted::Keys(keys) => {
+                self.each(keys, |_, found| found).map_or(Selected::TooLong, Selected::Values)
             }
-            values.push(found);
+            Wanted::Lives(keys) => self.each(keys, living).map_or(Selected::TooLong, Selected::Lives),
         }
-        Selected::Values(values)
+    }
+
+    /// What `tell` makes of each value; `None` where they are too long together.
+    fn each<T>(&self, keys: &[WantedKey], tell: impl Fn(&[u8], Versioned) -> T) -> Option<Vec<Option<T>>> {
+        let mut bytes = 0;
+        let one = |WantedKey(key): &WantedKey| {
+            let found = self.get(key);
+            bytes += found.as_ref().map_or(0, |found| found.value.len());
+            (bytes <= SELECTED_BYTES_MAX).then(|| found.map(|found| tell(key, found)))
+        };
+        keys.iter().map(one).collect()
     }
 }

@@ -149,6 +149,15 @@ pub enum Step {
         /// Milliseconds of log time from now on; `None`: for ever.
         life_ms: Option<u64>,
     },
+    /// Store a value, and leave the key's life as it is.
+    Replace {
+        /// The key; created where it is absent.
+        #[serde(with = "octets")]
+        key: Bytes,
+        /// Its new value.
+        #[serde(with = "octets")]
+        value: Bytes,
+    },
 }
 
 /// A transaction and its number, which is drawn as that of a [`Write`](super::Write).
@@ -298,7 +307,7 @@ impl Condition {
 impl Step {
     fn check(&self, limits: &Limits) -> Result<(), LimitError> {
         match self {
-            Self::Put { key, value, .. } | Self::Append { key, value } => {
+            Self::Put { key, value, .. } | Self::Append { key, value } | Self::Replace { key, value } => {
                 limits.check_key(key)?;
                 limits.check_value(value.len() as u64)
             }
@@ -319,6 +328,7 @@ impl Step {
         match self {
             Self::Put { key, value, .. }
             | Self::Append { key, value }
+            | Self::Replace { key, value }
             | Self::Insert { prefix: key, value, .. } => key.len() + value.len(),
             Self::Delete { key } | Self::Add { key, .. } | Self::Touch { key, .. } => key.len(),
             Self::Clear { keys } => keys.length(),
@@ -349,6 +359,12 @@ impl Transaction {
     #[must_use]
     pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, life: Duration) -> Self {
         self.step(Step::Put { key: copy(key), value: copy(value), life_ms: Some(milliseconds(life)) })
+    }
+
+    /// Stores `value` under `key`, which goes by itself when it would have gone anyway.
+    #[must_use]
+    pub fn replace(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        self.step(Step::Replace { key: copy(key), value: copy(value) })
     }
 
     /// Appends `value` to what `key` holds, creating it where it is absent.

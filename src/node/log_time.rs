@@ -35,6 +35,11 @@ impl LogClock {
         (self.led, self.seen) = (Duration::ZERO, now);
     }
 
+    /// The latest stamp.
+    pub fn latest(&self) -> LogTime {
+        self.latest
+    }
+
     /// The time of an entry made `now`. To be called at each tick too.
     pub fn stamp(&mut self, now: Duration) -> LogTime {
         self.led += now.saturating_sub(self.seen).min(STEP_MAX);

@@ -43,6 +43,8 @@ pub struct Sizes {
     pub uncommitted_bytes: u64,
     /// Writes that wait for the log at once, and as many reads.
     pub waiting: usize,
+    /// Bytes of the latest changes that are kept for those who follow the map.
+    pub history_bytes: usize,
 }
 
 impl Sizes {
@@ -61,6 +63,7 @@ impl Sizes {
             inflight_bytes: 8 << 20,
             uncommitted_bytes: 64 << 20,
             waiting: 65_536,
+            history_bytes: 16 << 20,
         }
     }
 }
@@ -179,6 +182,7 @@ pub fn open_sized<F: Fs>(
         log_bytes_max: bound.saturating_mul(2).saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
         addresses: addresses(options),
         waiting_max: sizes.waiting,
+        history_bytes: sizes.history_bytes,
         founding: (waits && options.founders().is_some())
             .then(|| Founding::new(bootstrap, identity.node, wal.disk_id(), config.timing.ticks().2)),
     };

@@ -3,6 +3,8 @@
 //! through a [`Host`], in the order that safety needs. The node's thread drives it over real disks and
 //! networks, a simulated world over made-up ones.
 
+mod followers;
+mod following;
 mod founding;
 mod members;
 mod reads;
@@ -20,6 +22,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Entry, HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
+use self::followers::Followers;
 pub use self::founding::Founding;
 use self::founding::Verdict;
 use self::snapshots::SnapshotState;
@@ -30,7 +33,7 @@ use super::log_time::LogClock;
 use super::older::{Older, Unreadable};
 use super::sync_times::SyncTimes;
 use super::waiting::Waiting;
-use crate::kv::StateMachine;
+use crate::kv::{History, StateMachine};
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
@@ -48,6 +51,8 @@ pub struct ReplicaConfig {
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     /// Most writes waiting at once, and most reads; one more gets [`Refusal::Busy`].
     pub waiting_max: usize,
+    /// Bytes of the latest changes that are kept once somebody has followed the map here; before that a quarter.
+    pub history_bytes: usize,
     /// The cluster that this node may begin, if its log is empty.
     pub founding: Option<Founding>,
 }
@@ -60,6 +65,8 @@ pub struct Replica {
     config: ReplicaConfig,
     clock: LogClock,
     waiting: Waiting,
+    history: History,
+    followers: Followers,
     snapshot: SnapshotState,
     /// Snapshots that arrived since the last `advance`, or while nobody leads. The core takes one at most.
     arrived: Vec<Arrived>,
@@ -119,9 +126,13 @@ impl Replica {
     ) -> Self {
         let clock = LogClock::new(map.log_time());
         let (soft, found) = (raft.soft_state(), raft.status().last.index);
+        let mut history = History::new(config.history_bytes / 4);
+        history.begin_at(map.applied().index.0);
         let mut replica = Self {
             raft,
             map,
+            history,
+            followers: Followers::default(),
             older: Older::new(sealed),
             waiting: Waiting::new(config.waiting_max),
             config,
@@ -168,7 +179,10 @@ impl Replica {
             }
             Input::Fault(fault) => self.fault = Some(fault),
             Input::Leave => self.leaving = Some(if self.raft.hand_over() { LEAVE_TICKS } else { 0 }),
-            Input::Stop => self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host),
+            Input::Stop => {
+                self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
+                self.refuse_followers(&Refusal::Stopping, host);
+            }
         }
     }
 
@@ -194,7 +208,8 @@ impl Replica {
         self.discard_late(host);
         self.maybe_snapshot(host);
         self.answer_reads(host);
-        Ok(if self.waiting.has_readable() { Advanced::Partly } else { Advanced::Wholly })
+        let has_more = self.waiting.has_readable() || self.followers.has_woken();
+        Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
     }
 
     /// The order is the protocol's: what may leave, what must be on disk, what is executed.
@@ -322,7 +337,9 @@ impl Replica {
         self.raft.tick();
         if self.raft.waits_in_vain() {
             self.waiting.fail_starting(&self.not_leader(), host);
+            self.refuse_followers(&self.not_leader(), host);
         }
+        self.followers.tick(self.map.applied().index.0);
         self.config.founding.iter_mut().for_each(Founding::tick);
         self.found_or_join(host);
         self.snapshot.tick();

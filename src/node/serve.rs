@@ -38,6 +38,7 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
         | Ask::Transact(_)
         | Ask::Read(_)
         | Ask::Stale(_)
+        | Ask::ReadAt { .. }
         | Ask::Status
         | Ask::Digest
         | Ask::Figures
@@ -113,7 +114,8 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::Page { .. }
             | Answer::Len { .. }
             | Answer::Part { .. }
-            | Answer::Selected { .. },
+            | Answer::Selected { .. }
+            | Answer::Followed(_),
         ) => true,
         Ok(
             Answer::Opened { .. }

@@ -267,6 +267,7 @@ fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
 
 fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> ReplicaConfig {
     ReplicaConfig {
+        history_bytes: 4_096,
         max_raft_state,
         log_follows_map: false,
         log_bytes_max: 1 << 20,

@@ -11,6 +11,9 @@ use crate::kv::{Fingerprint, Owner, SessionId};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
 
+/// Bytes of the questions of all reads that wait; one more gets [`Refusal::Busy`].
+const READ_BYTES_MAX: usize = 64 << 20;
+
 /// A read and where its answer goes.
 #[derive(Debug)]
 pub struct ReadWaiter {
@@ -68,6 +71,8 @@ pub struct Waiting {
     /// Reads that can be answered.
     readable: VecDeque<ReadWaiter>,
     reads: usize,
+    /// Bytes of their questions.
+    read_bytes: usize,
     max: usize,
 }
 
@@ -84,6 +89,7 @@ impl Waiting {
             starting: Vec::new(),
             readable: VecDeque::new(),
             reads: 0,
+            read_bytes: 0,
             max,
         }
     }
@@ -95,7 +101,7 @@ impl Waiting {
 
     /// Whether one more read would be too many. Writes that cannot be committed do not count: reads go on.
     pub fn is_full_of_reads(&self) -> bool {
-        self.reads >= self.max
+        self.reads >= self.max || self.read_bytes >= READ_BYTES_MAX
     }
 
     /// How many requests wait.
@@ -165,8 +171,13 @@ impl Waiting {
 
     /// A read waits for the next round.
     pub fn queue_read(&mut self, read: ReadWaiter) {
-        self.reads += 1;
+        self.count_in(&read);
         self.queued.push(read);
+    }
+
+    fn count_in(&mut self, read: &ReadWaiter) {
+        self.reads += 1;
+        self.read_bytes += read.query.memory();
     }
 
     /// Whether a round is wanted.
@@ -190,13 +201,13 @@ impl Waiting {
 
     /// A stale read: whatever this node has applied will do.
     pub fn read_as_it_is(&mut self, read: ReadWaiter) {
-        self.reads += 1;
+        self.count_in(&read);
         self.readable.push_back(read);
     }
 
     /// A stale read at a node that has not applied yet what it found on its disk at the start.
     pub fn read_what_was_found(&mut self, read: ReadWaiter) {
-        self.reads += 1;
+        self.count_in(&read);
         self.starting.push(read);
     }
 
@@ -228,6 +239,7 @@ impl Waiting {
     pub fn next_readable(&mut self) -> Option<ReadWaiter> {
         let read = self.readable.pop_front()?;
         self.reads -= 1;
+        self.read_bytes -= read.query.memory();
         Some(read)
     }
 
@@ -274,6 +286,7 @@ impl Waiting {
 
     fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, host: &mut impl Host) {
         self.reads -= reads.len();
+        self.read_bytes -= reads.iter().map(|read| read.query.memory()).sum::<usize>();
         reads.into_iter().for_each(|read| refuse(read.client, read.id, refusal, host));
     }
 }

@@ -16,7 +16,8 @@ use super::members::Members;
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Undone;
 use crate::kv::{
-    self, Outcome, Page, Reply, Scan, Select, Selected, SessionId, Transact, Transacted, Versioned, Write,
+    self, Follow, Followed, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId, Transact,
+    Transacted, Versioned, Write,
 };
 use crate::raft::wishes::{Wish, WishError};
 
@@ -103,11 +104,7 @@ impl Request {
     pub fn approximate_len(&self) -> usize {
         64 + match &self.body {
             Ask::Write(Write { command, .. }) => command.key().len() + command.value_len(),
-            Ask::Read(query) | Ask::Stale(query) => match query {
-                Query::Get { key } => key.len(),
-                Query::Scan(_) | Query::Len => 0,
-                Query::Select(select) => select.memory(),
-            },
+            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => query.memory(),
             Ask::Transact(Transact { transaction, .. }) => transaction.memory(),
             Ask::Open
             | Ask::Close { .. }
@@ -162,6 +159,13 @@ pub enum Ask {
     Wish(Wish),
     /// A transaction, executed once however often it is asked.
     Transact(Transact),
+    /// A read at any member that has applied so much. One that has not treats it as [`Ask::Read`].
+    ReadAt {
+        /// Everything up to here must be in the state that is read.
+        at_least: Index,
+        /// The question.
+        query: Query,
+    },
 }
 
 /// A question to the map.
@@ -179,6 +183,20 @@ pub enum Query {
     Len,
     /// Several keys, or a page, of one state and under conditions.
     Select(Select),
+    /// What has changed since an index.
+    Follow(Box<Follow>),
+}
+
+impl Prefixed for Query {
+    fn put_behind(&mut self, prefix: &[u8]) {
+        match self {
+            Self::Get { key } => key.put_behind(prefix),
+            Self::Scan(scan) => scan.put_behind(prefix),
+            Self::Len => {}
+            Self::Select(select) => select.put_behind(prefix),
+            Self::Follow(follow) => follow.put_behind(prefix),
+        }
+    }
 }
 
 impl Query {
@@ -189,6 +207,17 @@ impl Query {
             Self::Scan(scan) => scan.longest_key(),
             Self::Len => 0,
             Self::Select(select) => select.longest_key(),
+            Self::Follow(follow) => follow.longest_key(),
+        }
+    }
+
+    /// Bytes of memory that it holds, about.
+    pub fn memory(&self) -> usize {
+        match self {
+            Self::Get { key } => key.len(),
+            // Each has three keys at most.
+            Self::Scan(_) | Self::Follow(_) | Self::Len => 3 * self.longest_key(),
+            Self::Select(select) => select.memory(),
         }
     }
 }
@@ -291,6 +320,8 @@ pub enum Answer {
         /// What was found.
         selected: Selected,
     },
+    /// What has changed.
+    Followed(Box<Followed>),
 }
 
 impl Answer {
@@ -303,6 +334,7 @@ impl Answer {
             | Self::Len { index, .. }
             | Self::Transacted { index, .. }
             | Self::Selected { index, .. } => Some(*index),
+            Self::Followed(followed) => Some(Index(followed.index)),
             Self::Digest { applied, .. } => Some(*applied),
             Self::Opened { .. }
             | Self::Closed
@@ -402,7 +434,7 @@ pub struct NodeStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Figures {
-    /// Each counter by its name. They only grow; versions differ in which they have.
+    /// Each counter by its name. They only grow, but for those that end in `_now`; versions differ in which they have.
     #[serde(with = "named_numbers")]
     pub counters: BTreeMap<String, u64>,
 }

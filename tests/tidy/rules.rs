@@ -176,6 +176,8 @@ const PURE: &[&str] = &[
     "src/clerk/machine.rs",
     "src/clerk/machine",
     "src/clerk/servers.rs",
+    "src/clerk/following.rs",
+    "src/clerk/leasing.rs",
     "src/clerk/numbers.rs",
     "src/node/log_time.rs",
     "src/node/log_writer.rs",
@@ -292,7 +294,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/cli/stderr.rs",
         ],
     ),
-    (&["imbl", "smallvec"], &["src/kv"]),
+    (&["imbl", "smallvec"], &["src/kv", "src/clerk/following.rs"]),
     (&["indicatif"], &["src/cli/mapreduce"]),
     (
         &["clap", "clap_complete", "tracing_subscriber"],

@@ -67,8 +67,7 @@ impl Machine {
             return self.look_for_newer(server, id, answer);
         }
         if answer.index().is_some() {
-            self.seen = self.seen.max(index);
-            self.looked_in_vain = false;
+            self.told_of(id, index);
         }
         self.finish(id, Ending::Done(answer));
     }

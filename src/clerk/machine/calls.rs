@@ -17,7 +17,16 @@ pub(super) enum What {
         number: Option<Number>,
         change: Change,
     },
-    Read(Query),
+    Read {
+        query: Query,
+        begun: Duration,
+    },
+    /// At any member that has applied so much.
+    ReadAt {
+        query: Query,
+        at_least: Index,
+        first: First,
+    },
     Stale {
         query: Query,
         /// What this clerk had been told of when the read began: an answer from before it misses the clerk's
@@ -29,6 +38,21 @@ pub(super) enum What {
     Close(Option<SessionId>),
     /// About the cluster and not the map: it may be asked as often as one likes.
     About(Ask),
+}
+
+/// Who is asked first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum First {
+    Leader,
+    Nearest,
+}
+
+impl What {
+    /// How long a server may keep its answer back.
+    pub(super) fn wait(&self) -> Duration {
+        let Self::ReadAt { query: Query::Follow(follow), .. } = self else { return Duration::ZERO };
+        Duration::from_millis(follow.wait_ms.into())
+    }
 }
 
 /// What is done once under one number.
@@ -111,8 +135,10 @@ impl Call {
     /// Whether servers of 0.1.0 cannot read it.
     pub(super) fn is_new(&self) -> bool {
         match &self.what {
-            What::Write { change: Change::Transaction(_), .. } => true,
-            What::Read(query) | What::Stale { query, .. } => matches!(query, Query::Select(_)),
+            What::Write { change: Change::Transaction(_), .. } | What::ReadAt { .. } => true,
+            What::Read { query, .. } | What::Stale { query, .. } => {
+                matches!(query, Query::Select(_) | Query::Follow(_))
+            }
             What::Write { change: Change::Command(_), .. } | What::Close(_) | What::About(_) => false,
         }
     }

@@ -2,17 +2,26 @@
 
 use std::time::Duration;
 
-use super::calls::{Call, State, What};
+use super::calls::{Call, First, State, What};
 use super::{CallId, Ending, Machine, ServerId, Unreached};
 use crate::wire::client::Refusal;
 
 impl Machine {
-    /// The leader, as far as it is known. For a stale read whatever a node has applied is good enough, so the
-    /// one in this process is asked first, once.
+    /// The leader, as far as it is known. A read that any member may answer is asked nearby first, once.
     pub(super) fn server_for(&self, id: CallId) -> ServerId {
-        let first = |call: &Call| matches!(call.what, What::Stale { .. }) && call.attempts.is_empty();
-        let local = self.servers.local(self.now).filter(|_| self.calls.get(id).is_some_and(first));
-        local.unwrap_or(self.servers.current())
+        let first = self.calls.get(id).filter(|call| call.attempts.is_empty());
+        let near = first.and_then(|call| match call.what {
+            What::Stale { .. } => self.servers.local(self.now),
+            What::ReadAt { first: First::Nearest, .. } if call.setback.is_none() => {
+                self.servers.nearest(self.now)
+            }
+            What::ReadAt { .. }
+            | What::Read { .. }
+            | What::Write { .. }
+            | What::Close(_)
+            | What::About(_) => None,
+        });
+        near.unwrap_or(self.servers.current())
     }
 
     /// Turns to where the refusal points. `None`: ask there at once; otherwise after a pause.

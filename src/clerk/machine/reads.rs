@@ -1,16 +1,81 @@
+//! How new a read must be, and so who may answer it.
+//!
 //! A stale read finds what its clerk has written and read before, if any server that can be reached has it.
 
 use std::time::Duration;
 
-use super::calls::{Call, State, What};
+use raftmap_storage::types::Index;
+
+use super::calls::{Call, First, State, What};
 use super::{CallId, Ending, Machine, Output, ServerId};
-use crate::wire::client::Answer;
+use crate::kv::Through;
+use crate::wire::client::{Answer, Query};
 
 /// How long it looks for one, at most: an election takes less. Never more than half of the time that is left
 /// to the call.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
+/// How new the state must be that a read finds: [`Clerk::with_reads`](crate::Clerk::with_reads).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reads {
+    /// Linearizable: everything that was acknowledged before the read began. The leader answers, after a round of
+    /// heartbeats.
+    #[default]
+    Newest,
+    /// Nothing older than this clerk has written or read. The nearest member answers, unless it is behind that.
+    Own,
+    /// As `Own`, and everything that was acknowledged more than this long before the read began. A clerk reads as
+    /// by `Newest` when its latest such read is older.
+    Within(Duration),
+    /// Whatever a member has, also without a majority: as [`Clerk::get_stale`](crate::Clerk::get_stale).
+    Any,
+}
+
 impl Machine {
+    /// A read, until `deadline`.
+    pub fn read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
+        let is_within = |age| self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age);
+        let what = match (&query, reads) {
+            // A copy goes on from its own index. The leader is the first to know of a change.
+            (Query::Follow(follow), _) if follow.through != Through::Nothing => {
+                let first = if reads == Reads::Newest { First::Leader } else { First::Nearest };
+                What::ReadAt { at_least: Index(follow.after), query, first }
+            }
+            (_, Reads::Newest) => What::Read { query, begun: now },
+            (_, Reads::Within(age)) if !is_within(age) => What::Read { query, begun: now },
+            (_, Reads::Own | Reads::Within(_)) | (Query::Follow(_), Reads::Any) => {
+                What::ReadAt { query, at_least: self.seen, first: First::Nearest }
+            }
+            (_, Reads::Any) => What::Stale { query, seen: self.seen, behind: Vec::new() },
+        };
+        self.begin(now, deadline, what)
+    }
+
+    /// The newest state that an answer told of.
+    pub fn seen(&self) -> Index {
+        self.seen
+    }
+
+    /// Somebody else was told of this state.
+    pub fn saw(&mut self, index: Index) {
+        self.seen = self.seen.max(index);
+    }
+
+    /// The answer to a call tells of the state at `index`.
+    pub(super) fn told_of(&mut self, id: CallId, index: Index) {
+        self.saw(index);
+        self.looked_in_vain = false;
+        match self.calls.get(id).map(|call| &call.what) {
+            Some(What::Read { begun, .. }) => self.confirmed = self.confirmed.max(Some(*begun)),
+            // Only a confirmed leader answers from before what was asked for: that index was of another log.
+            Some(What::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
+                self.seen = index
+            }
+            Some(_) | None => {}
+        }
+    }
+
     /// The server has not applied all that this clerk was told of. Another one may have; if none has in time,
     /// the newest of the older answers counts: who survives the loss of a majority stays readable.
     pub(super) fn look_for_newer(&mut self, server: ServerId, id: CallId, older: Answer) {

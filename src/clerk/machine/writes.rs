@@ -64,7 +64,7 @@ impl Machine {
                 }
             }
             What::Close(_) => self.closed(id),
-            What::Read(_) | What::Stale { .. } | What::About(_) => {
+            What::Read { .. } | What::ReadAt { .. } | What::Stale { .. } | What::About(_) => {
                 self.finish(id, Ending::NotDone(Refusal::SessionExpired))
             }
         }

@@ -43,7 +43,7 @@ fn a_clerk_finds_its_cluster_when_all_its_servers_are_gone() {
     learn(&mut machine, 1_000, A, members(7, &[2, 3]));
     assert_eq!(machine.wake_at(), Some(ms(31_000)));
     machine.link_down(ms(2_000), A);
-    machine.read(ms(2_000), ms(9_000), Query::Len, false);
+    machine.read(ms(2_000), ms(9_000), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
     assert_eq!(machine.address(B), Some(&address(2).into()));
 }
@@ -73,7 +73,7 @@ fn a_server_that_does_not_know_the_question_stays_in_use() {
         machine.tick(ms(at));
     }
     assert_eq!(machine.outputs(), vec![]);
-    machine.read(ms(9_000), ms(10_000), Query::Len, false);
+    machine.read(ms(9_000), ms(10_000), Query::Len, Reads::Newest);
     sent(&mut machine, A);
 }
 

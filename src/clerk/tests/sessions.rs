@@ -96,7 +96,7 @@ fn however_many_sessions_come_late_one_is_kept() {
 fn a_leader_that_answers_others_is_given_time_to_open() {
     let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
     machine.write(ms(0), ms(20_000), put("first"));
-    machine.read(ms(0), ms(20_000), Query::Len, false);
+    machine.read(ms(0), ms(20_000), Query::Len, Reads::Newest);
     machine.outputs();
     machine.link_up(ms(1), A);
     let requests = machine.outputs();

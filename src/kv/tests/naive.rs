@@ -50,8 +50,18 @@ impl Model {
         self.time = self.time.max(proposal.at.0);
         let (now, ttl) = (self.time, limits.session_ttl_ms);
         self.sessions.retain(|_, session| now < session.last_used.saturating_add(ttl));
-        self.pairs.retain(|key, _| self.ends.get(key).is_none_or(|end| *end > now));
-        self.ends.retain(|_, end| *end > now);
+        let most = match &proposal.request {
+            Request::Tick => 1_024,
+            Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
+            Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => 1,
+        };
+        let over = self.ends.iter().filter(|(_, end)| **end <= now);
+        let mut over: Vec<_> = over.map(|(key, end)| (*end, key.clone())).collect();
+        over.sort();
+        for (_, key) in over.into_iter().take(most) {
+            self.pairs.remove(&key);
+            self.ends.remove(&key);
+        }
         match &proposal.request {
             Request::Tick => Outcome::Ticked,
             Request::Open { .. } if self.sessions.len() as u32 == limits.sessions => Outcome::TableFull,
@@ -224,6 +234,7 @@ fn transact(
                 let_live(key, life_ms);
                 (key.to_vec(), value.to_vec())
             }
+            Step::Replace { key, value } => (key.to_vec(), value.to_vec()),
             Step::Append { key, value: tail } => (key.to_vec(), [value(key), tail.to_vec()].concat()),
             Step::Insert { prefix, value, life_ms } => {
                 let key = [&prefix[..], format!("{version:016x}{step:03x}").as_bytes()].concat();

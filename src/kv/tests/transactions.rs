@@ -234,18 +234,21 @@ fn reads_of_one_state_keep_to_their_conditions_and_bounds() {
     log.once(put("a", "x"));
     let keys = |keys: &[&str]| Wanted::Keys(keys.iter().map(|key| WantedKey(bytes(key))).collect());
     let select = |condition, wanted| Select { conditions: vec![condition], wanted };
-    let found = log.map.select(&select(Condition::at("a", 2), keys(&["b", "a"])));
+    let found = log.map.select(&select(Condition::at("a", 2), keys(&["b", "a"])), LogTime(0));
     assert_eq!(found, Selected::Values(vec![None, log.map.get(b"a")]));
-    assert_eq!(log.map.select(&select(Condition::at("a", 1), keys(&["a"]))), Selected::Unmet);
+    assert_eq!(log.map.select(&select(Condition::at("a", 1), keys(&["a"])), LogTime(0)), Selected::Unmet);
     let page = log.map.scan(&Scan::prefix("a"));
     assert_eq!(
-        log.map.select(&select(Condition::present("a"), Wanted::Page(Scan::prefix("a")))),
+        log.map.select(&select(Condition::present("a"), Wanted::Page(Scan::prefix("a"))), LogTime(0)),
         Selected::Page(page)
     );
     log.once(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
     let long = |times| keys(&vec!["long"; times]);
-    assert!(matches!(log.map.select(&select(Condition::present("a"), long(2))), Selected::Values(_)));
-    assert_eq!(log.map.select(&select(Condition::present("a"), long(3))), Selected::TooLong);
+    assert!(matches!(
+        log.map.select(&select(Condition::present("a"), long(2)), LogTime(0)),
+        Selected::Values(_)
+    ));
+    assert_eq!(log.map.select(&select(Condition::present("a"), long(3)), LogTime(0)), Selected::TooLong);
 }
 
 #[test]

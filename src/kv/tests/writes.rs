@@ -93,10 +93,10 @@ fn an_entry_does_what_its_proposal_does() {
             Request::Write { owner: ALICE, write: Write { session, sequence, acked_below: 1, command } };
         let expected = one.apply(sequence, request.clone());
         let next = other.next();
-        assert_eq!(other.map.apply_bytes(next, &encoded(sequence, request)), Ok(expected));
+        assert_eq!(other.map.apply_bytes(next, &encoded(sequence, request), |_, _| {}), Ok(expected));
     }
     assert_eq!(one.map.digest(), other.map.digest());
     let next = other.next();
-    assert!(other.map.apply_bytes(next, &[1, 9]).is_err());
+    assert!(other.map.apply_bytes(next, &[1, 9], |_, _| {}).is_err());
     assert_eq!(one.map.digest(), other.map.digest(), "a refused entry has changed something");
 }

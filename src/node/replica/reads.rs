@@ -1,6 +1,9 @@
 //! Reads: confirmed in rounds that they share, and answered a few at a time.
 
-use super::{Host, Replica};
+use raftmap_storage::types::Index;
+
+use super::{Asker, Host, Replica};
+use crate::kv::{PAGE_BYTES, Through};
 use crate::node::waiting::ReadWaiter;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
@@ -8,7 +11,7 @@ use crate::wire::client::{Answer, Query, Refusal, Response};
 /// Cost of the reads that are answered in one go. A read of a value or of the length costs 1.
 const READS_AT_ONCE: usize = 256;
 /// Cost of a read of a page, which has up to a mebibyte.
-const PAGE_COST: usize = 64;
+pub(super) const PAGE_COST: usize = 64;
 
 impl Replica {
     pub(super) fn queue_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
@@ -20,6 +23,31 @@ impl Replica {
             return self.waiting.queue_read(read);
         };
         host.reply(read.client, Response { id: read.id, body: Err(refusal) });
+    }
+
+    /// Any member answers that has applied `at_least`. One that has not points to the leader, which is quicker than
+    /// to wait for its word; and the leader confirms the read, so that an older answer means another log.
+    pub(super) fn read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl Host) {
+        let (applied, asker) = (self.map.applied().index, Asker { client: read.client, id: read.id });
+        let is_led = self.soft.leader.is_some() && !self.raft.waits_in_vain();
+        let may_catch_up = self.soft.role == RoleKind::Follower;
+        match read.query {
+            // Silence from a member that is cut off would pass for "nothing has changed".
+            Query::Follow(_) if !is_led => self.queue_read(read, host),
+            Query::Follow(follow)
+                if may_catch_up
+                    && applied.0 < follow.after
+                    && follow.through == Through::All
+                    && follow.wait_ms > 0 =>
+            {
+                self.follow_later(asker, follow, host);
+            }
+            _ if applied < at_least.max(self.found) || !self.raft.has_begun() => self.queue_read(read, host),
+            _ if self.waiting.is_full_of_reads() => {
+                host.reply(asker.client, Response { id: asker.id, body: Err(Refusal::Busy) })
+            }
+            _ => self.waiting.read_as_it_is(read),
+        }
     }
 
     /// Every read that arrived since the last round shares the next one.
@@ -45,23 +73,34 @@ impl Replica {
         while cost < READS_AT_ONCE
             && let Some(read) = self.waiting.next_readable()
         {
-            cost += match read.query {
-                Query::Get { .. } | Query::Len => 1,
-                Query::Scan(_) => PAGE_COST,
-                Query::Select(ref select) => PAGE_COST + select.cost(),
-            };
-            let body = Ok(self.answer(&read.query));
-            host.reply(read.client, Response { id: read.id, body });
+            cost += self.answer(read, host);
+        }
+        // A share of their own, so that neither kind starves the other.
+        let mut cost = 0;
+        while cost < READS_AT_ONCE
+            && let Some(parked) = self.followers.next_woken()
+        {
+            cost += self.answer_woken(parked, host);
         }
     }
 
-    fn answer(&self, query: &Query) -> Answer {
+    /// Returns what the answer has cost.
+    fn answer(&mut self, ReadWaiter { client, id, query }: ReadWaiter, host: &mut impl Host) -> usize {
         let index = self.map.applied().index;
-        match query {
-            Query::Get { key } => Answer::Got { index, found: self.map.get(key) },
-            Query::Scan(scan) => Answer::Page { index, page: self.map.scan(scan) },
-            Query::Len => Answer::Len { index, pairs: self.map.len() as u64 },
-            Query::Select(select) => Answer::Selected { index, selected: self.map.select(select) },
-        }
+        let (cost, answer) = match query {
+            Query::Get { key } => (1, Answer::Got { index, found: self.map.get(&key) }),
+            Query::Scan(scan) => (PAGE_COST, Answer::Page { index, page: self.map.scan(&scan) }),
+            Query::Len => (1, Answer::Len { index, pairs: self.map.len() as u64 }),
+            Query::Select(select) => {
+                let leads = self.soft.role == RoleKind::Leader;
+                let selected =
+                    self.map.select(&select, if leads { self.clock.latest() } else { self.map.log_time() });
+                let pages = selected.bytes() * PAGE_COST / PAGE_BYTES as usize;
+                (1 + select.cost() + pages, Answer::Selected { index, selected })
+            }
+            Query::Follow(follow) => return self.follow(Asker { client, id }, follow, host),
+        };
+        host.reply(client, Response { id, body: Ok(answer) });
+        cost
     }
 }

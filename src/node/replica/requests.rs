@@ -37,11 +37,16 @@ impl Replica {
                 }
                 kv::Request::Transact { owner, transact }
             }
-            Ask::Read(query) | Ask::Stale(query) if query.longest_key() > KEY_BYTES_MAX as usize => {
+            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. }
+                if query.longest_key() > KEY_BYTES_MAX as usize =>
+            {
                 let what = format!("a key of more than {KEY_BYTES_MAX} bytes");
                 return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
             }
             Ask::Read(query) => return self.queue_read(ReadWaiter { client, id, query }, host),
+            Ask::ReadAt { at_least, query } => {
+                return self.read_at(at_least, ReadWaiter { client, id, query }, host);
+            }
             // It would answer that there is nothing.
             Ask::Stale(_) | Ask::Image { .. } if !self.raft.has_begun() => {
                 return host.reply(client, Response { id, body: Err(self.not_leader()) });

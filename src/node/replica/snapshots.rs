@@ -240,6 +240,8 @@ impl Replica {
         let Some(arrived) = found.map(|at| self.arrived.swap_remove(at)) else {
             return Err(Fault::Log(format!("snapshot {} was accepted but never arrived", snapshot.position)));
         };
+        self.followers.wake_all(self.map.applied().index.0);
+        self.history.begin_at(snapshot.position.index.0);
         let old = std::mem::replace(&mut self.map, arrived.map);
         host.start(Job::Discard { map: old });
         self.snapshot.latest = Some(snapshot);

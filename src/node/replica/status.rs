@@ -33,7 +33,12 @@ impl Replica {
 
     /// What this node has counted. A new counter of the replica's is a line here; others have their lists.
     pub(super) fn figures(&self, host: &impl Host) -> Figures {
-        let own = [("raft_regressions", self.regressions.0)];
+        let own = [
+            ("raft_regressions", self.regressions.0),
+            ("map_followers_now", self.followers.len() as u64),
+            ("map_lives_now", self.map.lives_len() as u64),
+            ("map_history_since", self.history.since()),
+        ];
         let own = own.into_iter().chain(self.stages.named());
         own.chain(self.log_counters.named()).chain(host.counters()).collect()
     }

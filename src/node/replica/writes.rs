@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Entry, Position};
 
 use super::{ClientId, Host, Replica};
-use crate::kv::{self, Proposal};
+use crate::kv::{self, LogTime, Proposal};
 use crate::node::fault::Fault;
 use crate::raft::entry::{self, Kind};
 use crate::raft::{ProposeError, RoleKind};
@@ -19,6 +19,9 @@ const PAYLOAD_ROOM: usize = 64;
 const EXPIRY_PAUSE_TICKS: u32 = 100;
 /// The same while there are keys that go by themselves.
 const ENDS_PAUSE_TICKS: u32 = 10;
+/// Log time that passes without an entry while there are such keys. The next leader goes on from the last entry, so
+/// a change of leader makes a life this much longer.
+const UNWRITTEN_MS_MAX: u64 = 5_000;
 
 impl Replica {
     pub(super) fn propose(
@@ -95,7 +98,11 @@ impl Replica {
             return;
         }
         let (now_logged, end) = (self.clock.stamp(now), self.map.next_end());
-        let due = [end, self.map.next_expiry()].into_iter().flatten().min();
+        let noted = end.map(|_| LogTime(self.map.log_time().0.saturating_add(UNWRITTEN_MS_MAX)));
+        let due = [end, noted, self.map.next_expiry()].into_iter().flatten().min();
+        if end.is_some() {
+            self.expiring = self.expiring.min(ENDS_PAUSE_TICKS);
+        }
         if self.expiring > 0 || due.is_none_or(|due| due > now_logged) {
             return;
         }
@@ -153,7 +160,10 @@ impl Replica {
             }
             Kind::Command => {
                 let body = entry.payload.get(1..).unwrap_or_default();
-                let outcome = self.map.apply_bytes(position, body);
+                let outcome = self.map.apply_bytes(position, body, |key, effect| {
+                    self.history.note(position.index.0, key, effect);
+                    self.followers.changed(position.index.0, key);
+                });
                 let body = answer_to(outcome.map_err(|error| undecodable(error.to_string()))?);
                 let askers = self.waiting.take_write(position, host);
                 answers.extend(askers.map(|(client, id)| (client, Response { id, body: body.clone() })));

@@ -111,7 +111,7 @@ fn proposal(bytes: &[u8]) {
     // The map reads entries in its own way.
     let (mut map, first) = (StateMachine::new(limits), Position::new(1, 1));
     let expected = decode(bytes).map(|proposal| map.clone().apply(first, proposal));
-    assert_eq!(map.apply_bytes(first, bytes), expected);
+    assert_eq!(map.apply_bytes(first, bytes, |_, _| {}), expected);
 }
 
 /// A message with any numbers in it. Its entries stand one behind the other: their places are not sent.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId};
+use raftmap::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId};
 use raftmap::kv::{Command, Owner, Reply};
 use raftmap::wire::client::{Answer, Ask, Query, Request, Response, decode_request, encode_request};
 
@@ -90,7 +90,7 @@ impl World {
         let name = Bytes::from(key.clone());
         let deadline = now + load.deadline;
         let (what, call) = if client.dice.permille(load.reads) {
-            (What::Read, client.machine.read(now, deadline, Query::Get { key: name }, false))
+            (What::Read, client.machine.read(now, deadline, Query::Get { key: name }, Reads::Newest))
         } else {
             let version = self.versions.get(&key).copied().unwrap_or(0);
             let (what, command) = draw_write(client, is_log, name, token, version, load.filler);
@@ -106,7 +106,7 @@ impl World {
         let machine = &mut self.clients[at].machine;
         let call = match command(name.clone(), &what) {
             Some(command) => machine.write(now, deadline, command),
-            None => machine.read(now, deadline, Query::Get { key: name }, false),
+            None => machine.read(now, deadline, Query::Get { key: name }, Reads::Newest),
         };
         self.called(at, call, key.to_owned(), what);
         self.history.len() - 1

@@ -374,6 +374,7 @@ fn draw_sizes(dice: &mut Dice, max_raft_state: Option<u64>, limits: &Limits, seg
         inflight_bytes: dice.pick(&[20_000, 200_000]),
         uncommitted_bytes: dice.pick(&[20_000, 200_000]),
         waiting: dice.between(1, 64) as usize,
+        history_bytes: usual.history_bytes,
     }
 }
 

@@ -1,0 +1,156 @@
+//! A copy of some keys that a task keeps up to date.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_core::Stream;
+use tokio::sync::mpsc;
+
+use super::following::{Mirror, Update, View};
+use super::watch::{Task, WAIT_MS};
+use super::{Clerk, Reads, awake};
+use crate::error::{Error, Result};
+use crate::kv::{Follow, Followed, Keys};
+
+/// How often the first copy is begun anew, where more changes between two pages than members remember.
+const SETBACKS_MAX: u32 = 3;
+/// Between two questions whether the log has come to an index.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// A copy of some keys that stays up to date until it is dropped: [`Clerk::follow`]. It never fails for being late.
+#[derive(Debug)]
+pub struct Follower {
+    clerk: Clerk,
+    state: Arc<State>,
+    /// Says that there may be an update, or why there will be none.
+    news: mpsc::Receiver<Result<()>>,
+    _task: Task,
+}
+
+/// The copy, and when a member last confirmed it.
+#[derive(Debug)]
+struct State(Mutex<(Mirror, Duration)>);
+
+impl State {
+    fn lock(&self) -> MutexGuard<'_, (Mirror, Duration)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn mirror<T>(&self, look: impl FnOnce(&mut Mirror) -> T) -> T {
+        look(&mut self.lock().0)
+    }
+
+    fn take(&self, asked: &Follow, followed: Followed) {
+        let (mirror, confirmed) = &mut *self.lock();
+        mirror.take(asked, followed);
+        if !mirror.is_loading() {
+            *confirmed = awake::now();
+        }
+    }
+
+    /// One question that waits for nothing.
+    async fn step(&self, clerk: &Clerk) -> Result<()> {
+        let asked = self.mirror(|mirror| mirror.question(0));
+        self.take(&asked, clerk.ask_follow(asked.clone()).await?);
+        Ok(())
+    }
+
+    async fn keep_up(self: Arc<Self>, clerk: Clerk, news: mpsc::Sender<Result<()>>) {
+        loop {
+            let asked = self.mirror(|mirror| mirror.question(WAIT_MS));
+            match clerk.keep_asking(&asked).await {
+                Ok(followed) => self.take(&asked, followed),
+                Err(error) => return drop(news.send(Err(error)).await),
+            }
+            let _told_already = news.try_send(Ok(()));
+        }
+    }
+}
+
+impl Clerk {
+    /// A copy of `keys` in this process that stays up to date. It is whole when this returns, and as new as a
+    /// [`get`](Self::get) would find.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let mut config = map.follow(raftmap::Keys::prefix("config/")).await?;
+    /// map.put("config/level", "debug").await?;
+    /// assert_eq!(config.changed().await?.changes[0].key, "config/level");
+    /// assert_eq!(config.view().get("config/level").ok_or("absent")?.value, "debug");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`watch`](Self::watch); the deadline is for each page. [`Error::Busy`]: the map changes faster than it is
+    /// loaded.
+    pub async fn follow(&self, keys: Keys) -> Result<Follower> {
+        let state = Arc::new(State(Mutex::new((Mirror::new(keys), awake::now()))));
+        while state.mirror(|mirror| mirror.is_loading()) {
+            if state.mirror(|mirror| mirror.setbacks()) >= SETBACKS_MAX {
+                return Err(Error::Busy("the map changes faster than these keys are loaded: follow fewer"));
+            }
+            state.step(self).await?;
+        }
+        let (sender, news) = mpsc::channel(1);
+        let task = tokio::spawn(state.clone().keep_up(self.clone(), sender));
+        Ok(Follower { clerk: self.with_reads(Reads::Newest), state, news, _task: Task(task) })
+    }
+}
+
+impl Follower {
+    /// All followed keys as one entry of the log has left them. Asks nobody.
+    pub fn view(&self) -> View {
+        self.state.mirror(|mirror| mirror.view().clone())
+    }
+
+    /// Waits for a difference to what this call returned last, or to the first copy. The future may be dropped at any
+    /// time, and nothing is lost.
+    ///
+    /// # Errors
+    /// As [`Watch::next`](crate::Watch::next).
+    pub async fn changed(&mut self) -> Result<Update> {
+        let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
+        next.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// Returns once the view has everything up to `index`, such as the version of one's own write.
+    ///
+    /// # Errors
+    /// As [`Clerk::get`]; [`Error::NoAnswer`] also where the log does not come that far until the deadline.
+    pub async fn reached(&self, index: u64) -> Result<()> {
+        let catch_up = async {
+            while self.view().index() < index {
+                self.state.step(&self.clerk).await?;
+                if self.view().index() < index {
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+            Ok(())
+        };
+        let deadline = self.clerk.deadline;
+        tokio::time::timeout(deadline, catch_up).await.unwrap_or(Err(Error::NoAnswer { deadline }))
+    }
+
+    /// How long ago a member that had a leader confirmed the view: up to five seconds while all is well.
+    pub fn age(&self) -> Duration {
+        awake::now().saturating_sub(self.state.lock().1)
+    }
+}
+
+/// What [`Follower::changed`] returns. Ends behind its first error.
+impl Stream for Follower {
+    type Item = Result<Update>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(update) = self.state.mirror(Mirror::update) {
+                return Poll::Ready(Some(Ok(update)));
+            }
+            let Some(news) = ready!(self.news.poll_recv(context)) else { return Poll::Ready(None) };
+            news?;
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Calls that read, and how new the state must be that they find.
+
+use raftmap_storage::types::Index;
+
+use super::{Clerk, Reads, copy, too_large, unexpected};
+use crate::error::Result;
+use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, Versioned};
+use crate::wire::client::{Answer, Query};
+
+impl Clerk {
+    /// The same clerk, whose `get`, `get_many`, `scan`, `len`, `follow` and `watch` any member may answer.
+    /// [`transact`](Self::transact) and locks read the newest state all the same.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let nearby = map.with_reads(raftmap::Reads::Own);
+    /// nearby.put("color", "green").await?;
+    /// assert!(nearby.get("color").await?.is_some()); // without a round of heartbeats
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_reads(&self, reads: Reads) -> Self {
+        Self { reads, ..self.clone() }
+    }
+
+    /// The highest index of any answer to this clerk and its clones. Pass it on, say in a cookie: a clerk elsewhere
+    /// that [`saw`](Self::saw) it reads nothing older.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let elsewhere = map.clerk();
+    /// let version = map.put("cart", "tea").await?;
+    /// elsewhere.saw(map.seen());
+    /// assert!(elsewhere.seen() >= version);
+    /// # Ok(()) }
+    /// ```
+    pub fn seen(&self) -> u64 {
+        self.shared.act(|state, _| state.machine.seen().0)
+    }
+
+    /// From now on [`Reads::Own`] finds nothing older than `index`, which another clerk has [`seen`](Self::seen).
+    pub fn saw(&self, index: u64) {
+        self.shared.act(|state, _| state.machine.saw(Index(index)));
+    }
+
+    /// The value of `key` and its version, `None` where it is absent. Linearizable: a majority has confirmed
+    /// the leader after this call began. [`with_reads`](Self::with_reads) chooses less.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let version = map.put("color", "green").await?;
+    /// let found = map.get("color").await?.ok_or("absent")?;
+    /// assert_eq!((found.version, &found.value[..]), (version, &b"green"[..]));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// No server answered before the deadline, or all of them refused.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
+        Ok(self.get_with_index(key).await?.1)
+    }
+
+    /// As [`get`](Self::get), with the log index of the state that was read: everything up to there is in it.
+    /// A key that is found has a version at or below it.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let version = map.put("color", "green").await?;
+    /// let (index, found) = map.get_with_index("shape").await?;
+    /// assert!(found.is_none() && index >= version); // absent, in a state that has the color
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn get_with_index(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)> {
+        match self.read(Query::Get { key: copy(key) }, self.reads).await? {
+            Answer::Got { index, found } => Ok((index.0, found)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// As [`get`](Self::get), but the value may be out of date: it comes from the node in this process, or
+    /// from the one that this clerk is connected to, as that has applied it.
+    ///
+    /// It is no older than what this clerk and its clones have written and read: a node that has not applied
+    /// all of that yet is passed over for another one. Where none is found that has, within half of the
+    /// deadline and at most a second, the older value is returned, so that a node which has lost its majority
+    /// for good stays readable.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// // For a page that may show the banner of a moment ago.
+    /// let banner = map.get_stale("banner").await?;
+    /// assert!(banner.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// No server answered before the deadline.
+    pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
+        self.read(Query::Get { key: copy(key) }, Reads::Any).await.and_then(got)
+    }
+
+    /// A page of pairs in key order. Each page is linearizable by itself; [`Scan::next`] is for the one
+    /// behind it.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.put("user/ada", "1").await?;
+    /// map.put("user/bob", "2").await?;
+    /// let (mut keys, mut rest) = (Vec::new(), Some(raftmap::Scan::prefix("user/")));
+    /// while let Some(scan) = rest {
+    ///     let page = map.scan(scan.clone()).await?;
+    ///     rest = scan.next(&page);
+    ///     keys.extend(page.pairs.into_iter().map(|pair| pair.key));
+    /// }
+    /// assert_eq!(keys, ["user/ada", "user/bob"]);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn scan(&self, scan: Scan) -> Result<Page> {
+        match self.read(Query::Scan(scan), self.reads).await? {
+            Answer::Page { page, .. } => Ok(page),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The number of pairs. [`within`](Self::within) a prefix they are read and counted, page by page.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.put("color", "green").await?;
+    /// assert_eq!(map.len().await?, 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn len(&self) -> Result<u64> {
+        if !self.prefix.is_empty() {
+            return self.count().await;
+        }
+        match self.read(Query::Len, self.reads).await? {
+            Answer::Len { pairs, .. } => Ok(pairs),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// An index up to which everything that was acknowledged before this call has been committed.
+    pub(crate) async fn read_index(&self) -> Result<u64> {
+        self.index(Reads::Newest).await
+    }
+
+    /// The index of a state that is as new as `reads` says.
+    pub(super) async fn index(&self, reads: Reads) -> Result<u64> {
+        match self.read(Query::Len, reads).await? {
+            Answer::Len { index, .. } => Ok(index.0),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn read(&self, mut query: Query, reads: Reads) -> Result<Answer> {
+        query.put_behind(&self.prefix);
+        let longest = query.longest_key();
+        if longest > KEY_BYTES_MAX as usize {
+            let limit = KEY_BYTES_MAX;
+            return Err(too_large(&LimitError::KeyTooLong { length: longest as u64, limit }));
+        }
+        let mut answer =
+            self.call(|machine, now, deadline| machine.read(now, deadline, query, reads)).await?;
+        self.strip_prefix(&mut answer);
+        Ok(answer)
+    }
+}
+
+fn got(answer: Answer) -> Result<Option<Versioned>> {
+    match answer {
+        Answer::Got { found, .. } => Ok(found),
+        other => Err(unexpected(&other)),
+    }
+}

@@ -1,0 +1,132 @@
+//! Each change of some keys, in order: a task asks what has changed, again and again.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_core::Stream;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::following::{Cursor, Event};
+use super::{Clerk, unexpected};
+use crate::error::{Error, Result};
+use crate::kv::{Follow, Followed, Keys};
+use crate::wire::client::{Answer, Query};
+
+/// How long a member may wait for a change before it says that there was none.
+pub(super) const WAIT_MS: u32 = 5_000;
+/// How much longer a question is given: a silent member is left, and the next one waits as long again.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Between a question that failed and the next one.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Answers that wait for a slow reader, of 2 MiB at most each. Then the members' history is its buffer.
+const AHEAD: usize = 8;
+
+/// Every change of some keys, in the order of the log: [`Clerk::watch`]. Dropping it ends it.
+#[derive(Debug)]
+pub struct Watch {
+    events: std::vec::IntoIter<Event>,
+    answers: mpsc::Receiver<Result<Vec<Event>>>,
+    _task: Task,
+}
+
+/// Ends when it is dropped.
+#[derive(Debug)]
+pub(super) struct Task(pub(super) JoinHandle<()>);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Clerk {
+    /// Every entry that changes `keys` behind the index `after`, or from now on: in order, none twice, across lost
+    /// connections, leaders and members. Where some are not to be had any more, [`Event::Gap`] says so.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// use raftmap::{Event, Keys};
+    ///
+    /// let mut orders = map.watch(Keys::prefix("order/"), None).await?;
+    /// let version = map.put("order/1", "tea").await?;
+    /// let Event::Changes { index, changes } = orders.next().await? else { panic!("a gap") };
+    /// assert_eq!((index, &changes[0].key[..]), (version, &b"order/1"[..]));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get). [`Error::Unsupported`]: the member that was asked is too old.
+    pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
+        let now = self.index(self.reads).await?;
+        let mut cursor = Cursor { keys, after: after.unwrap_or(now) };
+        let events = cursor.take(self.ask_follow(cursor.question(0)).await?).into_iter();
+        let (sender, answers) = mpsc::channel(AHEAD);
+        let clerk = self.clone();
+        let task = tokio::spawn(async move {
+            loop {
+                let followed = clerk.keep_asking(&cursor.question(WAIT_MS)).await;
+                let events = followed.map(|followed| cursor.take(followed));
+                let (is_last, is_empty) = (events.is_err(), events.as_ref().is_ok_and(Vec::is_empty));
+                if !is_empty && sender.send(events).await.is_err() || is_last {
+                    return;
+                }
+            }
+        });
+        Ok(Watch { events, answers, _task: Task(task) })
+    }
+
+    pub(super) async fn ask_follow(&self, follow: Follow) -> Result<Followed> {
+        match self.read(Query::Follow(Box::new(follow)), self.reads).await? {
+            Answer::Followed(followed) => Ok(*followed),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks until there is an answer, or never will be.
+    pub(super) async fn keep_asking(&self, follow: &Follow) -> Result<Followed> {
+        let patient = self.with_deadline(Duration::from_millis(follow.wait_ms.into()) + PATIENCE);
+        loop {
+            match patient.ask_follow(follow.clone()).await {
+                Err(error) if !self.is_final(&error) => {
+                    tracing::debug!(%error, "nobody could say what has changed")
+                }
+                ended => return ended,
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    fn is_final(&self, error: &Error) -> bool {
+        matches!(error, Error::RuntimeEnded | Error::Protocol(_) | Error::TooLarge(_) | Error::Unsupported(_))
+            || self.shared.has_nobody()
+    }
+}
+
+impl Watch {
+    /// Waits for the next event, as long as it takes. The future may be dropped at any time, and nothing is lost.
+    ///
+    /// # Errors
+    /// Nobody can be asked any more: the clerk's only node or its runtime has ended. An outage is no error.
+    pub async fn next(&mut self) -> Result<Event> {
+        let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
+        next.await.unwrap_or(Err(Error::Stopped))
+    }
+}
+
+/// Ends behind its first error.
+impl Stream for Watch {
+    type Item = Result<Event>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(event) = self.events.next() {
+                return Poll::Ready(Some(Ok(event)));
+            }
+            let Some(events) = ready!(self.answers.poll_recv(context)) else { return Poll::Ready(None) };
+            self.events = events?.into_iter();
+        }
+    }
+}

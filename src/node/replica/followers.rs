@@ -1,0 +1,133 @@
+//! Questions that wait for a change of their keys. Between two questions a follower costs a member nothing.
+//!
+//! They lie by what their keys begin with. A write looks up its own prefixes of the lengths in use, and where nobody
+//! waits there are none.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::{Asker, ClientId};
+use crate::kv::Follow;
+
+/// Prefixes are cut here, so that a write looks up no more than so many.
+const PREFIX_BYTES: usize = 64;
+/// Questions of one connection that wait at once; one more is answered `Busy`.
+const OF_ONE_MAX: usize = 16_384;
+/// Bytes of all questions that wait; one more is answered `Busy`.
+const BYTES_MAX: usize = 64 << 20;
+/// What a question takes beside its keys.
+const QUESTION_BYTES: usize = 512;
+
+/// The tick at which a question has waited long enough, and its number.
+type Ticket = (u64, u64);
+
+/// A question that has waited.
+#[derive(Debug)]
+pub(super) struct Parked {
+    pub(super) asker: Asker,
+    pub(super) follow: Box<Follow>,
+    /// Its keys have not changed up to here. History may have let go of that stretch meanwhile.
+    pub(super) quiet_until: u64,
+}
+
+/// See the module's description.
+#[derive(Debug, Default)]
+pub(super) struct Followers {
+    parked: BTreeMap<Ticket, Parked>,
+    /// By the length of a prefix, and by the prefix.
+    prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<Ticket>>>,
+    /// To be answered.
+    woken: VecDeque<Parked>,
+    /// Of both: how many each connection has, and their bytes.
+    of_each: BTreeMap<ClientId, usize>,
+    bytes: usize,
+    ticks: u64,
+    numbered: u64,
+}
+
+impl Followers {
+    pub(super) fn len(&self) -> usize {
+        self.parked.len() + self.woken.len()
+    }
+
+    /// Lets a question wait for `ticks` at most. `false`: there is no room for it.
+    pub(super) fn park(&mut self, asker: Asker, follow: Box<Follow>, ticks: u32) -> bool {
+        let is_greedy = self.of_each.get(&asker.client).is_some_and(|count| *count >= OF_ONE_MAX);
+        if is_greedy || self.bytes + bytes(&follow) > BYTES_MAX {
+            return false;
+        }
+        *self.of_each.entry(asker.client).or_default() += 1;
+        self.bytes += bytes(&follow);
+        self.numbered += 1;
+        let (ticket, prefix) = ((self.ticks + u64::from(ticks), self.numbered), prefix(&follow));
+        self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(ticket);
+        self.parked.insert(ticket, Parked { asker, quiet_until: follow.after, follow });
+        true
+    }
+
+    /// The entry at `index` has changed `key`.
+    pub(super) fn changed(&mut self, index: u64, key: &[u8]) {
+        if self.parked.is_empty() {
+            return;
+        }
+        let near = self.prefixes.iter().filter_map(|(length, prefixes)| prefixes.get(key.get(..*length)?));
+        let is_news = |parked: &Parked| parked.follow.after < index && parked.follow.keys.contains(key);
+        let concerned = near.flatten().filter(|ticket| self.parked.get(ticket).is_some_and(is_news));
+        for ticket in concerned.copied().collect::<Vec<_>>() {
+            self.wake(ticket, index - 1);
+        }
+    }
+
+    /// Wakes those that have waited long enough. The map has applied everything up to `applied`.
+    pub(super) fn tick(&mut self, applied: u64) {
+        self.ticks += 1;
+        while let Some(ticket) = self.parked.keys().next().filter(|(due, _)| *due <= self.ticks) {
+            self.wake(*ticket, applied);
+        }
+    }
+
+    /// Wakes all of them. The map has applied everything up to `applied`, entry by entry.
+    pub(super) fn wake_all(&mut self, applied: u64) {
+        while let Some(ticket) = self.parked.keys().next() {
+            self.wake(*ticket, applied);
+        }
+    }
+
+    fn wake(&mut self, ticket: Ticket, quiet_until: u64) {
+        let Some(mut parked) = self.parked.remove(&ticket) else { return };
+        let prefix = prefix(&parked.follow);
+        if let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) {
+            if prefixes.get_mut(prefix).is_some_and(|tickets| tickets.remove(&ticket) && tickets.is_empty()) {
+                prefixes.remove(prefix);
+            }
+            if prefixes.is_empty() {
+                self.prefixes.remove(&prefix.len());
+            }
+        }
+        parked.quiet_until = parked.quiet_until.max(quiet_until);
+        self.woken.push_back(parked);
+    }
+
+    pub(super) fn has_woken(&self) -> bool {
+        !self.woken.is_empty()
+    }
+
+    /// The next one that is to be answered.
+    pub(super) fn next_woken(&mut self) -> Option<Parked> {
+        let parked = self.woken.pop_front()?;
+        self.bytes -= bytes(&parked.follow);
+        match self.of_each.get_mut(&parked.asker.client) {
+            Some(count @ 2..) => *count -= 1,
+            Some(_) | None => _ = self.of_each.remove(&parked.asker.client),
+        }
+        Some(parked)
+    }
+}
+
+fn prefix(follow: &Follow) -> &[u8] {
+    let shared = follow.keys.shared();
+    shared.get(..PREFIX_BYTES).unwrap_or(shared)
+}
+
+fn bytes(follow: &Follow) -> usize {
+    QUESTION_BYTES + 3 * follow.longest_key()
+}
