@@ -121,7 +121,9 @@ impl Leader {
                 return if roster.names(seat) { Ok(None) } else { Err(WishError::Foreign) };
             }
             // It asked while it was empty, and has founded the cluster with the others since.
-            if self.peers.get(&seat.id).and_then(Progress::disk) == Some(seat.disk) {
+            // One that stays empty answers nothing that counts, and is silent in the end.
+            let answered = self.peers.get(&seat.id).and_then(Progress::disk) == Some(seat.disk);
+            if answered && !self.is_silent(core, seat.id) {
                 return Ok(None);
             }
             self.is_free(core, seat.id)?;

@@ -126,7 +126,12 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return };
         let (term, committed) = (self.core.term(), self.core.committed);
         for (seat, held) in leader.shown() {
-            self.core.greetings.others.followed(seat, term, held.min(committed));
+            let (others, roster) = (&mut self.core.greetings.others, self.core.rosters.newest().1);
+            // A disk that was empty when it was connected has never called.
+            if !others.knows(seat) {
+                others.called(seat, Start::default(), |id| roster.disk_of(id).is_some());
+            }
+            others.followed(seat, term, held.min(committed));
         }
     }
 

@@ -124,6 +124,11 @@ impl Memories {
         met.calls = start;
     }
 
+    /// Whether this disk has called.
+    pub(super) fn knows(&self, seat: Seat) -> bool {
+        self.0.get(&seat.id).is_some_and(|met| met.disk == seat.disk)
+    }
+
     /// It gave its vote in this term.
     pub(super) fn voted(&mut self, from: Seat, term: Term) {
         self.note(from, Known { term, voted: term, ..Known::default() });
