@@ -5,9 +5,10 @@
 //! entry of the best log downwards it is known which logs, and which pieces of damaged ones, have the entries that belong there.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use raftmap_storage::os::OsFs;
+use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Piece, Salvaged, salvage};
@@ -20,8 +21,7 @@ use crate::raft::entry::{self, Bootstrap, Kind, ROSTER};
 use crate::raft::roster::Roster;
 
 /// Everything that could be put together.
-#[derive(Debug)]
-pub(super) struct Left {
+pub(super) struct Left<F: Fs> {
     pub(super) sources: Vec<Source>,
     pub(super) cluster: ClusterId,
     pub(super) map: StateMachine,
@@ -32,22 +32,21 @@ pub(super) struct Left {
     /// The first entry that no source has whole, though a later one tells that it was there.
     pub(super) missing: Option<Index>,
     /// Nobody starts on a source while it is read, or while its cluster begins elsewhere.
-    _held: Vec<Opened>,
+    _held: Vec<Opened<F>>,
 }
 
 /// A source, open.
-#[derive(Debug)]
-struct Opened {
+struct Opened<F: Fs> {
     path: PathBuf,
     /// A backup's, or the newest sound one in a directory.
     snapshot: Option<Reader>,
-    log: Option<Salvaged<OsFs>>,
+    log: Option<Salvaged<F>>,
     damage: Option<String>,
 }
 
 /// Reads the sources and puts together what they have.
-pub(super) fn gather(paths: &[PathBuf]) -> Result<Left, RestoreError> {
-    let mut opened = paths.iter().map(|path| Opened::new(path)).collect::<Result<Vec<_>, _>>()?;
+pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf]) -> Result<Left<F>, RestoreError> {
+    let mut opened = paths.iter().map(|path| Opened::new(fs, path)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
@@ -67,18 +66,21 @@ pub(super) fn gather(paths: &[PathBuf]) -> Result<Left, RestoreError> {
     Ok(left)
 }
 
-impl Opened {
-    fn new(path: &Path) -> Result<Self, RestoreError> {
+impl<F: Fs> Opened<F> {
+    fn new(fs: &F, path: &Path) -> Result<Self, RestoreError> {
         let path = path.to_path_buf();
-        if !path.is_dir() {
-            let (snapshot, damage) = sound(&path)?;
+        if fs
+            .list(&path)
+            .is_err_and(|error| matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound))
+        {
+            let (snapshot, damage) = sound(fs, &path)?;
             return Ok(Self { path, snapshot, log: None, damage });
         }
         let unread = |source| RestoreError::Directory { path: path.clone(), source };
-        let log = salvage(OsFs, &path, ROSTER).map_err(unread)?;
+        let log = salvage(fs.clone(), &path, ROSTER).map_err(unread)?;
         let (mut snapshot, mut damage) = (None, log.damage().map(ToString::to_string));
         for file in log.snapshots().map_err(unread)? {
-            let (found, damaged) = sound(&file)?;
+            let (found, damaged) = sound(fs, &file)?;
             (snapshot, damage) = (found, damage.or(damaged));
             if snapshot.is_some() {
                 break;
@@ -115,8 +117,8 @@ impl Opened {
 }
 
 /// A snapshot file, or what is damaged in it.
-fn sound(path: &Path) -> Result<(Option<Reader>, Option<String>), RestoreError> {
-    match Reader::open_file(&OsFs, path) {
+fn sound(fs: &impl Fs, path: &Path) -> Result<(Option<Reader>, Option<String>), RestoreError> {
+    match Reader::open_file(fs, path) {
         Ok(reader) => Ok((Some(reader), None)),
         Err(error @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })) => {
             Ok((None, Some(chain(&error))))
@@ -131,8 +133,8 @@ fn later(one: Position, other: Position) -> Position {
 }
 
 /// All sources must be of one cluster, and of one era where they tell.
-fn check_kinship(opened: &[Opened]) -> Result<(), RestoreError> {
-    let mixed = |(one, other): (&Opened, &Opened)| {
+fn check_kinship<F: Fs>(opened: &[Opened<F>]) -> Result<(), RestoreError> {
+    let mixed = |(one, other): (&Opened<F>, &Opened<F>)| {
         let (one, other) = (one.path.clone(), other.path.clone());
         Err(RestoreError::OtherCluster { one, other })
     };
@@ -142,7 +144,7 @@ fn check_kinship(opened: &[Opened]) -> Result<(), RestoreError> {
     {
         return mixed(pair);
     }
-    let named: Vec<(&Opened, [u8; 32])> = opened
+    let named: Vec<(&Opened<F>, [u8; 32])> = opened
         .iter()
         .filter_map(|source| Some((source, source.roster()?.origin)))
         .filter(|(_, origin)| *origin != [0; 32])
@@ -152,7 +154,7 @@ fn check_kinship(opened: &[Opened]) -> Result<(), RestoreError> {
 }
 
 /// The newest sound snapshot, or an empty map where a log has its first entry.
-fn begin(opened: &mut [Opened]) -> Result<(ClusterId, Roster, StateMachine), RestoreError> {
+fn begin<F: Fs>(opened: &mut [Opened<F>]) -> Result<(ClusterId, Roster, StateMachine), RestoreError> {
     let mut snapshots: Vec<&Reader> = opened.iter().filter_map(|source| source.snapshot.as_ref()).collect();
     snapshots.sort_by_key(|snapshot| {
         let Position { index, term } = snapshot.id().position;
@@ -173,10 +175,10 @@ fn begin(opened: &mut [Opened]) -> Result<(ClusterId, Roster, StateMachine), Res
 /// Of each piece of each log the highest entry that belongs into the whole: everything before it in that piece does, too.
 type Belongs = BTreeMap<(usize, Piece), Index>;
 
-impl Left {
+impl<F: Fs> Left<F> {
     /// Executes what stands behind the map, up to the first entry that nobody has whole.
-    fn replay(&mut self, opened: &mut [Opened]) -> Result<(), RestoreError> {
-        let mut logs: Vec<&mut Salvaged<OsFs>> =
+    fn replay(&mut self, opened: &mut [Opened<F>]) -> Result<(), RestoreError> {
+        let mut logs: Vec<&mut Salvaged<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
         let base = self.map.applied();
         let mut limit = Index(u64::MAX);
@@ -226,8 +228,8 @@ impl Left {
 ///
 /// # Errors
 /// The highest entry of which nobody can tell which one belongs there.
-fn put_together(
-    logs: &[&mut Salvaged<OsFs>],
+fn put_together<F: Fs>(
+    logs: &[&mut Salvaged<F>],
     base: Position,
     limit: Index,
 ) -> Result<(Index, Belongs), Index> {

@@ -35,6 +35,7 @@ mod left;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use raftmap_storage::fs::Fs;
 use raftmap_storage::os::OsFs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
@@ -69,8 +70,13 @@ pub struct Source {
 }
 
 /// What the sources have, put together. The directories among them stay locked for as long as it lives.
-#[derive(Debug)]
-pub struct Found(Left);
+pub struct Found<F: Fs = OsFs>(Left<F>, F);
+
+impl<F: Fs> std::fmt::Debug for Found<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Found").field("sources", &self.0.sources).finish_non_exhaustive()
+    }
+}
 
 /// A cluster that has begun anew.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,10 +155,16 @@ pub enum RestoreError {
 /// # Errors
 /// See [`RestoreError`]. Damage alone is none, as long as something whole can be put together.
 pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
-    left::gather(sources).map(Found)
+    look_on(OsFs, sources)
 }
 
-impl Found {
+/// As [`look`], on another disk than the operating system's.
+#[doc(hidden)]
+pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
+    Ok(Found(left::gather(&fs, sources)?, fs))
+}
+
+impl<F: Fs> Found<F> {
     /// The sources, in the order in which they were named.
     pub fn sources(&self) -> &[Source] {
         &self.0.sources
@@ -183,12 +195,12 @@ impl Found {
         options: &NodeOptions,
         _consent: AcceptLostWrites,
     ) -> Result<Restored, RestoreError> {
-        let (left, address, config) = (self.0, address(options)?, &options.config);
+        let (Self(left, fs), address, config) = (self, address(options)?, &options.config);
         let (dir, node) = (&config.dir, NodeId(config.id));
         let identity = Identity { cluster: left.cluster, node };
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
-        let (mut wal, recovered, _) = raftmap_storage::open_keeping(OsFs, dir, identity, log, ROSTER)?;
+        let (mut wal, recovered, _) = raftmap_storage::open_keeping(fs.clone(), dir, identity, log, ROSTER)?;
         if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
             return Err(RestoreError::NotEmpty { dir: dir.clone() });
         }
@@ -196,8 +208,8 @@ impl Found {
         let (index, term) = (Index(map.applied().index.0.saturating_add(GAP)), term.next());
         map.pass_to(Position { index, term });
         let seat = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
-        let roster = next_era(roster, node, seat, dir)?;
-        let written = jobs::write(&OsFs, dir, identity.cluster, &map.image(), &roster, Some(&wal.guard()));
+        let roster = next_era(&fs, roster, node, seat, dir)?;
+        let written = jobs::write(&fs, dir, identity.cluster, &map.image(), &roster, Some(&wal.guard()));
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
@@ -219,11 +231,16 @@ fn address(options: &NodeOptions) -> Result<Address, StartError> {
 }
 
 /// What was agreed on stays, but for who is there.
-fn next_era(before: Roster, node: NodeId, seat: Member, dir: &Path) -> Result<Roster, OpenError> {
-    use raftmap_storage::fs::Fs;
+fn next_era(
+    fs: &impl Fs,
+    before: Roster,
+    node: NodeId,
+    seat: Member,
+    dir: &Path,
+) -> Result<Roster, OpenError> {
     let random = || {
         let failed = |source| OpenError::Io { op: "draw an origin for", path: dir.to_path_buf(), source };
-        OsFs.entropy().map_err(failed)
+        fs.entropy().map_err(failed)
     };
     let mut origin = [0; 32];
     origin[..16].copy_from_slice(&random()?);
