@@ -149,6 +149,7 @@ impl Cursor {
 pub struct Mirror {
     keys: Keys,
     shown: View,
+    was_whole: bool,
     /// A copy that takes the place of `shown` once it is whole, and how far it goes.
     loading: Option<(View, Through)>,
     /// How often loading began anew since the copy was whole.
@@ -164,7 +165,16 @@ impl Mirror {
     /// Empty, and to be loaded.
     pub fn new(keys: Keys) -> Self {
         let (shown, loading) = (View::default(), Some((View::default(), Through::Nothing)));
-        Self { keys, shown, loading, setbacks: 0, untold: BTreeMap::new(), first_untold: None, merged: false }
+        Self {
+            keys,
+            shown,
+            loading,
+            was_whole: false,
+            setbacks: 0,
+            untold: BTreeMap::new(),
+            first_untold: None,
+            merged: false,
+        }
     }
 
     /// The latest whole copy.
@@ -232,7 +242,7 @@ impl Mirror {
         let old = std::mem::replace(&mut self.shown, new.clone());
         self.setbacks = 0;
         // The first copy is no news.
-        if old.index == 0 {
+        if !std::mem::replace(&mut self.was_whole, true) {
             return;
         }
         let came = new.pairs.keys().filter(|key| old.get(key).is_none());

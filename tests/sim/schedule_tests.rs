@@ -411,7 +411,7 @@ fn an_acknowledgement_of_what_was_never_sent_commits_nothing() {
         let body = Body::AppendReply(AppendOutcome::Accepted { matched: last.index, full: false });
         let bytes = peer::encode(&Message { term, body }).unwrap().unwrap();
         let disk = world.nodes[away].seat().disk;
-        world.after(millis(1), Event::Peer { from: away, disk, to: leader, bytes });
+        world.after(millis(1), Event::Peer { from: away, life: 0, disk, to: leader, bytes });
         run(&mut world, Duration::from_secs(3) + millis(160));
         assert_eq!(raft(&world, leader).committed, committed, "seed {seed}: committed on one disk of three");
         assert_eq!(raft(&world, leader).term, term, "seed {seed}: it was heard by another leader");

@@ -12,6 +12,7 @@ use crate::dice::Dice;
 use crate::history::{Call, End, What};
 use crate::net::End as NetEnd;
 use crate::node::Connection;
+use crate::recipes::Recipes;
 use crate::setup::{Sabotage, address, place};
 use crate::world::{Event, World};
 
@@ -26,8 +27,9 @@ const LOG_LENGTH: u64 = 150;
 
 /// See the module's description.
 pub struct Client {
-    machine: Machine,
-    dice: Dice,
+    pub machine: Machine,
+    pub dice: Dice,
+    pub recipes: Recipes,
     /// The connection to each server.
     links: BTreeMap<ServerId, u64>,
     /// Calls under way, by their place in the history.
@@ -35,7 +37,7 @@ pub struct Client {
     tokens: u64,
     wake: Option<Duration>,
     /// How often it was restarted.
-    lives: u64,
+    pub lives: u64,
     pub stopped: bool,
 }
 
@@ -53,6 +55,7 @@ impl Client {
             links: BTreeMap::new(),
             calls: BTreeMap::new(),
             tokens: 0,
+            recipes: Recipes::default(),
             wake: None,
             lives: 0,
             stopped: false,
@@ -60,7 +63,7 @@ impl Client {
     }
 
     pub fn is_quiet(&self) -> bool {
-        self.stopped && self.calls.is_empty()
+        self.stopped && self.calls.is_empty() && self.recipes.is_quiet()
     }
 }
 
@@ -131,7 +134,7 @@ impl World {
     }
 
     /// Does what the clerk wants done.
-    fn client_acts(&mut self, at: usize) {
+    pub fn client_acts(&mut self, at: usize) {
         loop {
             let outputs = self.clients[at].machine.outputs();
             if outputs.is_empty() {
@@ -229,6 +232,7 @@ impl World {
             self.watch.reads.forget(connection);
         }
         calls.into_iter().for_each(|call| self.end(at, call, End::Unknown));
+        self.begin_recipes(at);
     }
 
     pub fn disconnect(&mut self, number: u64) {
@@ -243,7 +247,13 @@ impl World {
     }
 
     fn finish(&mut self, at: usize, call: CallId, ending: Ending) {
-        let Some(number) = self.clients[at].calls.get(&call).copied() else { return };
+        if let Ending::Done(answer) = &ending {
+            let seen = &mut self.clients[at].recipes.seen;
+            *seen = answer.index().unwrap_or_default().0.max(*seen);
+        }
+        let Some(number) = self.clients[at].calls.get(&call).copied() else {
+            return self.cooked(at, call, ending);
+        };
         let end = match ending {
             Ending::Done(answer) => self.end_of(number, answer),
             Ending::NotDone(_)

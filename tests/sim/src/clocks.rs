@@ -70,7 +70,8 @@ impl World {
         let node = &mut self.nodes[at];
         let (id, before) = (node.id(), node.shadow.log.hard_state);
         if batch.hard_state.is_some_and(|state| state.vote == Some(id) && state != before)
-            && let Some(leap) = node.leap.as_mut()
+// Who is handed the lead campaigns as well.
+&& !self.setup.faults.members && let Some(leap) = node.leap.as_mut()
             && (leap.life == node.lives && self.now < leap.until)
         {
             leap.campaigns += 1;

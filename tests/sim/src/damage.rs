@@ -90,7 +90,7 @@ impl World {
     }
 
     /// The disk is this one now, and `found` on it.
-    fn settle(&mut self, at: usize, disk: ModelFs, sound: ModelFs, found: Verdict, harm: Harm) {
+    pub fn settle(&mut self, at: usize, disk: ModelFs, sound: ModelFs, found: Verdict, harm: Harm) {
         let (node, term) = (&mut self.nodes[at], self.watch.max_term);
         (node.disk, node.harm) = (disk, harm);
         match found {
@@ -297,7 +297,7 @@ fn place(disk: &ModelFs, dice: &mut Dice) -> Option<(PathBuf, usize, u8)> {
 }
 
 /// One kind of damage to one file; its name, where there was anything to harm.
-fn spoil(disk: &ModelFs, dice: &mut Dice) -> Option<&'static str> {
+pub fn spoil(disk: &ModelFs, dice: &mut Dice) -> Option<&'static str> {
     let (path, byte, bit) = place(disk, dice)?;
     let kind = file_kind(disk, &path);
     match dice.below(8) {

@@ -81,6 +81,11 @@ impl World {
         if self.setup.speaks.may_change() && self.setup.timing.election_max > HASTY {
             self.want(Wish::Revoke([1; 32]));
         }
+        self.come_to_an_end();
+    }
+
+    /// Clients go on for a while, and then all must come to rest.
+    pub fn come_to_an_end(&mut self) {
         self.after(AFTERMATH, Event::StopClients);
         self.after(AFTERMATH, Event::Look);
     }
@@ -150,7 +155,8 @@ impl World {
                 let since = self.now - self.calm.unwrap_or(self.now);
                 let patience = match self.setup.speaks.may_change() {
                     // Before another disk gets a seat, the old one was silent for 20 times the longest election timeout.
-                    true => 6 * PATIENCE,
+                    // And several newcomers may read a long log back, an entry at a time.
+                    true => 20 * PATIENCE,
                     // With a bound of 1,000 bytes a member takes a few entries from one snapshot to the next.
                     false if self.setup.rebound => 3 * PATIENCE,
                     false => PATIENCE,
@@ -195,6 +201,7 @@ impl World {
             return Err("no write was acknowledged".into());
         }
         self.members_have_settled()?;
+        self.followers_have_all()?;
         let mut states = Vec::new();
         for node in self.healthy() {
             let life = node.life.as_ref().ok_or_else(|| format!("node {} does not run", node.id()))?;
@@ -229,8 +236,6 @@ impl World {
 
     /// Looks at everything that must hold at the end, when all nodes run but those that stay broken.
     pub fn judge(&mut self) {
-        let keys: BTreeSet<String> = self.history.iter().map(|call| call.key.clone()).collect();
-        let (mut last, mut reached) = (BTreeMap::new(), 0);
         for at in 0..self.nodes.len() {
             self.note_struck(at);
             if self.broken.contains(&at) || self.nodes[at].is_out {
@@ -239,13 +244,7 @@ impl World {
             let node = &self.nodes[at];
             let Some(life) = &node.life else { panic!("node {} does not run at the end", node.id()) };
             let (applied, digest) = (life.replica.map().applied_index(), life.replica.map().digest());
-            for key in &keys {
-                if let Some(found) = life.replica.map().get(key.as_bytes()) {
-                    let value = String::from_utf8_lossy(&found.value).into_owned();
-                    last.insert(key.clone(), (found.version, value));
-                }
-            }
-            reached = applied.0;
+            self.model.iter().for_each(|model| model.check(life.replica.map()));
             self.must(self.keeps_little(at));
             let checked = self.watch.digest(node.id(), applied, digest);
             self.must(checked);
@@ -260,8 +259,23 @@ impl World {
             self.healthy().filter_map(|node| node.life.as_ref()).map(|life| life.replica.raft().roster());
         let newest = newest.max_by_key(|roster| roster.level).expect("somebody runs");
         self.must(self.watch.whole(&self.nodes, newest));
-        self.history.extend(history::closing(&self.history, &last, reached));
+        if self.setup.restores {
+            self.restore();
+        }
+        self.read_all();
         self.judge_history();
+    }
+
+    /// The map itself is the last to answer.
+    fn read_all(&mut self) {
+        let map = self.healthy().find_map(|node| node.life.as_ref()).expect("somebody runs").replica.map();
+        let keys: BTreeSet<&String> = self.history.iter().map(|call| &call.key).collect();
+        let read = |key: &String| {
+            let found = map.get(key.as_bytes())?;
+            Some((key.clone(), (found.version, String::from_utf8_lossy(&found.value).into_owned())))
+        };
+        let last: BTreeMap<_, _> = keys.into_iter().filter_map(read).collect();
+        self.history.extend(history::closing(&self.history, &last, map.applied_index().0));
     }
 
     /// What clients saw can be true.
@@ -282,7 +296,7 @@ impl World {
     /// What is behind the snapshot is gone from the disk too, in whole segments.
     fn keeps_little(&self, at: usize) -> Result<(), String> {
         let node = &self.nodes[at];
-        let Some(bound) = node.config.max_raft_state.filter(|_| !matches!(node.harm, Harm::Latent)) else {
+        let Some(bound) = self.watch.bound(node).filter(|_| !matches!(node.harm, Harm::Latent)) else {
             return Ok(());
         };
         let files = node.disk.files();

@@ -149,6 +149,7 @@ impl World {
         let kinds = kinds(&self.setup.faults, self.setup.nodes);
         self.strike(&kinds, |world, kind| {
             world.keep_backup();
+            world.keep_copies();
             world.upsets += 2;
             match kind {
                 Kind::Crash => world.crash_some(),

@@ -36,6 +36,9 @@ impl World {
         if node.life.is_some() || node.locked_out || node.is_out || self.broken.contains(&at) {
             return;
         }
+        if self.awaits_repair(at) {
+            return self.after(Duration::from_millis(200), Event::Start(at));
+        }
         if matches!(self.nodes[at].harm, Harm::Spoiled(_)) {
             let before = files(&self.nodes[at].disk);
             let Err(error) = self.nodes[at].open(self.now) else {

@@ -124,7 +124,8 @@ impl World {
         };
         let roster = self.nodes[at].life.as_ref().map(|life| life.replica.raft().roster());
         let names = |other: usize| roster.is_some_and(|roster| roster.names(self.nodes[other].seat()));
-        !names(caller) || names(*standing)
+        // Of two processes on one disk the later call wins.
+        self.nodes[caller].seat() != self.nodes[*standing].seat() && (!names(caller) || names(*standing))
     }
 
     fn runs(&self, at: usize, life: u64) -> bool {

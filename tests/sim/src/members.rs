@@ -18,6 +18,7 @@ use raftmap::wire::client::{Answer, Ask, Refusal, Request, Response};
 use crate::atlas::Harm;
 use crate::client::OWNER;
 use crate::life::Crash;
+use crate::mishaps::Mishaps;
 use crate::node::Node;
 use crate::seats;
 use crate::setup::{Speaks, address, place};
@@ -46,6 +47,7 @@ enum Change {
     Remove,
     Lead,
     Double,
+    Revoke,
 }
 
 /// Who asks about members.
@@ -65,6 +67,10 @@ pub struct Wishes {
     /// Questions without an answer so far.
     asked: std::collections::BTreeMap<u64, By>,
     count: u64,
+    /// Keys whose revocation was granted.
+    revoked: Vec<[u8; 32]>,
+    /// What was done, for whoever reads why a world failed.
+    pub story: Vec<String>,
 }
 
 impl Wishes {
@@ -78,7 +84,7 @@ impl Wishes {
 
 impl World {
     pub fn change_members(&mut self) {
-        const ALL: [Change; 8] = [
+        const ALL: [Change; 9] = [
             Change::Add,
             Change::Exchange,
             Change::Replace,
@@ -87,10 +93,17 @@ impl World {
             Change::Remove,
             Change::Lead,
             Change::Double,
+            Change::Revoke,
         ];
-        let Some(at) = self.any_voter() else { return };
+        // Any wish raises the level.
+        let Some(at) = self.any_voter().filter(|_| !self.has_mishap()) else { return self.revoke() };
         self.upsets += 4;
-        match self.nemesis.pick(&ALL) {
+        if self.nemesis.below(2) == 0 && self.mishap(at) {
+            return;
+        }
+        let change = self.nemesis.pick(&ALL);
+        self.wishes.story.push(format!("{:.2?} {change:?} {}", self.now, address(at)));
+        match change {
             Change::Add => {
                 let count = self.nemesis.between(1, 4) as usize;
                 for _ in 0..count.min(MACHINES_MAX.saturating_sub(self.machines().count())) {
@@ -140,8 +153,15 @@ impl World {
             | Change::Empty
             | Change::Move
             | Change::Remove
-            | Change::Double => {}
+            | Change::Double
+            | Change::Revoke => self.revoke(),
         }
+    }
+
+    fn revoke(&mut self) {
+        let key = [self.nemesis.below(4) as u8; 32];
+        self.want(Wish::Revoke(key));
+        self.trace.sometimes("a key was to be revoked");
     }
 
     /// Machines that are there, running or not.
@@ -192,14 +212,14 @@ impl World {
             .all(|roster| roster.level > FIRST_LEVEL && roster.agrees(holds) && entered(roster).agrees(holds))
     }
 
-    fn add(&mut self, instead_of: Option<NodeId>) {
+    pub fn add(&mut self, instead_of: Option<NodeId>) {
         let highest = self.nodes.iter().map(|node| node.config.id).max().unwrap_or(0);
         let seed = self.nodes.len() as u64;
         self.install(NodeId(highest + 1), ModelFs::new(seed), Seeks::Vote { instead_of });
     }
 
     /// A machine that knows where the others are; its place.
-    fn install(&mut self, id: NodeId, disk: ModelFs, seeks: Seeks) -> usize {
+    pub fn install(&mut self, id: NodeId, disk: ModelFs, seeks: Seeks) -> usize {
         let at = self.nodes.len();
         let mut config = self.setup.node(0);
         (config.id, config.listen) = (id.0, address(at));
@@ -207,6 +227,7 @@ impl World {
         let (clock, sync) = (self.setup.clocks[0], self.setup.syncs[0]);
         let mut node = Node::new(config, self.setup.sizes, disk, clock, sync);
         (node.inbox, node.seeks, node.speaks) = (self.setup.inbox, seeks, 2);
+        node.log_follows_map = self.setup.log_follows_map;
         node.join = self.machines().map(address).collect();
         self.nodes.push(node);
         self.after(Duration::from_millis(10), Event::Start(at));
@@ -222,14 +243,20 @@ impl World {
     }
 
     /// What was on the disk is gone. What it said was true.
-    fn empty(&mut self, at: usize) {
+    pub fn empty(&mut self, at: usize) {
         let seed = self.disks.number();
         let node = &mut self.nodes[at];
         let shadow = std::mem::take(&mut node.shadow);
-        self.watch.lost.insert(node.seat(), shadow.durable);
+        self.watch.lost.push((node.seat(), shadow.durable));
         (node.disk, node.disk_id, node.roster, node.harm) = (ModelFs::new(seed), None, None, Harm::None);
         node.known.clear();
         (node.losses, node.short_of) = (Vec::new(), None);
+        node.mishaps = Mishaps::default();
+        // As the manual says: the line of a node that began alone names another one, once there are others.
+        if node.config.peers.len() == 1 {
+            node.config.peers.clear();
+            self.nodes[at].join = self.machines().filter(|other| *other != at).map(address).collect();
+        }
     }
 
     /// The same disk in a machine at another address.
@@ -247,6 +274,7 @@ impl World {
         let node = &mut self.nodes[to];
         (node.shadow, node.disk_id, node.roster, node.known) = (shadow, disk_id, roster, known);
         (node.losses, node.was_full) = (losses, was_full);
+        self.nodes[to].mishaps.is_suspect = self.nodes[at].mishaps.is_suspect;
     }
 
     /// Whoever still speaks the first protocol is exchanged for one who speaks both: now members can change, and
@@ -272,7 +300,7 @@ impl World {
     }
 
     /// The node was told that it is out, and stops.
-    fn retire(&mut self, at: usize) {
+    pub fn retire(&mut self, at: usize) {
         self.crash(at, Crash::Kill);
         self.nodes[at].is_out = true;
     }
@@ -321,7 +349,9 @@ impl World {
         let is_known_here =
             roster.members.get(&seat.id).and_then(|member| member.address.as_ref()?.socket()) == Some(own);
         let is_first = roster.level == FIRST_LEVEL && !roster.members.is_empty();
-        if !(is_first || raft.is_named() && is_known_here && now < running.led_until + UNLED) {
+        let is_in = (is_first || raft.is_named() && is_known_here) && now < running.led_until + UNLED;
+        // A clone is found out before its first second is over.
+        if !is_in && !node.mishaps.is_clone() {
             let origin = (!roster.members.is_empty()).then_some(roster.origin);
             let (speaks, address) = (node.speaks as u16, own.into());
             let wish = Wish::Join(Joiner { seat, speaks, address, seeks, origin });
@@ -368,7 +398,9 @@ impl World {
     fn tell_person(&mut self, number: u64, response: &Response) {
         match &response.body {
             Ok(Answer::Granted) => {
-                self.wishes.wanted.remove(&number);
+                if let Some((Wish::Revoke(key), _)) = self.wishes.wanted.remove(&number) {
+                    self.wishes.revoked.push(key);
+                }
                 self.trace.sometimes("a wish about members was granted");
             }
             Err(Refusal::NotLeader { leader }) => {
@@ -421,6 +453,9 @@ impl World {
         let Some(roster) = leader.map(|life| life.replica.raft().roster()) else {
             return Err("nobody leads".into());
         };
+        if let Some(key) = self.wishes.revoked.iter().find(|key| !roster.revoked.contains(*key)) {
+            return Err(format!("{key:?} was revoked, and {roster:?} counts"));
+        }
         let machines: Vec<&Node> = self.machines().map(|at| &self.nodes[at]).collect();
         let voters: Vec<Seat> = roster.voters().collect();
         let all = voters.len() == machines.len()

@@ -26,6 +26,7 @@ use crate::clocks::Leap;
 use crate::dice::Dice;
 use crate::disk_threads::Calls;
 use crate::excuse::Excuse;
+use crate::mishaps::Mishaps;
 use crate::process::TICK;
 use crate::setup::place;
 use crate::shadow::{Log, Shadow};
@@ -88,6 +89,10 @@ pub struct Node {
     pub was_full: bool,
     /// It was started under a living member's id.
     pub is_double: bool,
+    /// What has happened to its directory, where members come and go.
+    pub mishaps: Mishaps,
+    /// Its log's bound grows with the map.
+    pub log_follows_map: bool,
     /// Copies of its directory, as they were once.
     pub backups: Vec<ModelFs>,
     /// It dies soon after each of so many starts to come.
@@ -163,6 +168,7 @@ pub enum Effect {
     Start(Job),
     Changed(SoftState),
     Founded,
+    Forgot(String),
 }
 
 /// What a replica wants done, of each kind in its order.
@@ -191,6 +197,10 @@ impl Host for Tray {
 
     fn changed(&mut self, state: SoftState) {
         self.others.push(Effect::Changed(state));
+    }
+
+    fn forgot(&mut self, why: &str) {
+        self.others.push(Effect::Forgot(why.into()));
     }
 
     fn founded(&mut self, _roster: &Arc<Roster>) {
@@ -230,6 +240,8 @@ impl Node {
             is_out: false,
             was_full: false,
             is_double: false,
+            mishaps: Mishaps::default(),
+            log_follows_map: false,
             backups: Vec::new(),
             relapses: 0,
             ahead: Duration::ZERO,
@@ -296,7 +308,10 @@ impl Node {
     }
 
     fn options(&self, config: NodeConfig) -> NodeOptions {
-        NodeOptions::of(config).speak(self.speaks).join(self.join.iter().map(|address| (*address).into()))
+        let options = NodeOptions::of(config)
+            .speak(self.speaks)
+            .join(self.join.iter().map(|address| (*address).into()));
+        if self.log_follows_map { options.let_log_follow_map() } else { options }
     }
 
     /// What a starting process does first.

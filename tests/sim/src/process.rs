@@ -56,7 +56,9 @@ impl World {
         }
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return };
-        let wait = life.next_tick.saturating_sub(node.clock(self.now));
+        let due =
+            if self.setup.dozes { driver::wake_at(life.next_tick, &life.replica) } else { life.next_tick };
+        let wait = due.saturating_sub(node.clock(self.now));
         // Where it is due all the same, the thread wakes in a moment; where the clock stands still, it waits
         // on.
         let wait = if wait.is_zero() || life.still_since.is_some() { TICK } else { wait };
@@ -112,6 +114,7 @@ impl World {
         if self.nodes[at].life.as_ref().is_some_and(|life| life.replica.may_leave()) {
             return self.leave(at);
         }
+        self.tend_mishap(at, ticks);
         if self.nodes[at].life.as_ref().is_some_and(|life| life.writer.has_orders()) {
             self.writer_turn(at);
         }
@@ -123,6 +126,9 @@ impl World {
         }
         let committed = self.watch.moved(&self.nodes, at);
         let committed = self.must(committed);
+        if let Some(model) = &mut self.model {
+            model.catch_up(self.now, self.watch.committed());
+        }
         let id = self.nodes[at].id();
         let Some(life) = &mut self.nodes[at].life else { return };
         life.committed = committed;
@@ -188,6 +194,7 @@ impl World {
                 Effect::Reply(client, response) => self.reply(at, client, response),
                 Effect::Start(job) => self.start_job(at, job),
                 Effect::Changed(state) => self.changed(at, state),
+                Effect::Forgot(why) => self.was_found_out(at, &why),
                 Effect::Founded => self.meets_again(at),
             }
         }
@@ -200,6 +207,7 @@ impl World {
         }
         if self.setup.watched {
             self.campaigned(at, &batch);
+            self.model.iter_mut().for_each(|model| model.written(&batch.entries));
             let checked = self.watch.submitted(&mut self.nodes[at], number.0, &batch);
             self.must(checked);
         }
@@ -250,6 +258,7 @@ impl World {
 
     fn send(&mut self, at: usize, outbound: &Outbound) {
         let to = self.behind(at, outbound.to);
+        self.must(self.nodes[at].mishaps.may_say(&outbound.message.body));
         if self.setup.watched {
             let checked = self.watch.sent(&mut self.nodes, at, to, outbound);
             self.must(checked);
@@ -263,7 +272,10 @@ impl World {
         let disk = self.nodes[at].seat().disk;
         let late = self.tap.as_mut().map_or(Duration::ZERO, |tap| tap.sent(&outbound.message, bytes.len()));
         for time in self.links.travel(self.now, End::Node(at), End::Node(to)).into_iter().flatten() {
-            self.after(time + late, Event::Peer { from: at, disk, to, bytes: bytes.clone() });
+            self.after(
+                time + late,
+                Event::Peer { from: at, life: self.nodes[at].lives, disk, to, bytes: bytes.clone() },
+            );
         }
         self.note_links();
     }

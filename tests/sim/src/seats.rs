@@ -1,7 +1,7 @@
 //! Who counts: the majorities of rosters, looked up on the disks themselves. A disk that is gone had what it
 //! had, and what it acknowledged was true.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raftmap::raft::Seat;
@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::shadow::{Log, Mark};
 
 /// Disks that are gone, with what they held.
-pub type Lost = BTreeMap<Seat, Log>;
+pub type Lost = Vec<(Seat, Log)>;
 
 /// Whether `seat`, as a roster names it, is this one.
 pub fn is(seat: Seat, one: Seat) -> bool {

@@ -29,6 +29,14 @@ pub struct Setup {
     pub max_raft_state: Option<u64>,
     /// Whether members have bounds of their own, none above this one, and others after each start.
     pub rebound: bool,
+    /// Whether the log's bound grows with the map.
+    pub log_follows_map: bool,
+    /// Whether idle nodes let ticks come together, as the node's task does.
+    pub dozes: bool,
+    /// Whether clients also follow, transact, lock and read nearby.
+    pub recipes: bool,
+    /// Whether all machines are lost at the end, and the cluster is restored from what is left.
+    pub restores: bool,
     pub limits: Limits,
     pub sizes: Sizes,
     /// What may wait for a replica.
@@ -210,15 +218,18 @@ impl Setup {
     pub fn draw(seed: u64) -> Self {
         let mut setup = Self::fixed(seed);
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);
+        let mut dice = Dice::new(seed, "manners");
+        (setup.log_follows_map, setup.dozes) = (dice.below(3) == 0, dice.below(4) > 0);
         if setup.speaks.need_to_meet() {
             // At the end all are upgraded, which needs everybody.
             (setup.faults.crippled, setup.faults.total) = (false, false);
         }
         if setup.speaks.may_change() {
             let faults = &mut setup.faults;
-            // What the atlas gives leave for, it does by the number of nodes.
-            (faults.harm, faults.directory) = (false, false);
-            (faults.members, faults.leap) = (true, false);
+            // The atlas counts by the number of nodes: here `mishaps` harms disks, and asks nobody.
+            (faults.harm, faults.directory, faults.members) = (false, false, true);
+            (setup.recipes, setup.restores) = (dice.below(2) == 0, dice.below(4) == 0);
+            setup.sizes.history_bytes = dice.pick(&[1_000, 20_000, 1 << 20]);
             // A lost disk is given ten seconds to come back.
             setup.safety = setup.safety.max(millis(Dice::new(seed, "members").between(6_000, 16_000)));
         }
@@ -299,6 +310,10 @@ impl Setup {
             seed,
             nodes,
             speaks: Speaks::First,
+            log_follows_map: false,
+            dozes: false,
+            recipes: false,
+            restores: false,
             timing,
             max_raft_state,
             rebound: Dice::new(seed, "bounds").below(6) == 0,

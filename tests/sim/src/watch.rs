@@ -43,6 +43,7 @@ pub struct Watch {
     unseen: Vec<u64>,
     /// Bytes of the largest entry so far.
     largest: u64,
+    largest_snapshot: u64,
     /// Bytes of each entry with a roster.
     rosters_written: BTreeMap<Index, u64>,
     pub max_term: Term,
@@ -149,7 +150,9 @@ impl Watch {
 
     /// A client may be told of a write when it is committed and a majority of disks has it.
     pub fn answered(&mut self, nodes: &[Node], by: &[&Arc<Roster>], response: &Response) -> Checked {
-        let Ok(Answer::Written { index, .. }) = &response.body else { return Ok(()) };
+        let Ok(Answer::Written { index, .. } | Answer::Transacted { index, .. }) = &response.body else {
+            return Ok(());
+        };
         self.reads.acknowledged(*index);
         match self.committed.get(index.0 as usize - 1) {
             Some(mark) => self.on_a_majority(nodes, by, *index, *mark),
@@ -254,9 +257,15 @@ impl Watch {
         Err(format!("entry {index} {mark:?} is on {holders} of {} disks, by {by:?}", nodes.len()))
     }
 
+    /// The most that a node's bound may have grown to.
+    pub fn bound(&self, node: &Node) -> Option<u64> {
+        let grown = if node.log_follows_map { self.largest_snapshot / 2 } else { 0 };
+        node.config.max_raft_state.map(|bound| bound.max(grown))
+    }
+
     /// The log keeps to its bound, but for the last entry, rosters and the no-ops of new leaders.
     pub fn bytes(&self, node: &Node, bytes: u64) -> Checked {
-        let Some(bound) = node.config.max_raft_state else { return Ok(()) };
+        let Some(bound) = self.bound(node) else { return Ok(()) };
         let full = 2 * bound + self.largest;
         if bytes <= full + NO_OPS * frame_len(8) {
             return Ok(());
@@ -285,6 +294,7 @@ impl Watch {
     /// Equal maps make equal files.
     pub fn snapshot(&mut self, id: NodeId, snapshot: SnapshotId) -> Checked {
         let index = snapshot.position.index;
+        self.largest_snapshot = self.largest_snapshot.max(snapshot.length);
         if *self.snapshots.entry(index).or_insert(snapshot) == snapshot {
             return Ok(());
         }

@@ -21,11 +21,13 @@ use crate::faults;
 use crate::history::Call;
 use crate::meetings::Meetings;
 use crate::members::Wishes;
+use crate::model::Model;
 use crate::nemesis::{Schedule, Struck};
 use crate::net::{End, Links};
 use crate::node::{Connections, Node, Tray};
 use crate::promises::Promises;
 use crate::queue::Queue;
+use crate::recipes::Recipe;
 use crate::setup::{Sabotage, Setup};
 use crate::shrink;
 use crate::tap::Tap;
@@ -46,6 +48,7 @@ pub enum Event {
     /// A message from a member on the disk that it had, to whatever life is there.
     Peer {
         from: usize,
+        life: u64,
         disk: DiskId,
         to: usize,
         bytes: Bytes,
@@ -78,6 +81,8 @@ pub enum Event {
     },
     Transfer(u64),
     Issue(usize),
+    /// A client goes on with what it builds, if it is still this life.
+    Recipe(usize, u64, Recipe),
     ClientTick(usize),
     Start(usize),
     Resume(usize, u64),
@@ -115,6 +120,7 @@ impl Event {
             Self::Connected { client, node, ok, .. } => pair(23 + u64::from(*ok), *client, *node),
             Self::Disconnect { connection } => [25, *connection, 0],
             Self::Transfer(number) => [26, *number, 0],
+            Self::Recipe(client, _, recipe) => pair(45, *client, *recipe as usize),
             Self::Issue(client) => pair(27, *client, 0),
             Self::ClientTick(client) => pair(28, *client, 0),
             Self::Start(at) => pair(29, *at, 0),
@@ -186,6 +192,8 @@ pub struct World {
     pub transfers: BTreeMap<u64, Transfer>,
     pub transfers_begun: u64,
     pub watch: Watch,
+    /// Present where clients build with the map.
+    pub model: Option<Model>,
     pub trace: Trace,
     /// Present where a script drives the world.
     pub tap: Option<Tap>,
@@ -311,7 +319,7 @@ impl World {
         })
     }
 
-    fn live(&mut self) {
+    pub fn live(&mut self) {
         // In events, not by a clock: a world that hangs does so again.
         let most = (self.setup.safety * 3 + PATIENCE).as_secs().saturating_mul(EVENTS_PER_SECOND);
         while !self.over {
@@ -392,6 +400,7 @@ impl World {
             let disk = ModelFs::new(Dice::new(seed, &format!("disk {at}")).number());
             let mut node = Node::new(setup.node(at), setup.sizes, disk, setup.clocks[at], setup.syncs[at]);
             node.inbox = setup.inbox;
+            node.log_follows_map = setup.log_follows_map;
             node.speaks = setup.speaks.of(at);
             node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));
             node.ahead = setup.offsets.get(at).copied().unwrap_or_default();
@@ -415,6 +424,7 @@ impl World {
             transfers: BTreeMap::new(),
             transfers_begun: 0,
             watch: Watch::default(),
+            model: setup.recipes.then(|| Model::new(setup.limits)),
             trace: Trace::default(),
             tap: None,
             history: Vec::new(),
@@ -450,6 +460,7 @@ impl World {
         (0..self.nodes.len()).for_each(|at| self.at(Duration::ZERO, Event::Start(at)));
         for client in 0..self.clients.len() {
             (0..self.setup.load.pipeline).for_each(|_| self.at(Duration::ZERO, Event::Issue(client)));
+            self.begin_recipes(client);
         }
         if self.setup.faults.every.is_some() {
             self.next_fault();
@@ -479,8 +490,9 @@ impl World {
                     self.in_node(at, event, |world| world.inner(at, inner));
                 }
             }
-            Event::Peer { from, disk, to, bytes } => {
-                let event = Event::Peer { from, disk, to, bytes: bytes.clone() };
+            Event::Peer { from, life, .. } if life < self.nodes[from].mishaps.since_life => {}
+            Event::Peer { from, life, disk, to, bytes } => {
+                let event = Event::Peer { from, life, disk, to, bytes: bytes.clone() };
                 self.in_node(to, event, |world| world.heard(from, disk, to, &bytes));
             }
             Event::Hello { from, life, to } => self.meet(from, life, to),
@@ -498,6 +510,7 @@ impl World {
             }
             Event::Disconnect { connection } => self.disconnect(connection),
             Event::Transfer(number) => self.transfer(number),
+            Event::Recipe(client, life, recipe) => self.cook(client, life, recipe),
             Event::Issue(client) => self.issue(client),
             Event::ClientTick(client) => self.client_tick(client),
             Event::Start(at) => self.start(at),
@@ -565,6 +578,7 @@ impl World {
             story.push_str(&format!("{:?}, {roster:?}\n{status:#?}\n", node.seat()));
         }
         let Self { setup, now, .. } = self;
+        story += &format!("members: {}\n", self.wishes.story.join(", "));
         story += &format!("{setup:#?}\nat {now:?}, the world of seed {}\n", setup.seed);
         story + &shrink::replays(setup).map_or_else(String::new, |command| command + "\n")
     }

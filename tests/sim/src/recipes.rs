@@ -1,0 +1,344 @@
+//! What people build with the map, beside a client's plain calls and through the same clerk. Each answer is held
+//! against the model at the answer's own index.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftmap::clerk::following::{Cursor, Mirror};
+use raftmap::clerk::leasing::{Line, Place, Turn, sure_until};
+use raftmap::clerk::machine::{CallId, Ending};
+use raftmap::kv::{Follow, Outcome, Select, Selected, Wanted, WantedKey};
+use raftmap::wire::client::{Answer, Query};
+use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
+
+use crate::dice::Dice;
+use crate::model::Model;
+use crate::world::{Event, World};
+
+const ACCOUNTS: [&str; 3] = ["r/bank/a", "r/bank/b", "r/bank/c"];
+const TTL: Duration = Duration::from_millis(600);
+const WITHIN: Duration = Duration::from_millis(300);
+const WAIT_MS: u32 = 250;
+
+/// What a client does, one call at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recipe {
+    Follow,
+    Watch,
+    Transfer,
+    Cache,
+    Lock,
+    Read,
+}
+
+#[derive(Clone, Debug)]
+enum Asked {
+    Read(Query, Reads),
+    Commit(Transaction),
+}
+
+/// A call under way.
+#[derive(Debug)]
+struct Open {
+    recipe: Recipe,
+    asked: Asked,
+    sent: Duration,
+    /// The newest state that the clerk had been told of by then.
+    seen: u64,
+}
+
+/// A client's place in the line of the lock.
+#[derive(Debug)]
+struct Standing {
+    place: Place,
+    sure_until: Duration,
+    holds: bool,
+}
+
+/// What one client has built.
+#[derive(Debug)]
+pub struct Recipes {
+    open: BTreeMap<CallId, Open>,
+    mirror: Mirror,
+    /// What the updates of `mirror` add up to.
+    told: Option<BTreeMap<Bytes, Versioned>>,
+    cursor: Cursor,
+    /// To be committed next, by what was read.
+    transfer: Option<Transaction>,
+    standing: Option<Standing>,
+    /// Kept apart from what the clerk remembers.
+    pub seen: u64,
+}
+
+/// The recipes' keys, and the registers of plain calls.
+fn followed() -> Keys {
+    Keys::prefix("r")
+}
+
+fn line() -> Line {
+    Line::of(b"r/lock")
+}
+
+impl Default for Recipes {
+    fn default() -> Self {
+        let (mirror, cursor) = (Mirror::new(followed()), Cursor { keys: Keys::prefix("r/"), after: 0 });
+        Self { open: BTreeMap::new(), mirror, told: None, cursor, transfer: None, standing: None, seen: 0 }
+    }
+}
+
+impl Recipes {
+    pub fn is_quiet(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    fn next(&mut self, recipe: Recipe, dice: &mut Dice) -> Asked {
+        let reads = dice.pick(&[Reads::Newest, Reads::Own]);
+        let follow = |follow: Follow| Asked::Read(Query::Follow(follow.into()), reads);
+        match recipe {
+            Recipe::Follow => follow(self.mirror.question(WAIT_MS)),
+            Recipe::Watch => follow(self.cursor.question(WAIT_MS)),
+            Recipe::Transfer => self.transfer.take().map(Asked::Commit).unwrap_or_else(|| {
+                let wanted = Wanted::Keys(ACCOUNTS.map(|key| WantedKey(key.into())).into());
+                Asked::Read(Query::Select(Select { conditions: Vec::new(), wanted }), reads)
+            }),
+            Recipe::Cache => {
+                Asked::Commit((0..dice.between(1, 3)).fold(Transaction::new(), |all, _| cache(all, dice)))
+            }
+            Recipe::Lock => match (&self.standing, dice.below(8)) {
+                (None, _) => Asked::Commit(line().join(b"", TTL)),
+                (Some(Standing { place, holds: true, .. }), 0) => {
+                    let leave = place.leave();
+                    self.standing = None;
+                    Asked::Commit(leave)
+                }
+                (Some(Standing { place, holds: false, .. }), 0..4) => {
+                    Asked::Read(Query::Scan(line().look(place)), Reads::Newest)
+                }
+                (Some(Standing { place, .. }), _) => Asked::Commit(place.renew(Transaction::new(), TTL)),
+            },
+            Recipe::Read => Asked::Read(
+                Query::Get { key: "reg-0".into() },
+                dice.pick(&[Reads::Own, Reads::Within(WITHIN)]),
+            ),
+        }
+    }
+
+    /// The copy is the map at its index, and so is the sum of its updates.
+    fn check_mirror(&mut self, model: &Model) {
+        let view = self.mirror.view().clone();
+        assert!(
+            view.iter().eq(model.pairs(&followed(), view.index())),
+            "a copy is not the map at {}",
+            view.index()
+        );
+        let told = self
+            .told
+            .get_or_insert_with(|| view.iter().map(|(key, found)| (key.clone(), found.clone())).collect());
+        for change in self.mirror.update().into_iter().flat_map(|update| update.changes) {
+            let before = match change.now {
+                Some(now) => told.insert(change.key, now),
+                None => told.remove(&change.key),
+            };
+            assert_eq!(before, change.before, "an update does not go on from the one before");
+        }
+        assert!(view.iter().eq(told.iter()), "updates do not add up to the copy at {}", view.index());
+    }
+
+    /// Money only moves.
+    fn plan_transfer(&mut self, found: &[Option<Versioned>], dice: &mut Dice) {
+        let number = |at: usize| {
+            found[at].as_ref().map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap())
+        };
+        assert_eq!((0..ACCOUNTS.len()).map(number).sum::<i64>(), 0, "money came or went: {found:?}");
+        let order = dice.shuffled(ACCOUNTS.len());
+        let (from, version) = (ACCOUNTS[order[0]], found[order[0]].as_ref().map_or(0, |found| found.version));
+        let take = Transaction::new()
+            .when(Condition::at(from, version))
+            .put(from, (number(order[0]) - 7).to_string());
+        self.transfer = Some(take.add(ACCOUNTS[order[1]], 7));
+    }
+}
+
+fn cache(transaction: Transaction, dice: &mut Dice) -> Transaction {
+    let (key, life) = (format!("r/cache/{}", dice.below(4)), dice.time(Duration::from_millis(10), TTL));
+    match dice.below(8) {
+        0 => transaction.clear(Keys::prefix("r/cache/")),
+        1 => transaction.replace(key, "no number"),
+        2 | 3 => transaction.touch(key, life),
+        4 | 5 => transaction.add_for(key, 1, life),
+        _ => transaction.put_for(key, "0", life),
+    }
+}
+
+/// The events are the log's between two indexes, but for a gap that is told.
+fn check_events(model: &Model, before: &Cursor, until: u64, events: Vec<raftmap::Event>) {
+    let (mut after, mut told) = (before.after, Vec::new());
+    for event in events {
+        match event {
+            raftmap::Event::Gap { until, .. } => {
+                assert!(after < until, "a gap goes back");
+                after = until;
+            }
+            raftmap::Event::Changes { index, changes } => {
+                told.push((index, changes.into_iter().map(|change| (change.key, change.now)).collect()));
+            }
+        }
+    }
+    let logged = (after + 1..=until).filter_map(|index| {
+        let mut changes = model.entry(index).changes.clone();
+        changes.retain(|key, _| before.keys.contains(key));
+        (!changes.is_empty()).then_some((index, changes))
+    });
+    assert_eq!(told, logged.collect::<Vec<_>>(), "a watch differs from the log behind {after}");
+}
+
+impl World {
+    pub fn begin_recipes(&mut self, at: usize) {
+        self.clients[at].recipes = Recipes::default();
+        if self.model.is_some() {
+            let all =
+                [Recipe::Follow, Recipe::Watch, Recipe::Transfer, Recipe::Cache, Recipe::Lock, Recipe::Read];
+            all.into_iter().for_each(|recipe| self.cook_later(at, recipe));
+        }
+    }
+
+    fn cook_later(&mut self, at: usize, recipe: Recipe) {
+        let pause = self.clients[at].dice.time(Duration::from_millis(20), Duration::from_millis(900));
+        self.after(pause, Event::Recipe(at, self.clients[at].lives, recipe));
+    }
+
+    /// The next call of a recipe. At the end followers go on until they have all that was there when the faults ended.
+    pub fn cook(&mut self, at: usize, life: u64, recipe: Recipe) {
+        let goes_on =
+            !self.clients[at].stopped || matches!(recipe, Recipe::Follow | Recipe::Watch) && self.lags(at);
+        if self.clients[at].lives != life || self.model.is_none() || !goes_on {
+            return;
+        }
+        self.check_holders();
+        let (client, sent) = (&mut self.clients[at], self.now);
+        let deadline = sent + self.setup.load.deadline + Duration::from_millis(WAIT_MS.into());
+        let asked = client.recipes.next(recipe, &mut client.dice);
+        let call = match asked.clone() {
+            Asked::Read(query, reads) => client.machine.read(sent, deadline, query, reads),
+            Asked::Commit(transaction) => client.machine.transact(sent, deadline, transaction),
+        };
+        client.recipes.open.insert(call, Open { recipe, asked, sent, seen: client.recipes.seen });
+        self.client_acts(at);
+    }
+
+    pub fn cooked(&mut self, at: usize, call: CallId, ending: Ending) {
+        let Some(open) = self.clients[at].recipes.open.remove(&call) else { return };
+        self.cook_later(at, open.recipe);
+        let Ending::Done(answer) = ending else { return self.clients[at].machine.forget(self.now, call) };
+        self.check_age(&open, answer.index().expect("all of these tell of a state").0);
+        *self.checked.entry("answers by model").or_default() += 1;
+        self.take_answer(at, open, answer);
+        self.check_holders();
+    }
+
+    /// A read is as new as it was asked to be.
+    fn check_age(&self, open: &Open, index: u64) {
+        let Asked::Read(Query::Get { .. } | Query::Select(_) | Query::Scan(_), reads) = &open.asked else {
+            return;
+        };
+        assert!(index >= open.seen, "{open:?} is answered from {index}");
+        let age = match *reads {
+            Reads::Newest => Duration::ZERO,
+            Reads::Within(age) => age,
+            _ => return,
+        };
+        let due = self.model().index_at(open.sent.saturating_sub(age));
+        assert!(index >= due, "{open:?} is answered from {index}, and {due} was committed in time");
+    }
+
+    fn take_answer(&mut self, at: usize, open: Open, answer: Answer) {
+        let sure = self.sure_until(open.sent);
+        let (Some(model), client) = (&self.model, &mut self.clients[at]) else { return };
+        let own = &mut client.recipes;
+        match (answer, open.asked) {
+            (Answer::Followed(followed), Asked::Read(Query::Follow(asked), _))
+                if open.recipe == Recipe::Follow =>
+            {
+                own.mirror.take(&asked, *followed);
+                if own.told.is_none() || client.dice.below(2) == 0 {
+                    own.check_mirror(model);
+                }
+            }
+            (Answer::Followed(followed), _) => {
+                let (before, until) = (own.cursor.clone(), followed.index);
+                check_events(model, &before, until, own.cursor.take(*followed));
+            }
+            (Answer::Selected { index, selected: Selected::Values(found) }, _) => {
+                assert_eq!(found, ACCOUNTS.map(|key| model.get(key.as_bytes(), index.0).cloned()));
+                own.plan_transfer(&found, &mut client.dice);
+            }
+            (Answer::Got { index, found }, _) => assert_eq!(found.as_ref(), model.get(b"reg-0", index.0)),
+            (Answer::Page { page, .. }, _) => {
+                own.standing = own.standing.take().and_then(|standing| match standing.place.turn(&page, 1) {
+                    Turn::Gone => None,
+                    turn => Some(Standing { holds: turn == Turn::Holds, ..standing }),
+                });
+            }
+            (Answer::Transacted { index, result }, Asked::Commit(asked)) => {
+                assert_eq!(model.entry(index.0).outcome, Some(Outcome::Transacted { at: index, result }));
+                match result {
+                    _ if open.recipe != Recipe::Lock => {}
+                    Ok(Transacted::Done { version, .. }) if asked == line().join(b"", TTL) => {
+                        own.standing =
+                            Some(Standing { place: line().place(version), sure_until: sure, holds: false });
+                    }
+                    Ok(Transacted::Done { .. }) => {
+                        own.standing.iter_mut().for_each(|standing| standing.sure_until = sure)
+                    }
+                    Ok(Transacted::Unmet { .. }) | Err(_) => own.standing = None,
+                }
+            }
+            other => panic!("an answer to another question: {other:?}"),
+        }
+    }
+
+    /// In the world's time, for a holder whose clock is 5 % slower than the fastest node's. Where clocks leap nobody
+    /// can be sure of anything but a token.
+    fn sure_until(&self, sent: Duration) -> Duration {
+        let fastest = self.setup.clocks.iter().max().copied().unwrap_or(1_000) as u32;
+        let own = if self.setup.faults.leap { Duration::ZERO } else { sure_until(Duration::ZERO, TTL) };
+        sent + own * 1_000 / (fastest * 95 / 100)
+    }
+
+    /// No key goes while its holder is sure of it, and whoever holds is the first in line: so never two.
+    fn check_holders(&mut self) {
+        let Some(model) = &self.model else { return };
+        let standings = self.clients.iter().filter_map(|client| client.recipes.standing.as_ref());
+        for standing in standings.filter(|standing| self.now < standing.sure_until) {
+            let key = &standing.place.key;
+            assert!(model.get(key, model.index()).is_some(), "{standing:?} has gone at {:?}", self.now);
+            if standing.holds {
+                assert_eq!(model.pairs(&line().keys(), model.index())[0].0, key, "two hold the lock");
+                self.trace.sometimes("a client was sure of the lock");
+            }
+        }
+    }
+
+    fn model(&self) -> &Model {
+        self.model.as_ref().expect("clients build with the map")
+    }
+
+    fn lags(&self, at: usize) -> bool {
+        let (Some(model), Some(calm), own) = (&self.model, self.calm, &self.clients[at].recipes) else {
+            return false;
+        };
+        own.mirror.view().index().min(own.cursor.after) < model.index_at(calm)
+    }
+
+    /// At the end no follower is left behind, and no key outlives its time.
+    pub fn followers_have_all(&self) -> Result<(), String> {
+        match (0..self.clients.len()).find(|at| self.lags(*at)) {
+            Some(at) => Err(format!("client {at} follows, and lags")),
+            None if self.model.as_ref().is_some_and(Model::has_lives) => {
+                Err("keys outlive their time".into())
+            }
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The last act of some worlds: all machines are lost, and the cluster begins anew from a backup, or from directories
+//! of which all but one are damaged. Clients go on in their sessions, and their one history must hold across it.
+
+use std::path::{Path, PathBuf};
+
+use raftmap::node::jobs;
+use raftmap::restore::{AcceptLostWrites, look_on};
+use raftmap::storage::fs::Fs;
+use raftmap::storage::model::ModelFs;
+use raftmap::storage::snapshot::file_name;
+use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
+
+use crate::damage::{files, spoil};
+use crate::node::CLUSTER;
+use crate::world::{Event, World};
+
+impl World {
+    pub fn restore(&mut self) {
+        let disk = ModelFs::new(self.disks.number());
+        let sources = self.what_is_left(&disk);
+        let last = self.watch.committed().len() as u64;
+        self.machines().collect::<Vec<_>>().into_iter().for_each(|at| self.retire(at));
+        let found = look_on(disk.clone(), &sources).expect("one source is whole");
+        assert_eq!((found.index(), found.missing()), (last, None), "restored from {found:?}");
+        let config = NodeConfig { max_raft_state: Some(MAX_RAFT_STATE_MIN), ..self.nodes[0].config.clone() };
+        let restored = found.restore(&config.into(), AcceptLostWrites).expect("the disk is well");
+        assert!(
+            restored.index > last + u64::from(u32::MAX),
+            "versions that lost members gave may come again"
+        );
+        self.trace.sometimes("a cluster was restored");
+
+        // The watch knows one log from its first entry on.
+        (self.setup.watched, self.model) = (false, None);
+        self.empty(0);
+        (self.nodes[0].disk, self.nodes[0].is_out) = (disk.kill(), false);
+        self.start(0);
+        (0..2).for_each(|_| self.add(None));
+        for client in 0..self.clients.len() {
+            self.clients[client].stopped = false;
+            self.at(self.now, Event::Issue(client));
+        }
+        (self.calm, self.over) = (Some(self.now), false);
+        self.come_to_an_end();
+        self.live();
+        let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
+        let digests: Vec<_> = lives.map(|life| life.replica.map().digest()).collect();
+        assert_eq!(digests, [digests[0]; 3], "the members of a restored cluster differ");
+    }
+
+    /// Puts the sources onto `disk`.
+    fn what_is_left(&mut self, disk: &ModelFs) -> Vec<PathBuf> {
+        let machines: Vec<usize> = self.machines().collect();
+        let whole = self.aftermath.pick(&machines);
+        if self.aftermath.below(2) == 0 {
+            let (replica, dir) =
+                (&self.nodes[whole].life.as_ref().expect("all run").replica, Path::new("/left"));
+            disk.create_dir_all(dir).expect("the disk is well");
+            let backup =
+                jobs::write(disk, dir, CLUSTER, &replica.map().image(), replica.raft().roster(), None);
+            return vec![dir.join(file_name(backup.expect("the disk is well").position))];
+        }
+        let copy = |at: usize| {
+            let (left, dir) = (self.nodes[at].disk.kill(), PathBuf::from(format!("/left-{at}")));
+            if at != whole {
+                spoil(&left, &mut self.aftermath);
+            }
+            for (path, bytes) in files(&left) {
+                disk.put(&dir.join(path.file_name().expect("a file")), bytes);
+            }
+            dir
+        };
+        machines.into_iter().map(copy).collect()
+    }
+}
