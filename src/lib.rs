@@ -110,6 +110,8 @@
 // | `backup`    | a running cluster's map in one file                     |
 // | `restore`   | a cluster begun anew from what is left of one           |
 // | `mapreduce` | files mapped and reduced in parallel                    |
+// | `redis`     | a listener for clients of Redis                         |
+// | `typed`     | maps whose keys and values have types                   |
 // | `raft`      | the protocol                                            |
 // | `kv`        | the map and its sessions                                |
 // | `node`      | a member: what connects protocol, map, disk and network |
@@ -131,7 +133,11 @@ mod error;
 mod local;
 #[cfg(feature = "mapreduce")]
 pub mod mapreduce;
+#[cfg(feature = "redis")]
+pub mod redis;
 pub mod restore;
+#[cfg(feature = "json")]
+mod typed;
 
 // The parts, for this project's own tests and fuzz targets; no promise is made about anything in them.
 #[doc(hidden)]
@@ -171,6 +177,8 @@ pub use crate::kv::{
 pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError};
 pub use crate::raft::roster::{Address, AddressError};
+#[cfg(feature = "json")]
+pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedFollower, TypedMap};
 pub use crate::wire::client::{Figures, NodeStatus};
 pub use crate::wire::members::{MemberRole, MemberStatus, Members};
 

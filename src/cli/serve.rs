@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap::net::IdentityError;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::quota::Quota;
-use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError};
+use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, redis};
 
 use super::calls::parse_address;
 use super::cluster::nodes::LISTENS;
@@ -117,6 +117,16 @@ pub(crate) struct Args {
     /// Largest size of the directory, whatever is in it; at it the node behaves as on a full disk
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     disk_quota: Option<u64>,
+    /// Speak the Redis protocol here (TCP): strings only. Beyond loopback it needs --redis-tls, and a password or
+    /// client certificates
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    redis: Option<SocketAddr>,
+    /// Directory with cert.pem and key.pem for clients of Redis; with a ca.pem in it they need certificates
+    #[arg(long, value_name = "DIR", requires = "redis")]
+    redis_tls: Option<PathBuf>,
+    /// File whose first line is their password
+    #[arg(long, value_name = "FILE", requires = "redis")]
+    redis_password_file: Option<PathBuf>,
     /// Stop when standard input ends: a parent that holds the pipe takes its nodes with it, however it goes
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
@@ -143,6 +153,13 @@ impl Args {
             config.limits.session_ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         }
         Ok(config)
+    }
+
+    fn redis(&self) -> Result<Option<redis::Options>, Failure> {
+        let Some(mut options) = self.redis.map(redis::Options::new) else { return Ok(None) };
+        (options.tls, options.password_file) = (self.redis_tls.clone(), self.redis_password_file.clone());
+        options.validate().map_err(|error| Failure::usage(chain(&error)))?;
+        Ok(Some(options))
     }
 
     fn options(self, config: NodeConfig) -> Result<NodeOptions, Failure> {
@@ -176,7 +193,7 @@ impl Args {
 /// Runs a node until it is asked to stop, or stops by itself.
 pub(crate) async fn run(args: Args) -> Outcome {
     let (exit_with_stdin, disk_quota, alone) = (args.exit_with_stdin, args.disk_quota, args.id.is_none());
-    let config = args.config()?;
+    let (config, redis) = (args.config()?, args.redis()?);
     let options = args.options(config.clone())?;
     let (id, listen, first_words) = (config.id, config.listen, alone.then(|| alone::first_words(&config)));
     // Before anything is opened, so that an early signal is not missed.
@@ -196,6 +213,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
                 return Ok(Exit::Done);
             }
         };
+        let _redis = speak_redis(&node, redis.as_ref(), tell).await?;
         tell(&format!("{LISTENS} {listen}"));
         first_words.iter().for_each(|words| output::note(words));
 
@@ -216,6 +234,17 @@ pub(crate) async fn run(args: Args) -> Outcome {
         tell(&format!("stops at {why}"));
         return stop(node, tell).await;
     }
+}
+
+async fn speak_redis(
+    node: &Node,
+    options: Option<&redis::Options>,
+    tell: impl Fn(&str),
+) -> Result<Option<redis::Listener>, Failure> {
+    let Some(options) = options else { return Ok(None) };
+    let listener = redis::listen(node, options).await.map_err(|error| Failure::not_done(chain(&error)))?;
+    tell(&format!("speaks the Redis protocol on {}", listener.address()));
+    Ok(Some(listener))
 }
 
 /// Whether others have shown that there was more in this directory.

@@ -47,9 +47,11 @@ fn named(source: &Source, line: usize, what: &str) -> String {
 /// its tests included.
 const DATES: &[&str] = &["SystemTime", "UNIX_EPOCH", "modified"];
 const DATELESS: &[&str] = &["src/", "storage/src/", "net/src/"];
+/// Clients of Redis may name a date. It becomes a length of time before anything is written.
+const NAMES_DATES: &str = "src/redis/expiry.rs";
 
 pub(crate) fn dates(source: &Source) -> Vec<String> {
-    if !DATELESS.iter().any(|place| source.path.starts_with(place)) {
+    if source.path == NAMES_DATES || !DATELESS.iter().any(|place| source.path.starts_with(place)) {
         return Vec::new();
     }
     let code = source.tokens.iter().filter(|token| !token.literal && DATES.contains(&token.text.as_str()));

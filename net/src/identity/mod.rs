@@ -22,6 +22,7 @@
 //! | `name`        | the name in a certificate                               |
 //! | `renewal`     | what may take the place of a running node's certificate |
 //! | `shown`       | what an identity says to people                         |
+//! | `tcp`         | TLS over TCP, for clients of other protocols            |
 
 mod authority;
 mod dev;
@@ -31,6 +32,8 @@ mod fingerprint;
 mod name;
 mod renewal;
 mod shown;
+#[cfg(feature = "tcp")]
+pub mod tcp;
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -1,0 +1,91 @@
+//! TLS 1.3 over TCP, for clients that speak another protocol than ours and bring certificates of any authority.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+
+use super::files;
+
+type Cause = Box<dyn std::error::Error + Send + Sync>;
+
+/// The server's side of it.
+#[derive(Clone, Debug)]
+pub struct TcpTls {
+    config: Arc<ServerConfig>,
+    checks_clients: bool,
+}
+
+/// A file is missing, or is not what its name says.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot use {} for TLS", path.display())]
+pub struct TcpTlsError {
+    path: PathBuf,
+    source: Cause,
+}
+
+impl TcpTls {
+    /// Shows `cert.pem` of `dir`, with `key.pem`. Where there is a `ca.pem`, clients need certificates of it.
+    ///
+    /// # Errors
+    /// See [`TcpTlsError`].
+    pub fn load(dir: &Path) -> Result<Self, TcpTlsError> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let clients = using(dir.join("ca.pem"), |path| {
+            // A link that leads nowhere must not turn the check off.
+            if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+                return Ok(WebPkiClientVerifier::no_client_auth());
+            }
+            let mut roots = RootCertStore::empty();
+            certificates(path)?.into_iter().try_for_each(|authority| roots.add(authority))?;
+            Ok(WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?)
+        })?;
+        let checks_clients = clients.client_auth_mandatory();
+        let chain = using(dir.join("cert.pem"), certificates)?;
+        using(dir.join("key.pem"), |path| {
+            let key = PrivateKeyDer::from_pem_slice(files::read_private(path)?.as_bytes())?;
+            let config =
+                ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+            let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
+            Ok(Self { config: config.into(), checks_clients })
+        })
+    }
+
+    /// Whether only clients with a certificate get in.
+    pub fn checks_clients(&self) -> bool {
+        self.checks_clients
+    }
+
+    /// The handshake, as long as it takes.
+    ///
+    /// # Errors
+    /// The client has gone, or is refused.
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<>> {
+        TlsAcceptor::from(self.config.clone()).accept(stream).await
+    }
+}
+
+/// Lets the system end a connection whose other side has vanished, after some minutes.
+///
+/// # Errors
+/// The connection has ended already.
+pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+    let probes = socket2::TcpKeepalive::new().with_time(std::time::Duration::from_secs(60));
+    socket2::SockRef::from(stream).set_tcp_keepalive(&probes)
+}
+
+fn using<T>(path: PathBuf, make: impl FnOnce(&Path) -> Result<T, Cause>) -> Result<T, TcpTlsError> {
+    make(&path).map_err(|source| TcpTlsError { path, source })
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Cause> {
+    let found: Vec<_> = CertificateDer::pem_file_iter(path)?.collect::<Result<_, _>>()?;
+    if found.is_empty() { Err("it has no certificate".into()) } else { Ok(found) }
+}

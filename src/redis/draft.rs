@@ -1,0 +1,111 @@
+//! Commands worked out on keys that were read at one point in time. What comes of it is a transaction whose
+//! conditions are those reads.
+//!
+//! No command says which keys it reads: it is run, the draft notes the keys that it lacked, and it is run again with them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::{Condition, Living, Transaction};
+
+/// Bytes that the commands of one draft may read and write, one after the other.
+const HANDLED_MAX: usize = 16 << 20;
+
+/// How long a value that is stored lives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Life {
+    Forever,
+    For(Duration),
+    AsItIs,
+}
+
+/// See the module's description.
+#[derive(Debug, Default)]
+pub(super) struct Draft {
+    read: BTreeMap<Bytes, Option<Living>>,
+    /// `None`: removed.
+    written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
+    /// Keys that were looked at without having been read: while there are any, nothing here counts.
+    pub(super) lacks: BTreeSet<Bytes>,
+    handled: usize,
+}
+
+impl Draft {
+    pub(super) fn new(read: BTreeMap<Bytes, Option<Living>>) -> Self {
+        Self { read, ..Self::default() }
+    }
+
+    fn stored(&mut self, key: &Bytes) -> Option<&Living> {
+        let found = self.read.get(key);
+        if found.is_none() {
+            self.lacks.insert(key.clone());
+        }
+        found?.as_ref()
+    }
+
+    /// The version that was read; 0: absent.
+    pub(super) fn version(&mut self, key: &Bytes) -> u64 {
+        self.stored(key).map_or(0, |living| living.found.version)
+    }
+
+    pub(super) fn get(&mut self, key: &Bytes) -> Option<Bytes> {
+        let value = match self.written.get(key) {
+            Some(written) => written.as_ref()?.0.clone(),
+            None => self.stored(key)?.found.value.clone(),
+        };
+        self.handled += value.len();
+        Some(value)
+    }
+
+    /// What is left of a key's life; `None`: for ever, or it is absent.
+    pub(super) fn left(&mut self, key: &Bytes) -> Option<Duration> {
+        match self.written.get(key) {
+            Some(None | Some((_, Life::Forever))) => None,
+            Some(Some((_, Life::For(left)))) => Some(*left),
+            // It is there until an entry removes it.
+            Some(Some((_, Life::AsItIs))) | None => {
+                Some(self.stored(key)?.left?.max(Duration::from_millis(1)))
+            }
+        }
+    }
+
+    pub(super) fn set(&mut self, key: &Bytes, value: Bytes, life: Life) {
+        let life = match (life, self.written.get(key)) {
+            (Life::For(Duration::ZERO), _) => return drop(self.remove(key)),
+            (Life::AsItIs, Some(before)) => before.as_ref().map_or(Life::Forever, |(_, life)| *life),
+            (life, _) => life,
+        };
+        self.handled += value.len();
+        self.written.insert(key.clone(), Some((value, life)));
+    }
+
+    /// What was there.
+    pub(super) fn remove(&mut self, key: &Bytes) -> Option<Bytes> {
+        let value = self.get(key)?;
+        self.written.insert(key.clone(), None);
+        Some(value)
+    }
+
+    pub(super) fn writes(&self) -> bool {
+        !self.written.is_empty()
+    }
+
+    pub(super) fn is_too_large(&self) -> bool {
+        self.handled > HANDLED_MAX
+    }
+
+    pub(super) fn transaction(self) -> Transaction {
+        let at = |(key, found): (Bytes, Option<Living>)| {
+            Condition::at(key, found.map_or(0, |living| living.found.version))
+        };
+        let unchanged = self.read.into_iter().map(at).fold(Transaction::new(), Transaction::when);
+        self.written.into_iter().fold(unchanged, |all, (key, written)| match written {
+            None => all.delete(key),
+            Some((value, Life::Forever)) => all.put(key, value),
+            Some((value, Life::For(life))) => all.put_for(key, value, life),
+            Some((value, Life::AsItIs)) => all.replace(key, value),
+        })
+    }
+}

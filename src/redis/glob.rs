@@ -1,0 +1,73 @@
+//! Patterns of keys and channels: `*`, `?`, `[a-c]`, `[^a]` and `\`, over bytes.
+
+use bytes::Bytes;
+
+use super::resp::{Refusal, refusal};
+
+/// A match takes as many steps as pattern and key have bytes, multiplied.
+const BYTES_MAX: usize = 1_024;
+
+#[derive(Debug)]
+pub(super) struct Glob(Bytes);
+
+impl Glob {
+    pub(super) fn new(pattern: &Bytes) -> Result<Self, Refusal> {
+        match pattern.len() {
+            ..=BYTES_MAX => Ok(Self(pattern.clone())),
+            _ => Err(refusal(format!("a pattern has {BYTES_MAX} bytes at most"))),
+        }
+    }
+
+    /// What everything that matches begins with.
+    pub(super) fn prefix(&self) -> &[u8] {
+        self.0.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default()
+    }
+
+    pub(super) fn matches(&self, mut text: &[u8]) -> bool {
+        // Only the latest star is ever tried again, with one more byte.
+        let (mut pattern, mut star) = (&self.0[..], None);
+        loop {
+            if let [b'*', rest @ ..] = pattern {
+                (pattern, star) = (rest, Some((rest, text)));
+                continue;
+            }
+            let [byte, behind @ ..] = text else { return pattern.is_empty() };
+            match (step(pattern, *byte), star) {
+                (Some(rest), _) => (pattern, text) = (rest, behind),
+                (None, Some((rest, [_, again @ ..]))) => {
+                    (pattern, text, star) = (rest, again, Some((rest, again)))
+                }
+                (None, _) => return false,
+            }
+        }
+    }
+}
+
+/// The rest of a pattern whose beginning stands for `byte`.
+fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    let (fits, rest) = match pattern {
+        [] => return None,
+        [b'?', rest @ ..] => (true, rest),
+        [b'[', b'^', rest @ ..] => {
+            let (is_among, rest) = class(rest, byte);
+            (!is_among, rest)
+        }
+        [b'[', rest @ ..] => class(rest, byte),
+        [b'\\', own, rest @ ..] | [own, rest @ ..] => (*own == byte, rest),
+    };
+    fits.then_some(rest)
+}
+
+fn class(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
+    let mut is_among = false;
+    loop {
+        let (one, other, rest) = match pattern {
+            [b']', rest @ ..] | rest @ [] => return (is_among, rest),
+            [b'\\', own, rest @ ..] => (own, own, rest),
+            [one, b'-', other, rest @ ..] => (one, other, rest),
+            [own, rest @ ..] => (own, own, rest),
+        };
+        is_among |= (one.min(other)..=one.max(other)).contains(&&byte);
+        pattern = rest;
+    }
+}

@@ -1,0 +1,216 @@
+//! Commands out of bytes, and replies into bytes, in RESP2 and RESP3. No memory is given for a length that is only
+//! claimed.
+
+use std::fmt::{Display, Write};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+/// What a word counts for beside its bytes.
+pub const WORD_BYTES: usize = 32;
+/// Bytes of a line, at most: a typed command, or a length.
+const LINE_MAX: usize = 16 << 10;
+
+/// Why the rest of a connection cannot be understood.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("Protocol error: {0}")]
+pub struct Malformed(&'static str);
+
+const TOO_LONG: Malformed = Malformed("the command is too long: a value has 1 MiB at most, a command 4 MiB");
+
+/// Reads one command after another, in whatever pieces they come.
+#[derive(Debug, Default)]
+pub struct Parser {
+    words: Vec<Bytes>,
+    /// Words that the command under way still lacks.
+    missing: usize,
+    bytes: usize,
+}
+
+impl Parser {
+    /// Takes the next command out of `input`, if it is whole: one word or more, of `bytes_max` together.
+    ///
+    /// # Errors
+    /// See [`Malformed`].
+    pub fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Vec<Bytes>>, Malformed> {
+        while self.missing > 0 || self.words.is_empty() {
+            let Some(end) = input.iter().take(LINE_MAX).position(|byte| *byte == b'\n') else {
+                return if input.len() < LINE_MAX {
+                    Ok(None)
+                } else {
+                    Err(Malformed("too big inline request"))
+                };
+            };
+            let line = input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]);
+            let mut taken = end + 1;
+            match (self.missing, line) {
+                (0, [b'*', count @ ..]) => {
+                    let count = integer(count).ok_or(Malformed("invalid multibulk length"))?;
+                    self.missing = usize::try_from(count).unwrap_or(0);
+                    self.bytes = Some(self.missing.saturating_mul(WORD_BYTES))
+                        .filter(|bytes| *bytes <= bytes_max)
+                        .ok_or(TOO_LONG)?;
+                }
+                (0, typed) => self.words = split(typed).ok_or(Malformed("unbalanced quotes in request"))?,
+                (_, [b'$', length @ ..]) => {
+                    let length = integer(length).and_then(|length| usize::try_from(length).ok());
+                    let length = length.ok_or(Malformed("invalid bulk length"))?;
+                    if length > bytes_max.saturating_sub(self.bytes) {
+                        return Err(TOO_LONG);
+                    }
+                    let Some(word) = input.get(taken..taken + length + 2) else { return Ok(None) };
+                    let word =
+                        word.strip_suffix(b"\r\n").ok_or(Malformed("a word is longer than its length"))?;
+                    self.words.push(Bytes::copy_from_slice(word));
+                    (self.missing, self.bytes, taken) =
+                        (self.missing - 1, self.bytes + length, taken + length + 2);
+                }
+                (_, _) => return Err(Malformed("expected '$'")),
+            }
+            input.advance(taken);
+        }
+        Ok(Some(std::mem::take(&mut self.words)))
+    }
+}
+
+/// The words of a typed line. `None`: a quote is not closed, or not at the end of its word.
+fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
+    let mut words = Vec::new();
+    loop {
+        line = line.trim_ascii_start();
+        let word;
+        (word, line) = match line {
+            [] => return Some(words),
+            [quote @ (b'"' | b'\''), rest @ ..] => quoted(*quote, rest)?,
+            _ => {
+                let (word, rest) =
+                    line.split_at(line.iter().position(u8::is_ascii_whitespace).unwrap_or(line.len()));
+                (word.to_vec(), rest)
+            }
+        };
+        words.push(word.into());
+    }
+}
+
+fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+    let (mut word, digit) = (Vec::new(), |byte: &u8| char::from(*byte).to_digit(16));
+    loop {
+        let byte;
+        (byte, line) = match (quote, line) {
+            (b'"', [b'\\', b'x', high, low, rest @ ..]) if digit(high).and(digit(low)).is_some() => {
+                ((digit(high)? * 16 + digit(low)?) as u8, rest)
+            }
+            (b'"', [b'\\', b'n', rest @ ..]) => (b'\n', rest),
+            (b'"', [b'\\', b'r', rest @ ..]) => (b'\r', rest),
+            (b'"', [b'\\', b't', rest @ ..]) => (b'\t', rest),
+            (_, [b'\\', byte, rest @ ..]) if quote == b'"' || *byte == quote => (*byte, rest),
+            (_, [byte, rest @ ..]) if *byte == quote => {
+                return rest.first().is_none_or(u8::is_ascii_whitespace).then_some((word, rest));
+            }
+            (_, [byte, rest @ ..]) => (*byte, rest),
+            (_, []) => return None,
+        };
+        word.push(byte);
+    }
+}
+
+/// A decimal number in its one spelling: no plus, no leading zero.
+pub(super) fn integer(digits: &[u8]) -> Option<i64> {
+    let is_plain = matches!(digits, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    str::from_utf8(digits).ok().filter(|_| is_plain)?.parse().ok()
+}
+
+/// In which version of the protocol a client wants its replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Version {
+    Two = 2,
+    Three = 3,
+}
+
+/// What a client is told.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Reply {
+    Status(&'static str),
+    Error(Refusal),
+    Integer(i64),
+    Bulk(Bytes),
+    Nil,
+    NilArray,
+    Array(Vec<Reply>),
+    /// Names and values in turn.
+    Map(Vec<Reply>),
+    Push(Vec<Reply>),
+}
+
+/// An error for the client, which begins with its kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Refusal(pub(super) String);
+
+/// How a command ends.
+pub(super) type Outcome = Result<Reply, Refusal>;
+
+pub(super) const OK: Reply = Reply::Status("OK");
+
+/// One of the kind `ERR`.
+pub(super) fn refusal(words: impl Display) -> Refusal {
+    Refusal(format!("ERR {words}"))
+}
+
+pub(super) fn syntax() -> Refusal {
+    refusal("syntax error")
+}
+
+pub(super) fn no_number() -> Refusal {
+    refusal("value is not an integer or out of range")
+}
+
+pub(super) fn number(word: &[u8]) -> Result<i64, Refusal> {
+    integer(word).ok_or_else(no_number)
+}
+
+/// A client's word, to compare or to quote: no more than its beginning.
+pub(super) fn upper(word: &[u8]) -> String {
+    String::from_utf8_lossy(word.get(..64).unwrap_or(word)).to_ascii_uppercase()
+}
+
+impl Reply {
+    pub(super) fn text(text: impl Into<Bytes>) -> Self {
+        Self::Bulk(text.into())
+    }
+
+    pub(super) fn value(value: Option<Bytes>) -> Self {
+        value.map_or(Self::Nil, Self::Bulk)
+    }
+
+    pub(super) fn count(count: impl TryInto<i64>) -> Self {
+        Self::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    pub(super) fn write(&self, version: Version, out: &mut BytesMut) {
+        let mut line = |kind: char, words: &dyn Display| _ = write!(out, "{kind}{words}\r\n");
+        match (self, version) {
+            (Self::Status(words), _) => line('+', words),
+            (Self::Error(Refusal(words)), _) => line('-', &words.replace(['\r', '\n'], " ")),
+            (Self::Integer(number), _) => line(':', number),
+            (Self::Nil | Self::NilArray, Version::Three) => line('_', &""),
+            (Self::Nil, Version::Two) => line('$', &-1),
+            (Self::NilArray, Version::Two) => line('*', &-1),
+            (Self::Map(items), Version::Three) => line('%', &(items.len() / 2)),
+            (Self::Push(items), Version::Three) => line('>', &items.len()),
+            (Self::Array(items) | Self::Map(items) | Self::Push(items), _) => line('*', &items.len()),
+            (Self::Bulk(bytes), _) => {
+                line('$', &bytes.len());
+                out.put_slice(bytes);
+                out.put_slice(b"\r\n");
+            }
+        }
+        if let Self::Array(items) | Self::Map(items) | Self::Push(items) = self {
+            items.iter().for_each(|item| item.write(version, out));
+        }
+    }
+}
+
+impl From<Outcome> for Reply {
+    fn from(outcome: Outcome) -> Self {
+        outcome.unwrap_or_else(Self::Error)
+    }
+}

@@ -1,0 +1,329 @@
+//! What a connection remembers: its login, its protocol, `WATCH` and `MULTI`. Each command goes from here to whoever
+//! carries it out.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+
+use super::commands::{Command, Kind};
+use super::events::Subscriptions;
+use super::resp::{OK, Outcome, Parser, Refusal, Reply, Version, refusal, syntax, upper};
+use super::store::Watched;
+use super::{Server, about, keyspace};
+use crate::{Change, Error};
+
+/// Bytes of a command, and of all that `MULTI` has queued.
+const COMMAND_BYTES_MAX: usize = 4 << 20;
+/// Bytes of replies that a client has not read; beyond it, it is closed.
+const OUTPUT_MAX: usize = 32 << 20;
+/// Both, before the password.
+const STRANGER_BYTES_MAX: usize = 16 << 10;
+/// Commands of a pipeline that share a transaction.
+const GATHERED_MAX: usize = 256;
+const WATCHED_MAX: usize = 512;
+
+/// See the module's description.
+pub(super) struct Session {
+    server: Arc<Server>,
+    id: i64,
+    name: Option<Bytes>,
+    standing: Standing,
+    version: Version,
+    watched: Watched,
+    multi: Option<Multi>,
+    pub(super) subscriptions: Subscriptions,
+    /// Replies that have not left yet.
+    pub(super) output: BytesMut,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Stranger,
+    In,
+    Closed,
+}
+
+#[derive(Default)]
+struct Multi {
+    commands: Vec<Command>,
+    bytes: usize,
+    /// A command was refused, so none is carried out.
+    is_spoiled: bool,
+}
+
+impl Session {
+    pub(super) fn new(server: Arc<Server>, id: i64) -> Self {
+        let standing = if server.access.password.is_some() { Standing::Stranger } else { Standing::In };
+        let (watched, subscriptions, output) = Default::default();
+        Self {
+            server,
+            id,
+            name: None,
+            standing,
+            version: Version::Two,
+            watched,
+            multi: None,
+            subscriptions,
+            output,
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.standing != Standing::Closed
+    }
+
+    pub(super) fn is_in(&self) -> bool {
+        self.standing == Standing::In
+    }
+
+    /// Carries out every command that `input` has whole.
+    pub(super) async fn take(&mut self, parser: &mut Parser, input: &mut BytesMut) {
+        let mut gathered = Vec::new();
+        while self.is_open() {
+            let next = parser.next(input, if self.is_in() { COMMAND_BYTES_MAX } else { STRANGER_BYTES_MAX });
+            match next.map(|words| words.map(Command::of)) {
+                Ok(Some(Ok(command))) if self.may_gather(&command) && gathered.len() < GATHERED_MAX => {
+                    gathered.push(command)
+                }
+                next => {
+                    self.run_gathered(std::mem::take(&mut gathered)).await;
+                    match next {
+                        Ok(Some(command)) if self.is_open() => self.run(command).await,
+                        Ok(_) => return,
+                        Err(malformed) => self.close(refusal(malformed)),
+                    }
+                }
+            }
+        }
+    }
+
+    fn may_gather(&self, command: &Command) -> bool {
+        let is_plain = self.is_in() && self.multi.is_none() && self.subscriptions.is_empty();
+        is_plain && ["SET", "SETEX", "GET", "DEL"].contains(&command.name.as_str())
+    }
+
+    /// In one transaction, and so by one sync; or one by one where that is refused.
+    async fn run_gathered(&mut self, commands: Vec<Command>) {
+        if commands.len() > 1 {
+            match self.server.store.together(&commands, &Watched::new()).await {
+                Ok(replies) => return self.reply_all(replies.unwrap_or_default()),
+                Err(Error::TooLarge(_) | Error::Undone(_) | Error::Contended | Error::Unsupported(_)) => {}
+                Err(error) => return self.reply_all(vec![Reply::Error(error.into()); commands.len()]),
+            }
+        }
+        for command in commands {
+            if self.is_open() {
+                self.run(Ok(command)).await;
+            }
+        }
+    }
+
+    async fn run(&mut self, command: Result<Command, Refusal>) {
+        match command.and_then(|command| self.admit(command)) {
+            Ok(Some(command)) => match self.carry_out(command).await {
+                Ok(replies) => self.reply_all(replies),
+                Err(refusal) => self.reply(Reply::Error(refusal)),
+            },
+            Ok(None) => self.reply(Reply::Status("QUEUED")),
+            Err(refusal) => {
+                self.multi.iter_mut().for_each(|multi| multi.is_spoiled = true);
+                self.reply(Reply::Error(refusal));
+            }
+        }
+    }
+
+    /// The command, if it is to be carried out now; `None`: it is queued.
+    fn admit(&mut self, command: Command) -> Result<Option<Command>, Refusal> {
+        let (name, is_in, only_listens) = (&command.name, self.is_in(), self.only_listens());
+        match (command.kind, &mut self.multi) {
+            (Kind::Quit | Kind::Reset, _) | (Kind::Auth | Kind::Hello, None) => {}
+            _ if !is_in => return Err(Refusal("NOAUTH Authentication required.".into())),
+            (Kind::Subscribe(_) | Kind::Unsubscribe(_), None) => {}
+            _ if only_listens && name != "PING" => {
+                return Err(refusal(format!("'{name}' is not allowed while subscribed")));
+            }
+            (_, None) | (Kind::Multi | Kind::Exec | Kind::Discard | Kind::Watch, _) => {}
+            (Kind::Drafted(_) | Kind::Unwatch, Some(multi)) => {
+                multi.bytes = multi.bytes.saturating_add(command.memory());
+                if multi.bytes > COMMAND_BYTES_MAX {
+                    return Err(refusal("the commands of a transaction have 4 MiB at most"));
+                }
+                multi.commands.push(command);
+                return Ok(None);
+            }
+            (_, Some(_)) => return Err(refusal(format!("raftmap cannot run '{name}' inside MULTI"))),
+        }
+        Ok(Some(command))
+    }
+
+    /// In RESP2 nothing tells a reply from a message.
+    fn only_listens(&self) -> bool {
+        self.version == Version::Two && !self.subscriptions.is_empty()
+    }
+
+    async fn carry_out(&mut self, mut command: Command) -> Result<Vec<Reply>, Refusal> {
+        let Server { store, cursors, .. } = &*self.server;
+        let reply = match command.kind {
+            Kind::Drafted(_) if self.only_listens() => {
+                Reply::Array(vec![Reply::text("pong"), Reply::Bulk(command.args.pop().unwrap_or_default())])
+            }
+            Kind::Drafted(_) => store.one(&command).await?,
+            Kind::Dbsize => Reply::count(store.clerk.len().await?),
+            Kind::Keys => keyspace::keys(&store.clerk, &command).await?,
+            Kind::Scan => keyspace::scan(&store.clerk, cursors, &command).await?,
+            Kind::Flush => keyspace::flush(&store.clerk, &command).await?,
+            Kind::Watch => self.watch(command.args).await?,
+            Kind::Unwatch => self.unwatch(),
+            Kind::Multi => self.multi()?,
+            Kind::Exec => self.exec().await?,
+            Kind::Discard => {
+                self.multi.take().map(|_| self.unwatch()).ok_or_else(|| refusal("DISCARD without MULTI"))?
+            }
+            Kind::Subscribe(topic) => {
+                return self.subscriptions.add(&store.clerk, topic, &command.args).await;
+            }
+            Kind::Unsubscribe(topic) => return Ok(self.subscriptions.remove(topic, command.args)),
+            Kind::Auth => self.auth(&command.args)?,
+            Kind::Hello => self.hello(&command.args)?,
+            Kind::Client => self.client(&command)?,
+            Kind::Reset => {
+                *self = Self {
+                    output: std::mem::take(&mut self.output),
+                    ..Self::new(self.server.clone(), self.id)
+                };
+                Reply::Status("RESET")
+            }
+            Kind::Quit => {
+                self.reply(OK);
+                self.standing = Standing::Closed;
+                return Ok(Vec::new());
+            }
+        };
+        Ok(vec![reply])
+    }
+
+    async fn watch(&mut self, keys: Vec<Bytes>) -> Outcome {
+        if self.multi.is_some() {
+            return Err(refusal("WATCH inside MULTI is not allowed"));
+        }
+        let found = match self.watched.len() + keys.len() {
+            ..=WATCHED_MAX => self.server.store.clerk.get_many(&keys).await.map_err(Refusal::from),
+            _ => Err(refusal(format!("a connection watches {WATCHED_MAX} keys at most"))),
+        };
+        // An `EXEC` may be on its way already, and must not go unguarded: no key has this version.
+        let (_, found) = found.inspect_err(|_| _ = self.watched.insert("-".into(), u64::MAX))?;
+        for (key, found) in keys.into_iter().zip(found) {
+            self.watched.entry(key).or_insert(found.map_or(0, |found| found.version));
+        }
+        Ok(OK)
+    }
+
+    fn unwatch(&mut self) -> Reply {
+        self.watched.clear();
+        OK
+    }
+
+    fn multi(&mut self) -> Outcome {
+        if self.multi.is_some() {
+            return Err(refusal("MULTI calls can not be nested"));
+        }
+        self.multi = Some(Multi::default());
+        Ok(OK)
+    }
+
+    async fn exec(&mut self) -> Outcome {
+        let multi = self.multi.take().ok_or_else(|| refusal("EXEC without MULTI"))?;
+        let watched = std::mem::take(&mut self.watched);
+        if multi.is_spoiled {
+            return Err(Refusal("EXECABORT Transaction discarded because of previous errors.".into()));
+        }
+        Ok(self.server.store.together(&multi.commands, &watched).await?.map_or(Reply::NilArray, Reply::Array))
+    }
+
+    fn auth(&mut self, words: &[Bytes]) -> Outcome {
+        let Some(wanted) = self.server.access.password else {
+            return Err(refusal(
+                "AUTH <password> called without any password configured for the default user",
+            ));
+        };
+        let is_right = |(password, user): (&Bytes, &[Bytes])| {
+            blake3::hash(password) == wanted && user.iter().all(|user| user == "default")
+        };
+        if !words.split_last().is_some_and(is_right) {
+            return Err(Refusal("WRONGPASS invalid username-password pair or user is disabled.".into()));
+        }
+        self.standing = Standing::In;
+        Ok(OK)
+    }
+
+    fn hello(&mut self, words: &[Bytes]) -> Outcome {
+        let (version, mut options) = match words {
+            [] => (self.version, words),
+            [version, rest @ ..] if version == "2" => (Version::Two, rest),
+            [version, rest @ ..] if version == "3" => (Version::Three, rest),
+            _ => return Err(Refusal("NOPROTO unsupported protocol version".into())),
+        };
+        while let [option, rest @ ..] = options {
+            options = match (upper(option).as_str(), rest) {
+                ("AUTH", [user, password, rest @ ..]) => {
+                    self.auth(&[user.clone(), password.clone()]).map(|_| rest)?
+                }
+                ("SETNAME", [name, rest @ ..]) => {
+                    self.name = Some(name.clone());
+                    rest
+                }
+                _ => return Err(syntax()),
+            };
+        }
+        if !self.is_in() {
+            return Err(Refusal("NOAUTH HELLO needs AUTH <user> <password> here".into()));
+        }
+        self.version = version;
+        Ok(about::hello(version, self.id))
+    }
+
+    fn client(&mut self, command: &Command) -> Outcome {
+        let ([verb], words) = command.first()?;
+        match (upper(verb).as_str(), words) {
+            ("ID", []) => Ok(Reply::Integer(self.id)),
+            ("GETNAME", []) => Ok(Reply::value(self.name.clone())),
+            ("SETNAME", [name]) => {
+                self.name = Some(name.clone());
+                Ok(OK)
+            }
+            ("SETINFO", [_, _]) => Ok(OK),
+            (verb, _) => Err(refusal(format!(
+                "unknown subcommand '{verb}': raftmap knows CLIENT ID, GETNAME, SETNAME, SETINFO"
+            ))),
+        }
+    }
+
+    /// Tells of changes. Where some were missed the connection ends: there is no other way to say so.
+    pub(super) fn announce(&mut self, changes: Option<Vec<Change>>) {
+        match changes {
+            Some(changes) => {
+                changes.iter().for_each(|change| self.reply_all(self.subscriptions.messages(change)))
+            }
+            None => self.close(refusal("keyspace events were missed: read the keys again")),
+        }
+    }
+
+    fn reply_all(&mut self, replies: Vec<Reply>) {
+        replies.into_iter().for_each(|reply| self.reply(reply));
+    }
+
+    fn reply(&mut self, reply: Reply) {
+        if self.is_open() {
+            reply.write(self.version, &mut self.output);
+        }
+        if self.output.len() > if self.is_in() { OUTPUT_MAX } else { STRANGER_BYTES_MAX } {
+            self.close(refusal("unknown outcome: too many replies wait to be read, send less at once"));
+        }
+    }
+
+    fn close(&mut self, why: Refusal) {
+        if std::mem::replace(&mut self.standing, Standing::Closed) != Standing::Closed {
+            Reply::Error(why).write(self.version, &mut self.output);
+        }
+    }
+}

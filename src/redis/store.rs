@@ -1,0 +1,126 @@
+//! Carries commands out on the map: reads what they look at, and commits their draft, again where others came between.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use super::commands::{Command, Kind};
+use super::draft::Draft;
+use super::resp::{OK, Outcome, Refusal, Reply, no_number, refusal};
+use super::strings::{increment, overflow};
+use crate::{Clerk, Error, Obstacle, Reads, Transacted, Undone};
+
+/// Clients send a command again after two seconds or more, `INCR` too: they have their answer before.
+const DEADLINE: Duration = Duration::from_millis(1_500);
+/// With less time left a commit is not begun: "not done" is worth more than "unknown".
+const COMMIT_LEAST: Duration = Duration::from_millis(300);
+const TURNS: usize = 1_024;
+
+/// The versions that watched keys had; 0: absent.
+pub(super) type Watched = BTreeMap<Bytes, u64>;
+
+/// See the module's description.
+pub(super) struct Store {
+    pub(super) clerk: Clerk,
+    /// Clients of this node that read and write one key take turns, where all but one would have to begin again.
+    turns: Vec<Mutex<()>>,
+}
+
+impl Store {
+    pub(super) fn new(clerk: &Clerk) -> Self {
+        let clerk = clerk.with_reads(Reads::Newest).with_deadline(DEADLINE);
+        Self { clerk, turns: (0..TURNS).map(|_| Mutex::new(())).collect() }
+    }
+
+    /// One command. What the map does by one call of its own reads nothing first, and never has to begin again.
+    pub(super) async fn one(&self, command: &Command) -> Outcome {
+        let clerk = &self.clerk;
+        Ok(match (command.name.as_str(), &command.args[..]) {
+            ("GET", [key]) => Reply::value(clerk.get(key).await?.map(|found| found.value)),
+            ("SET", [key, value]) => clerk.put(key, value).await.map(|_| OK)?,
+            ("DEL" | "UNLINK", [key]) => Reply::count(clerk.delete(key).await?),
+            ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) => {
+                Reply::Integer(clerk.add(key, increment(command)?).await?)
+            }
+            _ => {
+                let replies = self.together(std::slice::from_ref(command), &Watched::new()).await?;
+                replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil)
+            }
+        })
+    }
+
+    /// All commands at one point in time. `None`: a watched key has changed, and nothing was done.
+    pub(super) async fn together(
+        &self,
+        commands: &[Command],
+        watched: &Watched,
+    ) -> crate::Result<Option<Vec<Reply>>> {
+        let end = Instant::now() + DEADLINE;
+        let clerk = || self.clerk.with_deadline(end - Instant::now());
+        let (mut draft, mut keys, mut turn) = (Draft::default(), BTreeSet::new(), None);
+        loop {
+            let changed = watched.iter().filter(|(key, version)| draft.version(key) != **version).count();
+            let replies = work_out(&mut draft, commands)?;
+            let writes = draft.writes();
+            if !draft.lacks.is_empty() {
+                keys.append(&mut draft.lacks);
+            } else if changed > 0 || !writes {
+                return Ok(Some(replies).filter(|_| changed == 0));
+            } else if Instant::now() + COMMIT_LEAST > end {
+                return Err(Error::Contended);
+            } else if let Transacted::Done { .. } = clerk().commit(draft.transaction()).await? {
+                return Ok(Some(replies));
+            }
+            if let Some(key) = keys.first().filter(|_| writes && turn.is_none()) {
+                let waited = timeout_at(end, self.turns[crc32fast::hash(key) as usize % TURNS].lock()).await;
+                turn = Some(waited.map_err(|_| Error::Contended)?);
+            }
+            let found = clerk().lives(&keys).await?;
+            draft = Draft::new(keys.iter().cloned().zip(found).collect());
+        }
+    }
+}
+
+fn work_out(draft: &mut Draft, commands: &[Command]) -> crate::Result<Vec<Reply>> {
+    let reply = |command: &Command| {
+        // Beside those a transaction holds `UNWATCH` alone, which does nothing there.
+        let Kind::Drafted(run) = command.kind else { return Ok(OK) };
+        let reply = run(draft, command).into();
+        match draft.is_too_large() {
+            true => Err(Error::TooLarge("these commands read and write more than 16 MiB".into())),
+            false => Ok(reply),
+        }
+    };
+    commands.iter().map(reply).collect()
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Unknown(_) | Error::SessionExpired => {
+                refusal("unknown outcome: the write may have happened, or may still happen")
+            }
+            Error::Undone(Undone { why: Obstacle::NoNumber, .. }) => no_number(),
+            Error::Undone(Undone { why: Obstacle::Overflow, .. }) => overflow(),
+            Error::Undone(_)
+            | Error::TooLarge(_)
+            | Error::Unsupported(_)
+            | Error::Protocol(_)
+            | Error::NoSpace
+            | Error::NotAllowed
+            | Error::Connect(_)
+            | Error::RuntimeEnded => refusal(error),
+            Error::NoAnswer { .. }
+            | Error::NotConnected { .. }
+            | Error::NoLeader
+            | Error::LeaderUnreached { .. }
+            | Error::Unreachable { .. }
+            | Error::Busy(_)
+            | Error::Contended
+            | Error::Stopped => Self(format!("TRYAGAIN not done: {error}")),
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! What each command does to its keys. A command that is refused has changed nothing.
+//!
+//! A new life is stored with its value, so that the key has a new version: `WATCH` and other drafts go by versions.
+
+use bytes::Bytes;
+
+use super::commands::Command;
+use super::draft::{Draft, Life};
+use super::expiry::Unit;
+use super::resp::{OK, Outcome, Refusal, Reply, number, refusal, syntax, upper};
+
+/// The largest value of any cluster.
+const VALUE_MAX: usize = 1 << 20;
+
+pub(super) fn get(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key], _) = command.first()?;
+    Ok(Reply::value(draft.get(key)))
+}
+
+pub(super) fn mget(draft: &mut Draft, command: &Command) -> Outcome {
+    Ok(Reply::Array(command.args.iter().map(|key| Reply::value(draft.get(key))).collect()))
+}
+
+pub(super) fn strlen(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key], _) = command.first()?;
+    Ok(Reply::count(draft.get(key).unwrap_or_default().len()))
+}
+
+pub(super) fn getrange(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key, first, last], _) = command.first()?;
+    let (first, last, value) = (number(first)?, number(last)?, draft.get(key).unwrap_or_default());
+    let length = value.len() as i64;
+    let place = |at: i64| (if at < 0 { length + at } else { at }).clamp(0, length) as usize;
+    let range = place(first)..(place(last) + 1).min(value.len());
+    let is_empty = range.is_empty() || last < first && first < 0;
+    Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
+}
+
+pub(super) fn exists(draft: &mut Draft, command: &Command) -> Outcome {
+    Ok(Reply::count(command.args.iter().filter_map(|key| draft.get(key)).count()))
+}
+
+pub(super) fn kind(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key], _) = command.first()?;
+    Ok(Reply::Status(draft.get(key).map_or("none", |_| "string")))
+}
+
+/// What a key must hold for a command to change it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Only<'a> {
+    Absent,
+    Present,
+    Equal(&'a Bytes),
+    Unequal(&'a Bytes),
+}
+
+impl Only<'_> {
+    fn is_met(self, found: Option<Bytes>) -> bool {
+        match self {
+            Self::Absent => found.is_none(),
+            Self::Present => found.is_some(),
+            Self::Equal(value) => found.as_ref() == Some(value),
+            Self::Unequal(value) => found.as_ref() != Some(value),
+        }
+    }
+}
+
+/// Of options that exclude each other one is chosen, perhaps twice.
+fn choose<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), Refusal> {
+    if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax()) }
+}
+
+pub(super) fn set(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key, value], options) = command.first()?;
+    let (mut options, mut only, mut tells, mut time) = (options.iter(), None, false, None);
+    while let Some(option) = options.next() {
+        let mut argument = || options.next().ok_or_else(syntax);
+        match upper(option).as_str() {
+            "NX" => choose(&mut only, Only::Absent)?,
+            "XX" => choose(&mut only, Only::Present)?,
+            "IFEQ" => choose(&mut only, Only::Equal(argument()?))?,
+            "IFNE" => choose(&mut only, Only::Unequal(argument()?))?,
+            "GET" => tells = true,
+            "KEEPTTL" => choose(&mut time, None)?,
+            unit => choose(&mut time, Some((Unit::named(unit).ok_or_else(syntax)?, argument()?)))?,
+        }
+    }
+    let life = match time {
+        None => Life::Forever,
+        Some(None) => Life::AsItIs,
+        Some(Some((unit, time))) => Life::For(unit.positive(time, command)?),
+    };
+    let told = tells.then(|| Reply::value(draft.get(key)));
+    if only.is_some_and(|only| !only.is_met(draft.get(key))) {
+        return Ok(told.unwrap_or(Reply::Nil));
+    }
+    draft.set(key, value.clone(), life);
+    Ok(told.unwrap_or(OK))
+}
+
+pub(super) fn setex(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
+    let ([key, time, value], _) = command.first()?;
+    draft.set(key, value.clone(), Life::For(unit.positive(time, command)?));
+    Ok(OK)
+}
+
+pub(super) fn mset(draft: &mut Draft, command: &Command) -> Outcome {
+    pairs(command)?.iter().for_each(|[key, value]| draft.set(key, value.clone(), Life::Forever));
+    Ok(OK)
+}
+
+pub(super) fn msetnx(draft: &mut Draft, command: &Command) -> Outcome {
+    let are_absent = pairs(command)?.iter().all(|[key, _]| draft.get(key).is_none());
+    if are_absent {
+        mset(draft, command)?;
+    }
+    Ok(Reply::count(are_absent))
+}
+
+fn pairs(command: &Command) -> Result<&[[Bytes; 2]], Refusal> {
+    if let (pairs, []) = command.args.as_chunks() { Ok(pairs) } else { Err(command.miscounted()) }
+}
+
+pub(super) fn getset(draft: &mut Draft, command: &Command) -> Outcome {
+    let before = get(draft, command);
+    mset(draft, command).and(before)
+}
+
+pub(super) fn getdel(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key], _) = command.first()?;
+    Ok(Reply::value(draft.remove(key)))
+}
+
+pub(super) fn getex(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key], options) = command.first()?;
+    let life = match options {
+        [] => return get(draft, command),
+        [option] if upper(option) == "PERSIST" => return persist(draft, command).and(get(draft, command)),
+        [unit, time] => Unit::named(&upper(unit)).ok_or_else(syntax)?.positive(time, command),
+        _ => return Err(syntax()),
+    };
+    let Some(value) = draft.get(key) else { return Ok(Reply::Nil) };
+    draft.set(key, value.clone(), Life::For(life?));
+    Ok(Reply::Bulk(value))
+}
+
+pub(super) fn append(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key, tail], _) = command.first()?;
+    let head = draft.get(key).unwrap_or_default();
+    overwrite(draft, key, &head, head.len(), tail)
+}
+
+pub(super) fn setrange(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key, offset, part], _) = command.first()?;
+    let offset = usize::try_from(number(offset)?).map_err(|_| refusal("offset is out of range"))?;
+    let old = draft.get(key).unwrap_or_default();
+    if part.is_empty() { Ok(Reply::count(old.len())) } else { overwrite(draft, key, &old, offset, part) }
+}
+
+fn overwrite(draft: &mut Draft, key: &Bytes, old: &[u8], offset: usize, part: &[u8]) -> Outcome {
+    let end = offset.saturating_add(part.len());
+    if end > VALUE_MAX {
+        return Err(refusal("string exceeds maximum allowed size (1 MiB)"));
+    }
+    let (mut value, length) = (old.to_vec(), old.len().max(end));
+    value.resize(length, 0);
+    value[offset..end].copy_from_slice(part);
+    draft.set(key, value.into(), Life::AsItIs);
+    Ok(Reply::count(length))
+}
+
+/// What `INCR` and its kin add.
+pub(super) fn increment(command: &Command) -> Result<i64, Refusal> {
+    let by = command.args.get(1).map_or(Ok(1), |by| number(by))?;
+    let by = if command.name.starts_with("DECR") { by.checked_neg() } else { Some(by) };
+    by.ok_or_else(|| refusal("decrement would overflow"))
+}
+
+pub(super) fn overflow() -> Refusal {
+    refusal("increment or decrement would overflow")
+}
+
+pub(super) fn add(draft: &mut Draft, command: &Command) -> Outcome {
+    let (([key], _), by) = (command.first()?, increment(command)?);
+    let sum = draft.get(key).map_or(Ok(0), |value| number(&value))?.checked_add(by).ok_or_else(overflow)?;
+    draft.set(key, sum.to_string().into(), Life::AsItIs);
+    Ok(Reply::Integer(sum))
+}
+
+pub(super) fn del(draft: &mut Draft, command: &Command) -> Outcome {
+    Ok(Reply::count(command.args.iter().filter_map(|key| draft.remove(key)).count()))
+}
+
+pub(super) fn delex(draft: &mut Draft, command: &Command) -> Outcome {
+    match command.first()? {
+        ([key], []) => remove_if(draft, key, Only::Present),
+        ([key], [option, value]) if upper(option) == "IFEQ" => remove_if(draft, key, Only::Equal(value)),
+        ([key], [option, value]) if upper(option) == "IFNE" => remove_if(draft, key, Only::Unequal(value)),
+        _ => Err(syntax()),
+    }
+}
+
+pub(super) fn delifeq(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key, value], _) = command.first()?;
+    remove_if(draft, key, Only::Equal(value))
+}
+
+fn remove_if(draft: &mut Draft, key: &Bytes, only: Only<'_>) -> Outcome {
+    Ok(Reply::count(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
+}
+
+pub(super) fn rename(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([from, to], _) = command.first()?;
+    let value = draft.get(from).ok_or_else(|| refusal("no such key"))?;
+    if from != to {
+        let life = draft.left(from).map_or(Life::Forever, Life::For);
+        draft.remove(from);
+        draft.set(to, value, life);
+    }
+    Ok(OK)
+}
+
+pub(super) fn renamenx(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([from, to], _) = command.first()?;
+    let is_taken = draft.get(from).and(draft.get(to)).is_some();
+    if is_taken { Ok(Reply::Integer(0)) } else { rename(draft, command).map(|_| Reply::Integer(1)) }
+}
+
+pub(super) fn copy(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([from, to], options) = command.first()?;
+    let (mut options, mut replaces) = (options.iter(), false);
+    while let Some(option) = options.next() {
+        match upper(option).as_str() {
+            "REPLACE" => replaces = true,
+            "DB" if number(options.next().ok_or_else(syntax)?)? == 0 => {}
+            "DB" => return Err(refusal("DB index is out of range")),
+            _ => return Err(syntax()),
+        }
+    }
+    if from == to {
+        return Err(refusal("source and destination objects are the same"));
+    }
+    let is_free = replaces || draft.get(to).is_none();
+    let Some(value) = draft.get(from).filter(|_| is_free) else { return Ok(Reply::Integer(0)) };
+    let life = draft.left(from).map_or(Life::Forever, Life::For);
+    draft.set(to, value, life);
+    Ok(Reply::Integer(1))
+}
+
+pub(super) fn expire(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
+    const OPTIONS: [&str; 4] = ["NX", "XX", "GT", "LT"];
+    let ([key, time], options) = command.first()?;
+    let options: Vec<String> = options.iter().map(|option| upper(option)).collect();
+    if let Some(other) = options.iter().find(|option| !OPTIONS.contains(&option.as_str())) {
+        return Err(refusal(format!("Unsupported option {other}")));
+    }
+    let [if_none, if_any, if_longer, if_shorter] =
+        OPTIONS.map(|known| options.iter().any(|option| option == known));
+    if if_none && (if_any || if_longer || if_shorter) {
+        return Err(refusal("NX and XX, GT or LT options at the same time are not compatible"));
+    }
+    if if_longer && if_shorter {
+        return Err(refusal("GT and LT options at the same time are not compatible"));
+    }
+    let life = unit.until(time, command)?;
+    let stays = match draft.left(key) {
+        None => if_any || if_longer,
+        Some(left) => if_none || if_longer && life <= left || if_shorter && life >= left,
+    };
+    let Some(value) = draft.get(key).filter(|_| !stays) else { return Ok(Reply::Integer(0)) };
+    draft.set(key, value, Life::For(life));
+    Ok(Reply::Integer(1))
+}
+
+pub(super) fn persist(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([key], _) = command.first()?;
+    let Some(value) = draft.left(key).and(draft.get(key)) else { return Ok(Reply::Integer(0)) };
+    draft.set(key, value, Life::Forever);
+    Ok(Reply::Integer(1))
+}
+
+pub(super) fn ttl(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
+    let (([key], _), unit) = (command.first()?, u128::from(unit.milliseconds()));
+    Ok(match (draft.get(key), draft.left(key)) {
+        (None, _) => Reply::Integer(-2),
+        (Some(_), None) => Reply::Integer(-1),
+        (Some(_), Some(left)) => Reply::count((left.as_millis() + unit / 2) / unit),
+    })
+}

@@ -1,0 +1,174 @@
+//! Keys with types, in bytes that keep their order.
+//!
+//! | type                | bytes                                                                                   |
+//! |---------------------|-----------------------------------------------------------------------------------------|
+//! | integers            | big-endian, the sign bit turned                                                         |
+//! | `String`, `Vec<u8>` | as they are at the key's end; elsewhere a zero is `00 FF`, and `00 00` stands behind them |
+//! | tuples              | their parts, one behind the other                                                       |
+
+/// What can be the key of a [`TypedMap`](super::TypedMap). Bytes compare as the keys do.
+pub trait MapKey: Sized {
+    /// Appends its bytes, such that more may follow.
+    fn write(&self, out: &mut Vec<u8>);
+
+    /// Takes what [`write`](Self::write) made from the beginning of `bytes`.
+    fn read(bytes: &mut &[u8]) -> Option<Self>;
+
+    /// Appends its bytes where nothing follows.
+    fn write_last(&self, out: &mut Vec<u8>) {
+        self.write(out);
+    }
+
+    /// The key of which [`write_last`](Self::write_last) made all of `bytes`.
+    fn read_last(mut bytes: &[u8]) -> Option<Self> {
+        Self::read(&mut bytes).filter(|_| bytes.is_empty())
+    }
+}
+
+macro_rules! integers {
+    ($($integer:ty)*) => {$(
+        impl MapKey for $integer {
+            fn write(&self, out: &mut Vec<u8>) {
+                out.extend((self ^ Self::MIN).to_be_bytes());
+            }
+
+            fn read(bytes: &mut &[u8]) -> Option<Self> {
+                MapKey::read(bytes).map(|own| Self::from_be_bytes(own) ^ Self::MIN)
+            }
+        }
+    )*};
+}
+
+integers!(u8 u16 u32 u64 u128 i8 i16 i32 i64 i128);
+
+impl<const N: usize> MapKey for [u8; N] {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.extend(self);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        bytes.split_off(..N)?.try_into().ok()
+    }
+}
+
+fn write_escaped(bytes: &[u8], out: &mut Vec<u8>) {
+    for byte in bytes {
+        out.push(*byte);
+        out.extend((*byte == 0).then_some(0xFF));
+    }
+    out.extend([0, 0]);
+}
+
+impl MapKey for Vec<u8> {
+    fn write(&self, out: &mut Vec<u8>) {
+        write_escaped(self, out);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        let mut own = Self::new();
+        loop {
+            match *bytes.split_off_first()? {
+                0 => match bytes.split_off_first()? {
+                    0 => return Some(own),
+                    0xFF => own.push(0),
+                    _ => return None,
+                },
+                byte => own.push(byte),
+            }
+        }
+    }
+
+    fn write_last(&self, out: &mut Vec<u8>) {
+        out.extend(self);
+    }
+
+    fn read_last(bytes: &[u8]) -> Option<Self> {
+        Some(bytes.to_vec())
+    }
+}
+
+impl MapKey for String {
+    fn write(&self, out: &mut Vec<u8>) {
+        write_escaped(self.as_bytes(), out);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        Self::from_utf8(Vec::read(bytes)?).ok()
+    }
+
+    fn write_last(&self, out: &mut Vec<u8>) {
+        out.extend(self.as_bytes());
+    }
+
+    fn read_last(bytes: &[u8]) -> Option<Self> {
+        Self::from_utf8(bytes.to_vec()).ok()
+    }
+}
+
+macro_rules! tuple {
+    ($($part:ident $at:tt),*; $last:tt) => {
+        impl<$($part: MapKey,)* Last: MapKey> MapKey for ($($part,)* Last) {
+            fn write(&self, out: &mut Vec<u8>) {
+                $(self.$at.write(out);)*
+                self.$last.write(out);
+            }
+
+            fn read(bytes: &mut &[u8]) -> Option<Self> {
+                Some(($($part::read(bytes)?,)* Last::read(bytes)?))
+            }
+
+            fn write_last(&self, out: &mut Vec<u8>) {
+                $(self.$at.write(out);)*
+                self.$last.write_last(out);
+            }
+
+            fn read_last(mut bytes: &[u8]) -> Option<Self> {
+                Some(($($part::read(&mut bytes)?,)* Last::read_last(bytes)?))
+            }
+        }
+    };
+}
+
+tuple!(A 0; 1);
+tuple!(A 0, B 1; 2);
+tuple!(A 0, B 1, C 2; 3);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bytes(key: &impl MapKey) -> Vec<u8> {
+        let mut out = Vec::new();
+        key.write_last(&mut out);
+        out
+    }
+
+    #[test]
+    fn golden_bytes() {
+        assert_eq!(
+            bytes(&("a\0".to_owned(), -2_i16, 258_u32, "z\0".to_owned())),
+            b"a\0\xFF\0\0\x7F\xFE\0\0\x01\x02z\0"
+        );
+    }
+
+    /// All keys of short parts out of the bytes that escapes are made of.
+    #[test]
+    fn bytes_keep_the_order_of_keys_and_give_them_back() {
+        let letters = [0, 1, 0xFF];
+        let longer = letters.into_iter().flat_map(|one| letters.map(|other| vec![one, other]));
+        let words: Vec<Vec<u8>> = longer.chain(letters.map(|one| vec![one])).chain([vec![]]).collect();
+        let mut keys = Vec::new();
+        for (first, last) in words.iter().flat_map(|first| words.iter().map(move |last| (first, last))) {
+            keys.extend(
+                [i16::MIN, -1, 0, 1, 255, i16::MAX].map(|number| (first.clone(), number, last.clone())),
+            );
+        }
+        keys.sort();
+        assert!(keys.iter().map(bytes).is_sorted_by(|one, other| one < other));
+        keys.iter().for_each(|key| assert_eq!(MapKey::read_last(&bytes(key)).as_ref(), Some(key)));
+        assert_eq!(
+            (u16::read_last(b"a"), u16::read_last(b"abc"), String::read_last(b"\xFF")),
+            (None, None, None)
+        );
+    }
+}

@@ -1,0 +1,165 @@
+//! Maps whose keys and values have types: a prefix of the one map, keys in their order, values as JSON.
+//!
+//! | file    | its job                                       |
+//! |---------|-----------------------------------------------|
+//! | `key`   | keys in bytes that keep their order           |
+//! | `views` | such a map within a transaction, and followed |
+
+mod key;
+mod views;
+
+use std::marker::PhantomData;
+use std::ops::{Bound, RangeBounds};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub use self::key::MapKey;
+pub use self::views::{TypedAttempt, TypedChange, TypedFollower};
+use crate::{Clerk, Error, Keys, Scan, Versioned};
+
+type Result<T, E = TypedError> = std::result::Result<T, E>;
+
+/// Why a call on a [`TypedMap`] failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TypedError {
+    /// As the call on bytes would have.
+    #[error(transparent)]
+    Call(#[from] Error),
+    /// What is stored there is no such value, or a value has no JSON. Nothing was written.
+    #[error("the value of `{}` does not fit this map's type as JSON", key.escape_ascii())]
+    Value {
+        /// The key in bytes, with the map's name.
+        key: Bytes,
+        /// What does not fit.
+        source: serde_json::Error,
+    },
+    /// Somebody stores other keys under this map's name.
+    #[error("`{}` is no key of this map's type: give each map a name of its own", key.escape_ascii())]
+    Key {
+        /// The key in bytes, with the map's name.
+        key: Bytes,
+    },
+}
+
+/// Pairs of `K` and `V` under one name: [`Clerk::typed`]. Cheap to clone. Each call is that of [`Clerk`], and fails as
+/// that does or with a [`TypedError`] that names the key which does not fit.
+#[derive(Debug)]
+pub struct TypedMap<K, V> {
+    clerk: Clerk,
+    /// The name and a slash.
+    prefix: Bytes,
+    types: PhantomData<fn(K) -> V>,
+}
+
+impl<K, V> Clone for TypedMap<K, V> {
+    fn clone(&self) -> Self {
+        Self { clerk: self.clerk.clone(), prefix: self.prefix.clone(), types: PhantomData }
+    }
+}
+
+impl Clerk {
+    /// The map whose keys lie behind `name` and a slash. Needs the feature `json`.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let tags = map.typed::<u64, Vec<String>>("tags");
+    /// tags.put(&7, &vec!["green".into()]).await?;
+    /// assert_eq!(tags.range(..10, 100).await?, [(7, vec!["green".to_owned()])]);
+    /// # Ok(()) }
+    /// ```
+    pub fn typed<K: MapKey, V: Serialize + DeserializeOwned>(&self, name: &str) -> TypedMap<K, V> {
+        TypedMap { clerk: self.clone(), prefix: format!("{name}/").into(), types: PhantomData }
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
+    /// The value of `key`.
+    pub async fn get(&self, key: &K) -> Result<Option<V>> {
+        let key = self.key(key);
+        found(&key, self.clerk.get(&key).await?.as_ref())
+    }
+
+    /// Stores `value`, and returns its version.
+    pub async fn put(&self, key: &K, value: &V) -> Result<u64> {
+        let key = self.key(key);
+        Ok(self.clerk.put(&key, encode(&key, value)?).await?)
+    }
+
+    /// Stores `value` for a time.
+    pub async fn put_for(&self, key: &K, value: &V, life: Duration) -> Result<u64> {
+        let key = self.key(key);
+        Ok(self.clerk.put_for(&key, encode(&key, value)?, life).await?)
+    }
+
+    /// Removes `key`, and returns whether it was there.
+    pub async fn delete(&self, key: &K) -> Result<bool> {
+        Ok(self.clerk.delete(self.key(key)).await?)
+    }
+
+    /// The first `limit` pairs of a range, keys rising. They are read page by page, as by [`Clerk::scan`].
+    pub async fn range(&self, range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>> {
+        let (mut next, mut pairs) =
+            (Some(Scan { keys: self.keys(range), after: None, limit: 0 }), Vec::new());
+        while let Some(mut scan) = next.filter(|_| pairs.len() < limit) {
+            scan.limit = u32::try_from(limit - pairs.len()).unwrap_or(u32::MAX);
+            let page = self.clerk.scan(scan.clone()).await?;
+            for pair in &page.pairs {
+                pairs.push(self.pair(&pair.key, &pair.value)?);
+            }
+            next = scan.next(&page);
+        }
+        Ok(pairs)
+    }
+
+    /// The bytes of `key`, for calls and transactions of the clerk that made this map.
+    pub fn key(&self, key: &K) -> Bytes {
+        let mut bytes = self.prefix.to_vec();
+        key.write_last(&mut bytes);
+        bytes.into()
+    }
+
+    /// The same of a range.
+    pub fn keys(&self, range: impl RangeBounds<K>) -> Keys {
+        let behind = |key| Bytes::from([&self.key(key)[..], &[0]].concat());
+        let start = match range.start_bound() {
+            Bound::Included(key) => self.key(key),
+            Bound::Excluded(key) => behind(key),
+            Bound::Unbounded => self.prefix.clone(),
+        };
+        let end = match range.end_bound() {
+            Bound::Included(key) => behind(key),
+            Bound::Excluded(key) => self.key(key),
+            Bound::Unbounded => [&self.prefix[..self.prefix.len() - 1], &[b'/' + 1]].concat().into(),
+        };
+        Keys::Range { start, end: Some(end) }
+    }
+
+    fn read_key(&self, key: &Bytes) -> Result<K> {
+        key.strip_prefix(&self.prefix[..])
+            .and_then(K::read_last)
+            .ok_or_else(|| TypedError::Key { key: key.clone() })
+    }
+
+    fn pair(&self, key: &Bytes, value: &[u8]) -> Result<(K, V)> {
+        Ok((self.read_key(key)?, decode(key, value)?))
+    }
+}
+
+/// What could not be read back is not stored: JSON writes `null` for a number that is none.
+fn encode<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
+    let json = serde_json::to_vec(value).map_err(|source| TypedError::Value { key: key.clone(), source })?;
+    decode::<V>(key, &json).map(|_| json)
+}
+
+fn decode<V: DeserializeOwned>(key: &Bytes, json: &[u8]) -> Result<V> {
+    serde_json::from_slice(json).map_err(|source| TypedError::Value { key: key.clone(), source })
+}
+
+fn found<V: DeserializeOwned>(key: &Bytes, found: Option<&Versioned>) -> Result<Option<V>> {
+    found.map(|found| decode(key, &found.value)).transpose()
+}

@@ -1,0 +1,121 @@
+//! A typed map within a transaction, and followed.
+
+use std::ops::RangeBounds;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{MapKey, Result, TypedMap, encode, found};
+use crate::{Attempt, Change, Error, Follower, Keys};
+
+/// A [`TypedMap`] as one [`Attempt`] reads and writes it.
+#[derive(Debug)]
+pub struct TypedAttempt<K, V> {
+    map: TypedMap<K, V>,
+    attempt: Attempt,
+}
+
+/// A copy of a [`TypedMap`] that stays up to date.
+#[derive(Debug)]
+pub struct TypedFollower<K, V> {
+    map: TypedMap<K, V>,
+    follower: Follower,
+}
+
+/// What has become of one key of a [`TypedMap`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TypedChange<K, V> {
+    /// The key.
+    pub key: K,
+    /// What it holds; `None`: it is gone.
+    pub now: Option<V>,
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
+    /// As [`Clerk::transact`](crate::Clerk::transact).
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let stock = map.typed::<u32, i64>("stock");
+    /// stock.transact(|t| async move { t.put(&1, &(t.get(&1).await?.unwrap_or(10) - 1)) }).await?;
+    /// assert_eq!(stock.get(&1).await?, Some(9));
+    /// # Ok(()) }
+    /// ```
+    pub async fn transact<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
+        &self,
+        mut body: impl FnMut(TypedAttempt<K, V>) -> F,
+    ) -> Result<T, E> {
+        self.clerk.transact(|attempt| body(self.during(&attempt))).await
+    }
+
+    /// This map in an attempt of the clerk that made it: for a transaction over several maps.
+    pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
+        TypedAttempt { map: self.clone(), attempt: attempt.clone() }
+    }
+
+    /// As [`Clerk::follow`](crate::Clerk::follow), of the whole map.
+    pub async fn follow(&self) -> Result<TypedFollower<K, V>> {
+        Ok(TypedFollower {
+            map: self.clone(),
+            follower: self.clerk.follow(Keys::prefix(&self.prefix)).await?,
+        })
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
+    /// As [`Attempt::get`].
+    pub async fn get(&self, key: &K) -> Result<Option<V>> {
+        let key = self.map.key(key);
+        found(&key, self.attempt.get(&key).await?.as_ref())
+    }
+
+    /// As [`Attempt::scan`].
+    pub async fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
+        let pairs = self.attempt.scan(self.map.keys(range)).await?;
+        pairs.iter().map(|pair| self.map.pair(&pair.key, &pair.value)).collect()
+    }
+
+    /// As [`Attempt::put`].
+    pub fn put(&self, key: &K, value: &V) -> Result<()> {
+        let key = self.map.key(key);
+        encode(&key, value).map(|json| self.attempt.put(&key, json))
+    }
+
+    /// As [`Attempt::delete`].
+    pub fn delete(&self, key: &K) {
+        self.attempt.delete(self.map.key(key));
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedFollower<K, V> {
+    /// The value of `key` in the copy. Asks nobody.
+    pub fn get(&self, key: &K) -> Result<Option<V>> {
+        let key = self.map.key(key);
+        found(&key, self.follower.view().get(&key))
+    }
+
+    /// The pairs of a range, all as one entry of the log has left them. Asks nobody.
+    pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
+        self.follower
+            .view()
+            .range(self.map.keys(range))
+            .map(|(key, found)| self.map.pair(key, &found.value))
+            .collect()
+    }
+
+    /// As [`Follower::changed`]. A pair that does not fit the types is an error of its own, and hides no other.
+    pub async fn changed(&mut self) -> Result<Vec<Result<TypedChange<K, V>>>, Error> {
+        let changes = self.follower.changed().await?.changes;
+        let typed = |Change { key, now, .. }| {
+            Ok(TypedChange { key: self.map.read_key(&key)?, now: found(&key, now.as_ref())? })
+        };
+        Ok(changes.into_iter().map(typed).collect())
+    }
+
+    /// The copy in bytes, which knows its [`age`](Follower::age) and what it has [`reached`](Follower::reached).
+    pub fn bytes(&self) -> &Follower {
+        &self.follower
+    }
+}
