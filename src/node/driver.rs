@@ -36,10 +36,10 @@ async fn work(
     crashed: &AtomicBool,
     host: &mut impl Host,
 ) -> Result<(), Fault> {
-    let (mut next_tick, mut advanced) = (TICK, Advanced::Wholly);
+    let (mut ticker, mut advanced) = (Ticker::new(Duration::ZERO), Advanced::Wholly);
     loop {
         let wait = match advanced {
-            Advanced::Wholly => wake_at(next_tick, replica).saturating_sub(started.elapsed()),
+            Advanced::Wholly => ticker.doze(replica).saturating_sub(started.elapsed()),
             Advanced::Partly => Duration::ZERO,
         };
         inbox.wait(wait).await;
@@ -48,14 +48,7 @@ async fn work(
             return Ok(());
         }
         let Some(inputs) = inputs else { return Ok(()) };
-        let now = started.elapsed();
-        // What has arrived comes before the tick: after a pause a leader is heard before patience ends.
-        for input in inputs {
-            replica.step(now, input, host);
-        }
-        let ticks;
-        (ticks, next_tick) = due(next_tick, now);
-        (0..ticks).for_each(|_| replica.step(now, Input::Tick, host));
+        ticker.step(started.elapsed(), inputs, replica, host);
         advanced = replica.advance(started.elapsed(), host)?;
         if replica.may_leave() {
             return Ok(());
@@ -74,13 +67,54 @@ fn refuse(input: Input, host: &mut impl Host) {
 /// the shortest election timeout has: no message is heard between them.
 pub const LATE_MAX: u32 = 3;
 
-/// Ticks that an idle node lets come together: one fewer than are made up for, as it may wake late.
-const TOGETHER_MAX: u32 = LATE_MAX - 1;
+/// Ticks that an idle node lets come together: to wake costs more than all that it does then.
+const TOGETHER_MAX: u32 = 8;
 
-/// When to wake for the clock's sake. The next tick is due at `next`, but may wait for one that does something: to
-/// wake costs more than all that an idle node does then.
-pub fn wake_at(next: Duration, replica: &Replica) -> Duration {
-    next + TICK * (replica.acts_in().min(TOGETHER_MAX) - 1)
+/// Makes ticks of a host's clock.
+#[derive(Debug)]
+pub struct Ticker {
+    next: Duration,
+    /// So many ticks from `next` on do nothing, and wait for whatever comes first.
+    idle: u32,
+}
+
+impl Ticker {
+    /// For a replica that starts `now`.
+    pub fn new(now: Duration) -> Self {
+        Self { next: now + TICK, idle: 0 }
+    }
+
+    /// When to wake for the clock's sake.
+    pub fn wake_at(&self) -> Duration {
+        self.next + TICK * self.idle
+    }
+
+    /// The replica has nothing to do: the same, once ticks that would do nothing are put off.
+    pub fn doze(&mut self, replica: &Replica) -> Duration {
+        self.idle = replica.acts_in().clamp(1, TOGETHER_MAX) - 1;
+        self.wake_at()
+    }
+
+    /// Gives the replica its inputs, and the ticks that are due. Returns how many those were.
+    pub fn step(
+        &mut self,
+        now: Duration,
+        inputs: impl IntoIterator<Item = Input>,
+        replica: &mut Replica,
+        host: &mut impl Host,
+    ) -> u32 {
+        let mut put_off = 0;
+        while put_off < self.idle && self.next <= now {
+            replica.step(now, Input::Tick, host);
+            (put_off, self.next) = (put_off + 1, self.next + TICK);
+        }
+        // What has arrived comes before a tick that acts: after a pause a leader is heard before patience ends.
+        inputs.into_iter().for_each(|input| replica.step(now, input, host));
+        let (ticks, next) = due(self.next, now);
+        (0..ticks).for_each(|_| replica.step(now, Input::Tick, host));
+        *self = Self { next, idle: 0 };
+        put_off + ticks
+    }
 }
 
 /// How many ticks are due at `now` if the next one was due at `next`, and when the one after them is. Those

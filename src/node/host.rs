@@ -191,12 +191,16 @@ pub enum Job {
     },
 }
 
-/// What a replica acts through. None of these may block.
+/// What a replica acts through. None of these may block, but for [`submit_at_once`](Self::submit_at_once).
 pub trait Host {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
     /// Gives a batch to the log writer, in order; answered by [`Input::Durable`].
     fn submit(&mut self, number: BatchNumber, batch: Batch);
+    /// The same, and where the disk is quick it may be waited for, which saves two changes of thread.
+    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+        self.submit(number, batch);
+    }
     /// Answers a client. The answer is lost if the client has gone.
     fn reply(&mut self, client: ClientId, response: Response);
     /// Starts a job beside the replica.

@@ -1,9 +1,9 @@
 //! The log's two threads: one owns the log writer and waits for orders and for the disk, the other one does
-//! its chores.
+//! its chores. While the first one sleeps, the replica may borrow the writer for a small batch.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -15,28 +15,54 @@ use super::fault::Fault;
 use super::inbox::Lane;
 use super::log_writer::{LogWriter, Order, Step, Turn};
 use super::replica::Input;
-use super::shared::{CloseOnDrop, Shared};
+use super::shared::{CloseOnDrop, Shared, lock};
 use crate::raft::BatchNumber;
 
 /// Hands batches to the writer, in order.
 pub struct WriterHandle<F: Fs> {
-    orders: Sender<Order<F>>,
+    orders: Sender<Call<F>>,
+    writer: Weak<Mutex<Writer<F>>>,
+    /// The latest batch that was handed in.
+    submitted: Option<BatchNumber>,
+}
+
+/// What wakes the log's thread.
+enum Call<F: Fs> {
+    Order(Order<F>),
+    /// The replica gives the writer back with work left, or failed.
+    GoOn(Result<(), StoreError>),
 }
 
 impl<F: Fs> WriterHandle<F> {
     /// Queues a batch. A writer that has stopped takes none; the node is stopping then.
-    pub fn submit(&self, number: BatchNumber, batch: Batch) {
-        let _stopped = self.orders.send(Order::Write(number, batch));
+    pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
+        self.submitted = Some(number);
+        let _stopped = self.orders.send(Call::Order(Order::Write(number, batch)));
+    }
+
+    /// Writes and syncs a batch on this thread where the log is idle and its disk is quick; otherwise queues it.
+    pub fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+        let writer = self.writer.upgrade();
+        let idle = writer.as_ref().and_then(|writer| writer.try_lock().ok());
+        let Some(mut writer) = idle.filter(|writer| writer.taken == self.submitted && writer.log.is_quick())
+        else {
+            return self.submit(number, batch);
+        };
+        self.submitted = Some(number);
+        match writer.at_once(number, batch) {
+            Ok(Step::Wait(_)) => {}
+            left => _ = self.orders.send(Call::GoOn(left.map(drop))),
+        }
     }
 }
 
 /// Ends the writer when it is dropped, so that a node that does not come up lets go of its directory: the
 /// writer finishes what is queued and syncs the last witness first.
-pub struct StopOnDrop<F: Fs>(Sender<Order<F>>);
+pub struct StopOnDrop<F: Fs>(Sender<Call<F>>);
 
 impl<F: Fs> Drop for StopOnDrop<F> {
     fn drop(&mut self) {
-        let _stopped = self.0.send(Order::Stop);
+        let _stopped = self.0.send(Call::Order(Order::Stop));
     }
 }
 
@@ -63,64 +89,85 @@ pub fn start<F: Fs>(
     let chores_thread = std::thread::Builder::new().name("raftmap-chores".into()).spawn(move || {
         let _close = close;
         while let Ok(chore) = to_do.recv() {
-            if done.send(Order::ChoreDone(chore.run())).is_err() {
+            if done.send(Call::Order(Order::ChoreDone(chore.run()))).is_err() {
                 return;
             }
         }
     })?;
     let log = LogWriter::new(wal);
-    let writer = Writer { log, shared, orders: received, chores, started: Instant::now() };
+    let close = CloseOnDrop(shared.clone());
+    let writer = Arc::new(Mutex::new(Writer { log, shared, taken: None, chores, started: Instant::now() }));
+    let handle = WriterHandle { orders: orders.clone(), writer: Arc::downgrade(&writer), submitted: None };
     let writer_thread = std::thread::Builder::new().name("raftmap-log".into()).spawn(move || {
-        let _close = CloseOnDrop(writer.shared.clone());
-        writer.run()
+        let _close = close;
+        work(&writer, &received).err().map(|error| Fault::Log(super::fault::chain(&error)))
     })?;
-    let stop = StopOnDrop(orders.clone());
-    Ok((WriterHandle { orders }, WriterThreads { writer: writer_thread, chores: chores_thread, stop }))
+    let stop = StopOnDrop(orders);
+    Ok((handle, WriterThreads { writer: writer_thread, chores: chores_thread, stop }))
+}
+
+/// The log's thread. It holds the writer at all times but in its sleep.
+fn work<F: Fs>(shared: &Mutex<Writer<F>>, calls: &Receiver<Call<F>>) -> Result<(), StoreError> {
+    let mut writer = lock(shared);
+    loop {
+        // Everything that came while the disk was at work.
+        calls.try_iter().try_for_each(|call| writer.take(call))?;
+        // After a panic in the midst of a write nothing more is written.
+        if writer.shared.crashed.load(Ordering::Acquire) || shared.is_poisoned() {
+            return Ok(());
+        }
+        match writer.turn() {
+            Step::Sync => writer.sync()?,
+            Step::SyncWitness => writer.log.sync_witness()?,
+            Step::End => return Ok(()),
+            Step::Wait(until) => {
+                let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
+                drop(writer);
+                let call = calls.recv_timeout(time).unwrap_or_else(|error| match error {
+                    RecvTimeoutError::Timeout => Call::GoOn(Ok(())),
+                    RecvTimeoutError::Disconnected => Call::Order(Order::Stop),
+                });
+                writer = lock(shared);
+                writer.take(call)?;
+            }
+        }
+    }
 }
 
 struct Writer<F: Fs> {
     log: LogWriter<F>,
     shared: Arc<Shared>,
-    orders: Receiver<Order<F>>,
+    /// The latest batch that it has taken.
+    taken: Option<BatchNumber>,
     chores: Sender<Chore<F>>,
     started: Instant,
 }
 
 impl<F: Fs> Writer<F> {
-    fn run(mut self) -> Option<Fault> {
-        match self.work() {
-            Ok(()) => None,
-            Err(error) => Some(Fault::Log(super::fault::chain(&error))),
+    fn take(&mut self, call: Call<F>) -> Result<(), StoreError> {
+        if let Call::Order(Order::Write(number, _)) = call {
+            self.taken = Some(number);
+        }
+        match call {
+            Call::Order(order) => self.log.take(order, self.now()),
+            Call::GoOn(result) => result,
         }
     }
 
-    fn work(&mut self) -> Result<(), StoreError> {
-        loop {
-            self.take_all()?;
-            if self.shared.crashed.load(Ordering::Acquire) {
-                return Ok(());
-            }
-            let Turn { tell, chore, step } = self.log.turn(self.now());
-            tell.into_iter().for_each(|input| self.tell(input));
-            chore.into_iter().for_each(|chore| self.hand_out(chore));
-            match step {
-                Step::Sync => self.sync()?,
-                Step::SyncWitness => self.log.sync_witness()?,
-                Step::Wait(until) => self.wait(until)?,
-                Step::End => return Ok(()),
-            }
-        }
+    fn turn(&mut self) -> Step {
+        let Turn { tell, chore, step } = self.log.turn(self.now());
+        tell.into_iter().for_each(|input| self.tell(input));
+        chore.into_iter().for_each(|chore| self.hand_out(chore));
+        step
     }
 
-    /// Everything that came while the disk was at work.
-    fn take_all(&mut self) -> Result<(), StoreError> {
-        loop {
-            match self.orders.try_recv() {
-                Ok(order) => self.take(order)?,
-                Err(TryRecvError::Empty) => return Ok(()),
-                Err(TryRecvError::Disconnected) => return self.take(Order::Stop),
-            }
+    /// One batch and one sync. Returns what is left for the log's thread.
+    fn at_once(&mut self, number: BatchNumber, batch: Batch) -> Result<Step, StoreError> {
+        self.take(Call::Order(Order::Write(number, batch)))?;
+        if self.turn() == Step::Sync {
+            self.sync()?;
         }
+        Ok(self.turn())
     }
 
     fn sync(&mut self) -> Result<(), StoreError> {
@@ -128,23 +175,6 @@ impl<F: Fs> Writer<F> {
         let news = self.log.synced(synced, self.now());
         news.into_iter().for_each(|input| self.tell(input));
         Ok(())
-    }
-
-    /// Sleeps until there is an order.
-    fn wait(&mut self, until: Option<Duration>) -> Result<(), StoreError> {
-        let order = match until {
-            None => self.orders.recv().map_err(RecvTimeoutError::from),
-            Some(until) => self.orders.recv_timeout(until.saturating_sub(self.now())),
-        };
-        match order {
-            Ok(order) => self.take(order),
-            Err(RecvTimeoutError::Timeout) => Ok(()),
-            Err(RecvTimeoutError::Disconnected) => self.take(Order::Stop),
-        }
-    }
-
-    fn take(&mut self, order: Order<F>) -> Result<(), StoreError> {
-        self.log.take(order, self.now())
     }
 
     fn hand_out(&self, chore: Chore<F>) {

@@ -25,6 +25,10 @@ const SHORTAGE_PAUSE: Duration = Duration::from_millis(100);
 /// not pass for a stuck one, which it does after an election timeout without news.
 const LOOK: Duration = Duration::from_millis(50);
 
+/// A disk is quick while its latest [`QUICK_SYNCS`] syncs took no longer than this.
+const QUICK: Duration = Duration::from_millis(5);
+const QUICK_SYNCS: u32 = 32;
+
 /// What the writer is told, in order.
 pub enum Order<F: Fs> {
     /// A batch to be made durable.
@@ -71,6 +75,8 @@ pub struct LogWriter<F: Fs> {
     quiet_at: Option<Duration>,
     /// When the latest sync began.
     began: Duration,
+    /// Quick syncs in a row.
+    quick: u32,
     stopping: bool,
 }
 
@@ -84,6 +90,7 @@ impl<F: Fs> LogWriter<F> {
             retry_at: None,
             quiet_at: None,
             began: Duration::ZERO,
+            quick: 0,
             stopping: false,
         }
     }
@@ -116,6 +123,16 @@ impl<F: Fs> LogWriter<F> {
         }
         self.look_at = None;
         self.wal.chore_done(done)
+    }
+
+    /// Whether a batch would be durable in a moment: nothing is before it, and the disk is quick. The host is then
+    /// waiting to sync the last witness, so it will take a turn by itself.
+    pub fn is_quick(&self) -> bool {
+        self.quick >= QUICK_SYNCS
+            && self.quiet_at.is_some()
+            && !self.wal.queued()
+            && !self.wal.no_space()
+            && !self.stopping
     }
 
     /// What comes next, once every order that waits was taken.
@@ -169,6 +186,7 @@ impl<F: Fs> LogWriter<F> {
         self.look_at = synced.waiting_for_spare.then_some(now + LOOK);
         self.quiet_at = Some(now + QUIET);
         let took = now.saturating_sub(self.began);
+        self.quick = if took <= QUICK { self.quick.saturating_add(1) } else { 0 };
         synced.answered.then(|| self.news(synced, took))
     }
 

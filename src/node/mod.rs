@@ -715,6 +715,10 @@ impl<F: Fs> Host for LiveHost<F> {
         self.writer.submit(number, batch);
     }
 
+    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit_at_once(number, batch);
+    }
+
     fn reply(&mut self, client: ClientId, response: Response) {
         self.shared.clients.reply(client, response);
     }

@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap_storage::types::{Entry, HardState, Index, NodeId, SnapshotId, Term};
+use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
 use self::followers::Followers;
@@ -114,6 +114,10 @@ pub enum Advanced {
 /// Most ticks that a leader which is asked to stop waits for the next leader: a supervisor may give the node
 /// no more than a second.
 const LEAVE_TICKS: u32 = 50;
+
+/// A small batch: so many entries at most, of so many bytes each.
+const SMALL_ENTRIES: usize = 2;
+const SMALL_BYTES: usize = 4_096;
 
 impl Replica {
     /// A replica that goes on from `raft` and `map`, which stand at the same snapshot.
@@ -232,7 +236,10 @@ impl Replica {
         ready.messages.into_iter().for_each(|outbound| host.send(outbound));
         if let Some((number, batch)) = ready.batch {
             let last = batch.entries.last().map(|entry| entry.position.index);
-            host.submit(number, batch);
+            match self.may_wait_for(&batch) {
+                true => host.submit_at_once(number, batch),
+                false => host.submit(number, batch),
+            }
             last.into_iter().for_each(|last| self.stages.sent(number, last, now));
         }
         if let Some(state) = ready.status {
@@ -266,6 +273,15 @@ impl Replica {
             );
         }
         Ok(())
+    }
+
+    /// Whether this node may stand still while its disk takes a batch. Only a minority of followers do: where all disks
+    /// stall at once, a majority still answers the leader.
+    fn may_wait_for(&self, batch: &Batch) -> bool {
+        let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
+        let is_small = (1..=SMALL_ENTRIES).contains(&entries.len())
+            && entries.iter().all(|entry| entry.payload.len() <= SMALL_BYTES);
+        is_small && self.raft.may_fall_silent()
     }
 
     fn met(&mut self, met: Met, host: &mut impl Host) {
@@ -393,7 +409,11 @@ impl Replica {
     /// late and together.
     pub fn acts_in(&self) -> u32 {
         let is_quiet = self.waiting.count() == 0 && self.leaving.is_none() && self.config.founding.is_none();
-        if is_quiet { self.raft.acts_in() } else { 1 }
+        if is_quiet && self.soft.leader.is_some() && !self.has_lives_to_end() {
+            self.raft.acts_in()
+        } else {
+            1
+        }
     }
 
     /// Whether this node was asked to stop and need not wait: another node leads, or none takes over.

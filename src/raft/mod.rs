@@ -578,6 +578,14 @@ impl Raft {
         unled || self.core.hangs_reading()
     }
 
+    /// Whether this node is among the first followers, as many as the leader's majority can do without.
+    pub fn may_fall_silent(&self) -> bool {
+        let (Some(leader), roster) = (self.leader(), self.core.roster()) else { return false };
+        let spare = roster.voters().count().saturating_sub(1) / 2;
+        let mut first = roster.voters().filter(|voter| voter.id != leader).take(spare);
+        !roster.is_joint() && first.any(|voter| voter.id == self.core.id())
+    }
+
     /// Whether this node leads and a snapshot is on its way to a follower.
     pub fn sends_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };

@@ -91,6 +91,11 @@ impl Replica {
         })
     }
 
+    /// Whether more lives are over than the entries so far could end.
+    pub(super) fn has_lives_to_end(&self) -> bool {
+        self.map.next_end().is_some_and(|end| end <= self.map.log_time())
+    }
+
     /// Sessions and keys go by log time. It stands still where nobody writes, unless the leader moves it on.
     pub(super) fn expire(&mut self, now: Duration) {
         // On a full disk nobody can use a session or renew a key, so none ages.
@@ -109,8 +114,7 @@ impl Replica {
         sometimes!("a leader moved log time on where nobody wrote");
         // Refused at a bound: the next pause is over soon enough.
         self.expiring = match end {
-            // More than one entry could remove.
-            Some(end) if end <= self.map.log_time() => 1,
+            Some(_) if self.has_lives_to_end() => 1,
             Some(_) => ENDS_PAUSE_TICKS,
             None => EXPIRY_PAUSE_TICKS,
         };

@@ -101,6 +101,7 @@ pub const RARE: &[&str] = &[
     "a file was cut short",
     "a follower loaded its copy again",
     "a follower said that it has room again",
+    "a follower synced a batch on the spot",
     "a follower was told of a commit beyond what it had verified",
     "a follower's next entry was gone",
     "a full follower left entries out",

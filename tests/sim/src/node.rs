@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::node::arrivals::Arrivals;
+use raftmap::node::driver::Ticker;
 use raftmap::node::inbox::{Bounds, Inbox};
 use raftmap::node::older::Errand;
 use raftmap::node::open::{self, Opened, Sizes};
@@ -27,7 +28,7 @@ use crate::dice::Dice;
 use crate::disk_threads::Calls;
 use crate::excuse::Excuse;
 use crate::mishaps::Mishaps;
-use crate::process::TICK;
+
 use crate::setup::place;
 use crate::shadow::{Log, Shadow};
 use crate::writer::Writer;
@@ -115,7 +116,9 @@ pub struct Life {
     pub calls: Calls,
     pub inbox: Inbox,
     /// By its clock.
-    pub next_tick: Duration,
+    pub ticker: Ticker,
+    /// The replica's thread syncs a batch itself.
+    pub waits_for_disk: bool,
     /// The replica's thread was woken and has not run yet.
     pub woken: bool,
     pub jobs: VecDeque<Job>,
@@ -176,6 +179,8 @@ pub enum Effect {
 pub struct Tray {
     pub batches: Vec<(BatchNumber, Batch)>,
     pub others: Vec<Effect>,
+    /// The latest batch that may be waited for.
+    pub at_once: Option<BatchNumber>,
 }
 
 impl Host for Tray {
@@ -185,6 +190,11 @@ impl Host for Tray {
 
     fn submit(&mut self, number: BatchNumber, batch: Batch) {
         self.batches.push((number, batch));
+    }
+
+    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+        self.at_once = Some(number);
+        self.submit(number, batch);
     }
 
     fn reply(&mut self, client: ClientId, response: Response) {
@@ -341,7 +351,8 @@ impl Node {
             writer: Writer::new(opened.wal),
             calls: Calls::default(),
             inbox: Inbox::new(self.inbox),
-            next_tick: self.ahead + TICK,
+            ticker: Ticker::new(self.ahead),
+            waits_for_disk: false,
             woken: false,
             jobs: VecDeque::new(),
             errands: VecDeque::new(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::node::driver;
+
 use raftmap::node::inbox::Lane;
 use raftmap::node::replica::{Advanced, ClientId, Durable, Input};
 use raftmap::node::serve::submit;
@@ -14,7 +14,7 @@ use raftmap::wire::peer;
 
 use crate::client::OWNER;
 use crate::net::{Befell, End};
-use crate::node::{Effect, Tray};
+use crate::node::{Effect, Life, Tray};
 use crate::reads::Answering;
 use crate::setup::Sabotage;
 use crate::tap::SCRIPT;
@@ -51,14 +51,19 @@ impl World {
 
     /// The thread waits for inputs no longer than until the next tick.
     pub fn tick(&mut self, at: usize) {
-        if self.nodes[at].life.as_ref().is_some_and(|life| !life.woken && life.still_since.is_none()) {
+        let is_due =
+            |life: &Life| !self.setup.dozes || life.ticker.wake_at() <= self.nodes[at].clock(self.now);
+        if self.nodes[at]
+            .life
+            .as_ref()
+            .is_some_and(|life| !life.woken && life.still_since.is_none() && is_due(life))
+        {
             self.wake(at);
         }
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return };
-        let due =
-            if self.setup.dozes { driver::wake_at(life.next_tick, &life.replica) } else { life.next_tick };
-        let wait = due.saturating_sub(node.clock(self.now));
+        // An input may make an earlier tick due.
+        let wait = life.ticker.wake_at().saturating_sub(node.clock(self.now)).min(TICK);
         // Where it is due all the same, the thread wakes in a moment; where the clock stands still, it waits
         // on.
         let wait = if wait.is_zero() || life.still_since.is_some() { TICK } else { wait };
@@ -92,14 +97,21 @@ impl World {
         let clock = node.clock(self.now);
         let Some(life) = &mut node.life else { return };
         life.woken = false;
-        let mut tray = std::mem::take(&mut self.tray);
-        for input in life.inbox.drain().unwrap_or_default() {
-            life.replica.step(clock, input, &mut tray);
+        life.waits_for_disk &= life.writer.is_syncing();
+        if life.waits_for_disk {
+            return;
         }
-        let ticks;
-        (ticks, life.next_tick) = driver::due(life.next_tick, clock);
-        (0..ticks).for_each(|_| life.replica.step(clock, Input::Tick, &mut tray));
+        let mut tray = std::mem::take(&mut self.tray);
+        let ticks =
+            life.ticker.step(clock, life.inbox.drain().unwrap_or_default(), &mut life.replica, &mut tray);
         let advanced = life.replica.advance(clock, &mut tray);
+        if self.setup.dozes && matches!(advanced, Ok(Advanced::Wholly)) {
+            life.ticker.doze(&life.replica);
+        }
+        if tray.at_once.take().is_some() && self.setup.dozes && life.writer.is_quick() {
+            life.waits_for_disk = true;
+            self.trace.sometimes("a follower synced a batch on the spot");
+        }
         let number = self.nodes[at].lives;
         self.effects(at, &mut tray);
         self.tray = tray;

@@ -31,7 +31,7 @@ pub struct Setup {
     pub rebound: bool,
     /// Whether the log's bound grows with the map.
     pub log_follows_map: bool,
-    /// Whether idle nodes let ticks come together, as the node's task does.
+    /// Whether idle nodes let ticks come together and followers wait for small batches, as the node's task does.
     pub dozes: bool,
     /// Whether clients also follow, transact, lock and read nearby.
     pub recipes: bool,

@@ -60,6 +60,10 @@ impl Writer {
         self.orders.iter().any(|order| matches!(order, Order::ChoreDone(Err(_))))
     }
 
+    pub fn is_quick(&self) -> bool {
+        !self.is_syncing() && !self.has_orders() && self.log.is_quick()
+    }
+
     pub fn is_syncing(&self) -> bool {
         self.syncing.is_some()
     }
