@@ -115,19 +115,27 @@ pub(crate) fn decode<'de, T>(bytes: &'de [u8], limit: usize) -> Result<T, CodecE
 where
     T: Serialize + Deserialize<'de>,
 {
+    let value = decode_any_spelling(bytes, limit)?;
+    check_spelling(&value, bytes)?;
+    Ok(value)
+}
+
+/// As [`decode`], without encoding the value again to compare: for bytes that are neither stored nor hashed.
+pub(crate) fn decode_any_spelling<'de, T: Deserialize<'de>>(
+    bytes: &'de [u8],
+    limit: usize,
+) -> Result<T, CodecError> {
     let (length, limit) = (bytes.len(), limit.min(MESSAGE_MAX));
     if length > limit {
         return Err(CodecError::TooLong { length, limit });
     }
     // bincode counts memory, not bytes read (an integer of one byte counts as up to 16), and knows its bound when
     // compiled: each class allows 16 bytes of memory for every byte of the longest message in it.
-    let value = match length {
+    match length {
         0..=0xFFF => decode_within::<T, 0x1_0000>(bytes),
         0x1000..=0xF_FFFF => decode_within::<T, 0x100_0000>(bytes),
         _ => decode_within::<T, { 16 * MESSAGE_MAX }>(bytes),
-    }?;
-    check_spelling(&value, bytes)?;
-    Ok(value)
+    }
 }
 
 /// A value has one spelling. Others exist: a small number in a long varint, a set out of order or with doubles.

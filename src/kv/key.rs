@@ -23,7 +23,25 @@ impl Default for Key {
     }
 }
 
+/// The first 16 bytes as a number, filled up with zeros. Where two heads differ, their keys compare as they do.
+#[inline]
+pub(super) fn head(key: &[u8]) -> u128 {
+    u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(|| {
+        let mut filled = [0; 16];
+        filled[..key.len()].copy_from_slice(key);
+        filled
+    }))
+}
+
 impl Key {
+    #[inline]
+    pub(super) fn head(&self) -> u128 {
+        match self {
+            Self::Short { bytes, .. } => head(bytes),
+            Self::Long(bytes) => head(bytes),
+        }
+    }
+
     /// A copy of its own, which keeps nothing else in memory.
     pub(super) fn copy(key: &[u8]) -> Self {
         let mut bytes = [0; SHORT_MAX];

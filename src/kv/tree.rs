@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::{iter, mem, slice};
 
 use super::content::StoredPair;
-use super::key::Key;
+use super::key::{self, Key};
 use super::page::Page;
 
 /// Children of a branch, at most.
@@ -39,7 +39,12 @@ impl Default for Below {
 
 /// The child that has `key`, if any has.
 fn place(children: &[Child], key: &[u8]) -> usize {
-    children.get(1..).unwrap_or_default().partition_point(|child| child.from[..] <= *key)
+    let (rest, head) = (children.get(1..).unwrap_or_default(), key::head(key));
+    // All heads are looked at, so that their cache lines come together: halving would wait for one after the other.
+    let (below, equal) = rest.iter().map(|child| child.from.head()).fold((0, 0), |(below, equal), other| {
+        (below + usize::from(other < head), equal + usize::from(other == head))
+    });
+    below + rest[below..below + equal].partition_point(|child| child.from[..] <= *key)
 }
 
 impl Tree {

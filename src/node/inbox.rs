@@ -10,6 +10,9 @@ use tokio::sync::Notify;
 use super::replica::Input;
 use crate::raft::{Body, Message};
 
+/// Inputs for which an empty inbox has room beforehand, at most.
+const ROOM_MAX: usize = 256;
+
 /// What may wait here at most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
@@ -169,7 +172,9 @@ impl Inbox {
         state.peer_bytes = 0;
         state.clients = 0;
         state.client_bytes = 0;
-        Some(std::mem::take(&mut state.inputs))
+        // About as many come next, and none of them is moved for want of room.
+        let next = VecDeque::with_capacity(state.inputs.len().min(ROOM_MAX));
+        Some(std::mem::replace(&mut state.inputs, next))
     }
 
     /// How many requests of clients were taken from here, and the microseconds that they had waited.

@@ -470,22 +470,24 @@ pub fn answer_to(outcome: Outcome) -> Result<Answer, Refusal> {
 
 /// The bytes of a request.
 pub fn encode_request(request: &Request) -> Result<Bytes, WireError> {
-    super::encode("request", request, REQUEST_MAX)
+    super::encode_in(Vec::with_capacity(request.approximate_len()), "request", request, REQUEST_MAX)
 }
 
 /// Reads a request back.
 pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
-    codec::decode(bytes, REQUEST_MAX)
+    codec::decode_any_spelling(bytes, REQUEST_MAX)
         .map_err(|_| WireError::Malformed { what: "request", length: bytes.len() })
 }
 
 /// The bytes of a response.
 pub fn encode_response(response: &Response) -> Result<Bytes, WireError> {
-    super::encode("response", response, RESPONSE_MAX)
+    let value =
+        if let Ok(Answer::Got { found: Some(found), .. }) = &response.body { found.value.len() } else { 0 };
+    super::encode_in(Vec::with_capacity(64 + value), "response", response, RESPONSE_MAX)
 }
 
 /// Reads a response back.
 pub fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
-    codec::decode(bytes, RESPONSE_MAX)
+    codec::decode_any_spelling(bytes, RESPONSE_MAX)
         .map_err(|_| WireError::Malformed { what: "response", length: bytes.len() })
 }

@@ -64,3 +64,14 @@ pub enum WireError {
 fn encode<T: Serialize>(what: &'static str, value: &T, limit: usize) -> Result<Bytes, WireError> {
     codec::encode(value, limit).map(Bytes::from).map_err(|error| WireError::Unencodable { what, error })
 }
+
+/// The same in `room`, which the caller has made about large enough.
+fn encode_in<T: Serialize>(
+    mut room: Vec<u8>,
+    what: &'static str,
+    value: &T,
+    limit: usize,
+) -> Result<Bytes, WireError> {
+    codec::encode_into(value, &mut room, limit).map_err(|error| WireError::Unencodable { what, error })?;
+    Ok(room.into())
+}

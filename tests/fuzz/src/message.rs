@@ -13,6 +13,7 @@ use raftmap::wire::WireError;
 use raftmap::wire::client::{
     Answer, Ask, ClientHello, ServerHello, decode_request, decode_response, encode_request, encode_response,
 };
+use raftmap::wire::WireError;
 use raftmap::wire::hello::Hello;
 use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
 use raftmap_storage::types::{Membership, NodeId, Position, SnapshotId, Term};
@@ -43,13 +44,13 @@ fn read(kind: u8, bytes: &[u8]) {
         2 => check(bytes, 2, Hello::decode, Hello::encode, |hello| assert!(hello.terms.len() < bytes.len())),
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
         4 => check(bytes, 2, ServerHello::decode, ServerHello::encode, |_| ()),
-        5 => check(bytes, TRANSACTION, decode_request, encode_request, |request| {
+        5 => check_any_spelling(bytes, TRANSACTION, decode_request, encode_request, |request| {
             let factor =
-                if matches!(request.body, Ask::Transact(_) | Ask::Read(_) | Ask::Stale(_)) { 50 } else { 1 };
+                if matches!(request.body, Ask::Transact(_) | Ask::Read(_) | Ask::Stale(_) | Ask::ReadAt { .. }) { 50 } else { 1 };
             assert!(request.approximate_len() <= factor * bytes.len() + 64);
         }),
-        // A pair of 3 bytes takes 72 in memory, and half as much again while the list grows.
-        6 => check(bytes, 80, decode_response, encode_response, |response| {
+        // An absent value of 1 byte takes 56 in memory, and twice as much again while the list grows.
+        6 => check_any_spelling(bytes, 170, decode_response, encode_response, |response| {
             if let Ok(Answer::Page { page, .. }) = &response.body {
                 assert!(page.pairs.len() <= PAGE_PAIRS as usize, "{} pairs", page.pairs.len());
             }
@@ -61,6 +62,14 @@ fn read(kind: u8, bytes: &[u8]) {
         }),
         _ => proposal(bytes),
     }
+}
+
+/// Requests and responses are neither stored nor hashed, so a long spelling of a number passes.
+fn check_any_spelling<T: Debug + PartialEq>(bytes: &[u8], factor: usize, decode: fn(&[u8]) -> Result<T, WireError>, encode: fn(&T) -> Result<Bytes, WireError>, limits: impl FnOnce(&T)) {
+    let bound = factor * bytes.len() + memory::SLACK;
+    let Ok(value) = memory::within(bound, "a message", || decode(bytes)) else { return };
+    limits(&value);
+    assert_eq!(decode(&encode(&value).expect("what was read can be written")), Ok(value));
 }
 
 fn check<T, D, E, B>(
