@@ -11,6 +11,8 @@
 //! | `screen`   | what a person sees while it runs                           |
 //! | `network`  | a relay before each node                                   |
 //! | `clients`  | load, and what it saw                                      |
+//! | `recipes`  | transactions, followers, locks and lives beside it         |
+//! | `books`    | whether what those saw can be true (pure)                  |
 //! | `ledger`   | every operation on a disk, before it is sent               |
 //! | `audit`    | what is asked of a healed cluster                          |
 //! | `settings` | how the nodes are set up, and their bounds                 |
@@ -19,12 +21,14 @@
 //! | `totals`   | what several runs came to: the file of `--tally`           |
 
 mod audit;
+mod books;
 mod clients;
 mod faults;
 pub(crate) mod ledger;
 mod network;
 mod plan;
 pub(crate) mod play;
+mod recipes;
 pub(crate) mod report;
 mod screen;
 mod settings;

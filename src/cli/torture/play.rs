@@ -16,11 +16,13 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::audit::{self, Auditor, CYCLES_OPEN};
+use super::books::Books;
 use super::clients::{Client, Shared, Work, cycle_of};
 use super::faults::Faults;
 use super::ledger::{Ledger, LedgerThread};
 use super::network::Network;
 use super::plan::{Act, Plan};
+use super::recipes::Recipes;
 use super::report::{ACKNOWLEDGED_MIN, Report};
 use super::settings::SERVE;
 use super::sorts::Kind;
@@ -68,6 +70,8 @@ pub(crate) struct Play {
 struct Workload {
     shared: Arc<Shared>,
     clients: Vec<Client>,
+    /// For transactions, followers and locks.
+    builders: [Clerk; 2],
     auditor: Auditor,
     plan: Plan,
 }
@@ -178,6 +182,8 @@ impl Play {
         let (screen, shared, load) = (self.shared.screen, self.shared.clone(), self.course.load);
         let working = workload.begin(cycle, self.course.patience.min(ANSWER_MAX));
         let (begun, ends) = (Instant::now(), self.course.kill_every.is_some());
+        let recipes = Recipes::new(&workload.builders, cycle, shared.clone(), self.course.patience);
+        let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
         let stopping = async {
             tokio::time::sleep(length).await;
             // Kills leave clients nothing to do later; a disk is only found full where somebody writes.
@@ -198,10 +204,12 @@ impl Play {
         tally.load += begun.elapsed().min(length);
         let healed = tally.went_well(healed);
         let history = workload.collect(working).await?;
+        let books = self.judge_books(recipes).await;
+        let built = self.report.tally.went_well(books);
         let acknowledged = self.count(&history);
         let (rested, verdict) = self.judge(&mut workload.auditor, history, since).await?;
         screen.tell(&format!("cycle {cycle}: {acknowledged} operations, {}", words(&verdict)));
-        match healed && rested && verdict.is_clean() {
+        match healed && built && rested && verdict.is_clean() {
             true => Ok(()),
             false => Err(format!("cycle {cycle} found what must not be")),
         }
@@ -213,6 +221,18 @@ impl Play {
         let mut faults = Faults::new(nodes, network, &self.shared, tally);
         let struck = faults.run(acts, length, &mut self.stop).await;
         struck.and(faults.heal().await)
+    }
+
+    async fn judge_books(
+        &mut self,
+        recipes: Option<JoinHandle<Result<Books, Problem>>>,
+    ) -> Result<(), Problem> {
+        let Some(recipes) = recipes else { return Ok(()) };
+        let books = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
+        for (name, size) in books.sizes() {
+            *self.report.tally.recipes.entry(name).or_default() += size;
+        }
+        books.judge()
     }
 
     /// Counts a cycle's operations, and says how many were acknowledged.
@@ -339,7 +359,7 @@ fn workload(
     let client = |id| Ok(Client::new(id, seed, clerk()?, shared.clone(), ledger.clone()));
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
     let auditor = Auditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
-    Ok(Workload { shared, clients, auditor, plan })
+    Ok(Workload { shared, clients, builders: [clerk()?, clerk()?], auditor, plan })
 }
 
 async fn finish(thread: LedgerThread) -> Result<(), Problem> {

@@ -206,6 +206,7 @@ impl Report {
             "doubled": tally.found_of("doubled"),
             "stale": tally.found_of("stale read"),
             "findings": tally.found,
+            "recipes": tally.recipes,
             "checks": tally.checks.all(),
             "checks_unknown": tally.checks.unknown(),
             "read_again": tally.read_again,
@@ -225,6 +226,11 @@ impl Report {
                 sorts.map(|(name, count)| format!("{count} {}", name.replace('_', " "))).collect();
             let kind_name = kind.to_string();
             writeln!(text, "{kind_name:<12}{}: {}", tally.fired_of(*kind), sorts.join(", "))?;
+        }
+        if !tally.recipes.is_empty() {
+            let judged: Vec<String> =
+                tally.recipes.iter().map(|(name, count)| format!("{count} {name}")).collect();
+            writeln!(text, "recipes     {}", judged.join(", "))?;
         }
         let Counts { came, cut, lost, doubled, held, .. } = self.datagrams;
         if self.asked.contains(&Kind::Partition) {

@@ -64,6 +64,8 @@ pub(crate) struct Tally {
     pub(crate) refused: u64,
     /// Calls without an end although everything was healed.
     pub(crate) unresolved: u64,
+    /// What was judged of transactions, followers, locks and lives, by name.
+    pub(crate) recipes: BTreeMap<&'static str, u64>,
     /// Of all histories.
     pub(crate) checks: Checks,
     pub(crate) found: BTreeMap<&'static str, u64>,

@@ -1,0 +1,161 @@
+//! What the clients of `recipes` saw, and whether it can be true (pure).
+//!
+//! Every answer names its place in the log. Transfers are replayed in that order: each read, view and event must be
+//! the replay at its index, and the order must agree with real time. So no cycle of who saw whom is left to search for.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::tally::Problem;
+
+pub(super) const ACCOUNTS: usize = 4;
+
+pub(super) type Balances = [i64; ACCOUNTS];
+
+/// A transaction that was done.
+#[derive(Clone, Debug)]
+pub(super) struct Transfer {
+    pub(super) version: u64,
+    pub(super) moved: Balances,
+    /// From its call to its answer, in nanoseconds of the run.
+    pub(super) time: Range<u64>,
+}
+
+/// All accounts, as somebody was told of them.
+#[derive(Clone, Debug)]
+pub(super) struct Sight {
+    pub(super) by: &'static str,
+    pub(super) index: u64,
+    pub(super) balances: Balances,
+    /// It must have every transfer that was answered before this time,
+    pub(super) as_of: u64,
+    /// and everything up to this index.
+    pub(super) at_least: u64,
+}
+
+/// A counter was read, and written with one more under a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Count {
+    pub(super) version: u64,
+    pub(super) token: u64,
+    pub(super) written: i64,
+}
+
+/// Of one cycle.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Books {
+    pub(super) transfers: Vec<Transfer>,
+    pub(super) sights: Vec<Sight>,
+    /// The indexes that a watch told of, each with the one behind which it had missed nothing.
+    pub(super) events: Vec<Range<u64>>,
+    pub(super) counts: Vec<Count>,
+    /// Keys that were seen to go in time.
+    pub(super) lives: u64,
+}
+
+impl Books {
+    /// How much there is to judge, by name.
+    pub(super) fn sizes(&self) -> [(&'static str, u64); 5] {
+        let [transfers, sights, events, counts] =
+            [self.transfers.len(), self.sights.len(), self.events.len(), self.counts.len()]
+                .map(|size| size as u64);
+        [
+            ("transactions", transfers),
+            ("views", sights),
+            ("events", events),
+            ("locks", counts),
+            ("lives", self.lives),
+        ]
+    }
+
+    /// The first thing that cannot be true.
+    pub(super) fn judge(mut self) -> Result<(), Problem> {
+        self.transfers.sort_by_key(|transfer| transfer.version);
+        self.counts.sort();
+        let states = self.replay()?;
+        self.sights.iter().try_for_each(|sight| self.judge_sight(&states, sight))?;
+        for Range { start: after, end: told } in &self.events {
+            let next = states.range(after + 1..).next().map(|(version, _)| version);
+            if next != Some(told) {
+                return Err(format!(
+                    "behind {after} a watch told of {told}, and the next transaction is {next:?}"
+                ));
+            }
+        }
+        let mut before = Count { version: 0, token: 0, written: 0 };
+        for count in self.counts {
+            if count.written != before.written + 1 || count.token <= before.token {
+                return Err(format!("two held a lock, or its token fell: {before:?}, then {count:?}"));
+            }
+            before = count;
+        }
+        Ok(())
+    }
+
+    fn replay(&self) -> Result<BTreeMap<u64, Balances>, Problem> {
+        let (mut states, mut balances, mut called) = (BTreeMap::new(), Balances::default(), 0);
+        for transfer in &self.transfers {
+            balances.iter_mut().zip(transfer.moved).for_each(|(balance, by)| *balance += by);
+            if states.insert(transfer.version, balances).is_some() || transfer.time.end < called {
+                return Err(format!(
+                    "{transfer:?} has another's place, or stands behind one that was called after its end"
+                ));
+            }
+            called = called.max(transfer.time.start);
+        }
+        Ok(states)
+    }
+
+    fn judge_sight(&self, states: &BTreeMap<u64, Balances>, sight: &Sight) -> Result<(), Problem> {
+        let Sight { by, index, balances, as_of, at_least } = sight;
+        let state = states.range(..=index).next_back().map(|(_, state)| *state).unwrap_or_default();
+        if state != *balances {
+            return Err(format!(
+                "{by} found {balances:?} at {index}, where transactions add up to {state:?}"
+            ));
+        }
+        let answered = self.transfers.iter().rev().find(|transfer| transfer.time.end < *as_of);
+        match answered.map_or(0, |transfer| transfer.version).max(*at_least) {
+            due if due > *index => Err(format!("{by} is stale: it read at {index}, and had to find {due}")),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn honest() -> Books {
+        let transfer = |version, time| Transfer { version, moved: [-1, 1, 0, 0], time };
+        Books {
+            transfers: vec![transfer(5, 10..20), transfer(8, 30..40)],
+            sights: vec![Sight { by: "a read", index: 6, balances: [-1, 1, 0, 0], as_of: 35, at_least: 6 }],
+            events: vec![2..5, 5..8],
+            counts: vec![
+                Count { version: 7, token: 3, written: 1 },
+                Count { version: 9, token: 4, written: 2 },
+            ],
+            lives: 0,
+        }
+    }
+
+    #[test]
+    fn each_lie_is_found() {
+        assert_eq!(honest().judge(), Ok(()));
+        let check = |words: &str, lie: fn(&mut Books)| {
+            let mut books = honest();
+            lie(&mut books);
+            assert!(books.clone().judge().is_err_and(|found| found.contains(words)), "{words}: {books:?}");
+        };
+        check("add up", |books| books.sights[0].balances = [-2, 2, 0, 0]);
+        check("add up", |books| books.sights[0].balances = [-1, 0, 0, 0]);
+        check("stale", |books| books.sights[0].as_of = 41);
+        check("stale", |books| books.sights[0].at_least = 7);
+        check("after its end", |books| books.transfers[1].time = 1..9);
+        check("a watch", |books| books.events[0] = 2..8);
+        check("a watch", |books| books.events[1] = 5..5);
+        check("two held", |books| books.counts[1].written = 1);
+        check("token fell", |books| books.counts[1].token = 2);
+    }
+}
