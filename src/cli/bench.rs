@@ -4,6 +4,7 @@
 //! times, and they are put together at the end.
 
 mod histogram;
+mod recipes;
 mod stages;
 mod target;
 
@@ -14,6 +15,7 @@ use raftmap::{Clerk, Error};
 use serde_json::{Value, json};
 
 use self::histogram::Histogram;
+use self::recipes::Work;
 use self::stages::Stages;
 use self::target::Target;
 
@@ -40,6 +42,14 @@ pub(crate) enum Op {
     Append,
     /// Read a value; a missing key is an answer too, so run `put` first to have values
     Get,
+    /// Add to a number
+    Add,
+    /// Read two numbers, and move 1 from one to the other if neither has changed
+    Transfer,
+    /// Store a value, and wait until a watch on another clerk has told of it
+    Follow,
+    /// Take a lock and give it back
+    Lock,
 }
 
 impl Op {
@@ -48,12 +58,17 @@ impl Op {
             Self::Put => "put",
             Self::Append => "append",
             Self::Get => "get",
+            Self::Add => "add",
+            Self::Transfer => "transfer",
+            Self::Follow => "follow",
+            Self::Lock => "lock",
         }
     }
 }
 
 const HELP: &str = "\
-Keys are `key-%012d`, drawn at random by each client. Up to 10 s are spent waiting for a leader, and a second on
+Keys are `key-%012d`, drawn at random by each client; numbers, locks and watched keys lie behind `bench/`.
+Up to 10 s are spent waiting for a leader, and a second on
 warming up, before counting starts. More than 1 % errors end with exit code 4.
 
 Where the time of a write went is what the leader has counted: in its inbox (queue), until the write had left for all disks
@@ -105,16 +120,17 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     };
     let clerks = connect(&args, &target)?;
     wait_for_leader(&clerks).await?;
+    let works = Work::of_each(args.op, args.clients, &clerks, &target).await?;
     let before = target.counted().await;
     let begin = Instant::now() + WARM_UP;
     let end = begin + Duration::from_secs(args.seconds);
     let value = vec![b'x'; args.value_bytes as usize];
     let mut tasks = Vec::new();
     let shared = clerks.iter().flat_map(|clerk| std::iter::repeat_n(clerk, CLIENTS_PER_CLERK));
-    for (number, clerk) in (0..args.clients.into()).zip(shared) {
+    for ((number, clerk), work) in (0..).zip(shared).zip(works) {
         let (clerk, value, random) = (clerk.clone(), value.clone(), Random::branch(1, number));
-        let (op, keys, read_ratio) = (args.op, args.keys, args.read_ratio);
-        let client = Client { clerk, op, keys, read_ratio, value, random };
+        let (keys, read_ratio) = (args.keys, args.read_ratio);
+        let client = Client { clerk, work, keys, read_ratio, value, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
     }
     let mut tally = Tally::default();
@@ -165,7 +181,7 @@ async fn close_all(clerks: Vec<Clerk>) {
 
 struct Client {
     clerk: Clerk,
-    op: Op,
+    work: Work,
     keys: u64,
     read_ratio: u8,
     value: Vec<u8>,
@@ -208,10 +224,18 @@ impl Client {
 
     async fn call(&mut self, key: &[u8]) -> Result<(), Error> {
         let reads = self.read_ratio > 0 && self.random.below(100) < u64::from(self.read_ratio);
-        match if reads { Op::Get } else { self.op } {
-            Op::Put => self.clerk.put(key, &self.value).await.map(drop),
-            Op::Append => self.clerk.append(key, &self.value).await.map(drop),
-            Op::Get => self.clerk.get(key).await.map(drop),
+        match if reads { &mut Work::Get } else { &mut self.work } {
+            Work::Put => self.clerk.put(key, &self.value).await.map(drop),
+            Work::Append => self.clerk.append(key, &self.value).await.map(drop),
+            Work::Get => self.clerk.get(key).await.map(drop),
+            Work::Add(numbers) => numbers.add(key, 1).await.map(drop),
+            Work::Transfer(numbers) => {
+                let mut other = Vec::new();
+                write_key(&mut other, self.random.below(self.keys));
+                Box::pin(recipes::transfer(numbers, [key, &other])).await
+            }
+            Work::Follow(own, watch) => Box::pin(recipes::put_and_see(own, watch, key, &self.value)).await,
+            Work::Lock(lease) => Box::pin(async { lease.lock(key).await?.release().await }).await,
         }
     }
 }

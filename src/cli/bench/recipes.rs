@@ -1,0 +1,78 @@
+//! What clients need beside their clerk for transactions, watches and locks.
+
+use std::time::Duration;
+
+use raftmap::{Clerk, Error, Event, Keys, Lease, Versioned, Watch};
+
+use super::target::Target;
+use super::{CLIENTS_PER_CLERK, Op};
+use crate::cli::exit::Failure;
+
+/// Of leases; and how long a change may take to be told.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// What one client does.
+pub(super) enum Work {
+    Put,
+    Append,
+    Get,
+    Add(Clerk),
+    Transfer(Clerk),
+    Follow(Clerk, Watch),
+    Lock(Lease),
+}
+
+impl Work {
+    pub(super) async fn of_each(
+        op: Op,
+        clients: u32,
+        clerks: &[Clerk],
+        target: &Target,
+    ) -> Result<Vec<Self>, Failure> {
+        let (watcher, mut works) = (target.clerk()?, Vec::new());
+        let shared = clerks.iter().flat_map(|clerk| std::iter::repeat_n(clerk, CLIENTS_PER_CLERK));
+        for (number, clerk) in (0..clients).zip(shared) {
+            works.push(match op {
+                Op::Put => Self::Put,
+                Op::Append => Self::Append,
+                Op::Get => Self::Get,
+                Op::Add => Self::Add(clerk.within("bench/numbers/")),
+                Op::Transfer => Self::Transfer(clerk.within("bench/numbers/")),
+                Op::Lock => Self::Lock(clerk.within("bench/locks/").lease(PATIENCE).await?),
+                Op::Follow => {
+                    let own = format!("bench/watched/{number:06}/");
+                    Self::Follow(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?)
+                }
+            });
+        }
+        Ok(works)
+    }
+}
+
+pub(super) async fn transfer(numbers: &Clerk, keys: [&[u8]; 2]) -> Result<(), Error> {
+    let number = |found: Versioned| str::from_utf8(&found.value).ok()?.parse::<i64>().ok();
+    let moved = numbers.transact(|t| async move {
+        for ((key, found), by) in keys.iter().zip(t.get_many(keys).await?).zip([-1, 1]) {
+            t.put(key, found.and_then(number).unwrap_or(0).saturating_add(by).to_string());
+        }
+        Ok(())
+    });
+    moved.await
+}
+
+pub(super) async fn put_and_see(
+    own: &Clerk,
+    watch: &mut Watch,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), Error> {
+    let version = own.put(key, value).await?;
+    loop {
+        let next = tokio::time::timeout(PATIENCE, watch.next()).await;
+        match next.map_err(|_| Error::NoAnswer { deadline: PATIENCE })?? {
+            Event::Changes { index, .. } if index < version => {}
+            Event::Changes { .. } => return Ok(()),
+            Event::Gap { .. } => return Err(Error::Busy("a watch has missed changes")),
+        }
+    }
+}
