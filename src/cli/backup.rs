@@ -8,8 +8,8 @@ use serde_json::json;
 use super::calls::Cluster;
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::output::Style;
-use super::size;
 use super::stderr::Live;
+use super::{progress, size};
 
 const HELP: &str = "\
 Everything that was acknowledged before the command began is in the file, all as of one place in the log. The file gets
@@ -52,7 +52,10 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
             live.clear();
             made
         }
-        (None, Some(file)) => backup::check(&file),
+        (None, Some(file)) => {
+            let bytes = file.metadata().map_or(0, |file| file.len());
+            progress::blocking(&format!("checking {}", size::show(bytes)), move || backup::check(&file)).await
+        }
         (None, None) => return Err(Failure::usage("say --out FILE or --check FILE")),
     };
     let Backup { index, pairs, bytes, .. } = backup.map_err(refused)?;

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use raftmap::{Address, Clerk, Compared, ConnectOptions, Keys};
+use raftmap::{Address, Clerk, Compared, ConnectOptions, Keys, Reads};
 use serde_json::json;
 
 use super::exit::{Exit, Failure, Outcome, chain};
@@ -293,17 +293,34 @@ pub(crate) struct Get {
     /// Read whatever the nearest node has: possibly old, also without a leader
     #[arg(long)]
     stale: bool,
+    /// How new the value must be: `newest`; `own`, no older than --seen; `within=DURATION`; or `any`, as --stale
+    #[arg(long, default_value = "newest", value_parser = parse_reads, conflicts_with = "stale")]
+    reads: Reads,
+    /// A version that an earlier command has printed: with --reads own nothing older is read
+    #[arg(long, value_name = "VERSION", default_value_t = 0, hide_default_value = true)]
+    seen: u64,
     #[command(flatten)]
     cluster: Cluster,
+}
+
+fn parse_reads(text: &str) -> Result<Reads, String> {
+    match (text, text.strip_prefix("within=")) {
+        ("newest", _) => Ok(Reads::Newest),
+        ("own", _) => Ok(Reads::Own),
+        ("any", _) => Ok(Reads::Any),
+        (_, Some(age)) => duration::parse(age).map(Reads::Within),
+        (_, None) => Err("write newest, own, within=1s or any".into()),
+    }
 }
 
 impl Get {
     /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
-        let (key, stale) = (key_bytes(self.key), self.stale);
+        let (key, reads) = (key_bytes(self.key), if self.stale { Reads::Any } else { self.reads });
         let wanted = key.clone();
         let found = call(&self.cluster, |clerk| async move {
-            if stale { clerk.get_stale(&wanted).await } else { clerk.get(&wanted).await }
+            clerk.saw(self.seen);
+            clerk.with_reads(reads).get(&wanted).await
         });
         let found = found.await?;
         match (style, &found) {

@@ -1,11 +1,14 @@
 //! `raftmap member`: who belongs to the cluster, and who shall.
 
+use std::time::Duration;
+
 use raftmap::{Clerk, MemberError, MemberRole, MemberStatus, Members};
 use serde_json::{Value, json};
 
 use super::calls::Cluster;
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::output::{self, Style};
+use super::progress;
 
 const HELP: &str = "\
 Changes need a member's identity, or a client's whose name is `operator` or begins with `operator-`:
@@ -75,7 +78,10 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             style.print(|| list(&members), || object(&members))?;
         }
         Command::Remove(One { id, cluster }) => {
-            let members = cluster.connect()?.remove_member(id).await.map_err(refused)?;
+            let clerk = cluster.connect()?;
+            let members = progress::during(clerk.remove_member(id), async || waits_for(&clerk).await)
+                .await
+                .map_err(refused)?;
             style.print(|| format!("node {id} is out; {}", tolerance(&members)), || object(&members))?;
         }
         Command::Allow(One { id, cluster }) => {
@@ -90,12 +96,22 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
+async fn waits_for(clerk: &Clerk) -> String {
+    let members = clerk.with_deadline(Duration::from_millis(500)).members().await;
+    format!(
+        "waiting for {}",
+        members.ok().and_then(|members| members.waits_for).as_deref().unwrap_or("a majority to answer")
+    )
+}
+
 /// Where nobody takes over in time, the one that led goes on: that is an end, and nothing is left half done.
 async fn hand_over(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
-    clerk.hand_over(to).await.map_err(|error| match error {
-        error @ MemberError::Unfinished { .. } => refused(error).with_exit(Exit::NotDone),
-        error => refused(error),
-    })
+    progress::during(clerk.hand_over(to), async || waits_for(clerk).await).await.map_err(
+        |error| match error {
+            error @ MemberError::Unfinished { .. } => refused(error).with_exit(Exit::NotDone),
+            error => refused(error),
+        },
+    )
 }
 
 pub(super) fn refused(error: MemberError) -> Failure {

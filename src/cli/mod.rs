@@ -9,6 +9,8 @@
 //! | `calls`, `status`, `log`, `cert`, `check`, `bench`, `completions` | one command each, or a few                      |
 //! | `transact`                                                        | several keys at once                            |
 //! | `lock`                                                            | a command that runs while a lock is held        |
+//! | `watch`                                                           | each change of some keys                        |
+//! | `progress`                                                        | signs of life while something takes long        |
 //! | `export`, `import`, `backup`                                      | a whole map out of a cluster, and into one      |
 //! | `restore`                                                         | a cluster begun anew from what is left          |
 //! | `member`                                                          | who belongs to the cluster, and who shall       |
@@ -41,6 +43,7 @@ mod mapreduce;
 mod member;
 mod members;
 mod output;
+mod progress;
 mod random;
 mod restore;
 mod serve;
@@ -52,6 +55,7 @@ mod stderr;
 mod tests;
 mod torture;
 mod transact;
+mod watch;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -128,6 +132,8 @@ enum Command {
     Lock(lock::Args),
     /// Print the keys that begin with a prefix, with their values
     Scan(calls::Scan),
+    /// Print each change of the keys that begin with a prefix
+    Watch(watch::Args),
     /// Print all pairs as JSON lines, for `import`
     Export(export::Args),
     /// Put the pairs of a file of JSON lines
@@ -219,10 +225,11 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
         Command::Touch(args) => args.run(style).await,
         Command::Lock(args) => return args.run().await,
         Command::Scan(args) => args.run(style).await,
+        Command::Watch(args) => args.run(style).await,
         Command::Export(args) => export::run(args).await,
         Command::Import(args) => import::run(args, style).await,
         Command::Backup(args) => backup::run(args, style).await,
-        Command::Restore(args) => restore::run(args, style),
+        Command::Restore(args) => restore::run(args, style).await,
         Command::Status(args) => status::run(args, style).await,
         Command::Member(command) => member::run(command, style).await,
         Command::Log(command) => log::run(command, style),

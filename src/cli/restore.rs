@@ -11,6 +11,7 @@ use super::calls::parse_address;
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::members::parse_server;
 use super::output::Style;
+use super::progress;
 
 const HELP: &str = "\
 For a cluster whose majority is gone for good. Where a majority can still be started, start it: nothing is lost then, and
@@ -55,8 +56,10 @@ pub(crate) struct Args {
 }
 
 /// Looks at the sources, and restores where that is asked for.
-pub(crate) fn run(args: Args, style: Style) -> Outcome {
-    let found = restore::look(&args.from).map_err(refused)?;
+pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+    let found = progress::blocking("reading the sources", move || restore::look(&args.from))
+        .await
+        .map_err(refused)?;
     if !args.accept_lost_writes {
         if style == Style::Human {
             style.print(|| words(&found), || Value::Null)?;
@@ -69,7 +72,10 @@ pub(crate) fn run(args: Args, style: Style) -> Outcome {
         Some(address) => options.advertise(address),
         None => options,
     };
-    let restored = found.restore(&options, AcceptLostWrites).map_err(refused)?;
+    let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
+    let restored = progress::blocking(&doing, move || found.restore(&options, AcceptLostWrites))
+        .await
+        .map_err(refused)?;
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
     let words = || {
         format!(

@@ -126,8 +126,10 @@ fn table(rows: &[Row]) -> String {
         })
         .collect();
     let mut lines = vec![output::table(&HEADING, &rows, 3)];
-    if members.level > 1 && members.tolerates.is_some() {
-        lines.push(tolerance(members));
+    match members.level {
+        0 => {}
+        1 => lines.push("level 1: members cannot change before all speak protocol 2".into()),
+        level => lines.push(format!("level {level}; {}", tolerance(members))),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.join("\n")
