@@ -39,6 +39,8 @@ const AGAIN: Duration = Duration::from_secs(10);
 pub(super) struct Joining {
     /// What it asks for.
     pub(super) joiner: Joiner,
+    /// Its log is empty, and it founds no cluster.
+    pub(super) is_new: bool,
     /// Where its log is.
     pub(super) dir: PathBuf,
     /// The way to its own replica, which knows the newest roster here.
@@ -100,7 +102,8 @@ impl Joining {
     async fn tend(self) {
         let (mut story, mut leaderless, mut comes_in, mut settled) = (Story::default(), 0, false, false);
         for look in 1_u32.. {
-            tokio::time::sleep(PAUSE).await;
+            // Whoever is started to join does not keep anybody waiting.
+            tokio::time::sleep(if look == 1 && self.is_new { PAUSE / 10 } else { PAUSE }).await;
             let Ok(Answer::Members(here)) = self.here.ask(Ask::Members).await else { continue };
             leaderless = if here.leader.is_some() { 0 } else { leaderless + 1 };
             let standing = self.standing(&here);

@@ -496,6 +496,7 @@ fn assemble<F: Fs>(
     let coming = arrivals.clone();
     let joining = Joining {
         joiner: join::joiner(&options, hello.disk),
+        is_new: !replica.raft().has_begun() && options.founders().is_none(),
         dir: config.dir.clone(),
         here: clients.clone(),
         clerk: clerk.clone(),
