@@ -13,7 +13,6 @@ use raftmap::wire::WireError;
 use raftmap::wire::client::{
     Answer, Ask, ClientHello, ServerHello, decode_request, decode_response, encode_request, encode_response,
 };
-use raftmap::wire::WireError;
 use raftmap::wire::hello::Hello;
 use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
 use raftmap_storage::types::{Membership, NodeId, Position, SnapshotId, Term};
@@ -45,8 +44,14 @@ fn read(kind: u8, bytes: &[u8]) {
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
         4 => check(bytes, 2, ServerHello::decode, ServerHello::encode, |_| ()),
         5 => check_any_spelling(bytes, TRANSACTION, decode_request, encode_request, |request| {
-            let factor =
-                if matches!(request.body, Ask::Transact(_) | Ask::Read(_) | Ask::Stale(_) | Ask::ReadAt { .. }) { 50 } else { 1 };
+            let factor = if matches!(
+                request.body,
+                Ask::Transact(_) | Ask::Read(_) | Ask::Stale(_) | Ask::ReadAt { .. }
+            ) {
+                50
+            } else {
+                1
+            };
             assert!(request.approximate_len() <= factor * bytes.len() + 64);
         }),
         // An absent value of 1 byte takes 56 in memory, and twice as much again while the list grows.
@@ -65,7 +70,13 @@ fn read(kind: u8, bytes: &[u8]) {
 }
 
 /// Requests and responses are neither stored nor hashed, so a long spelling of a number passes.
-fn check_any_spelling<T: Debug + PartialEq>(bytes: &[u8], factor: usize, decode: fn(&[u8]) -> Result<T, WireError>, encode: fn(&T) -> Result<Bytes, WireError>, limits: impl FnOnce(&T)) {
+fn check_any_spelling<T: Debug + PartialEq>(
+    bytes: &[u8],
+    factor: usize,
+    decode: fn(&[u8]) -> Result<T, WireError>,
+    encode: fn(&T) -> Result<Bytes, WireError>,
+    limits: impl FnOnce(&T),
+) {
     let bound = factor * bytes.len() + memory::SLACK;
     let Ok(value) = memory::within(bound, "a message", || decode(bytes)) else { return };
     limits(&value);
