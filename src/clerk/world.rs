@@ -379,6 +379,7 @@ impl World {
             | Ask::Image { .. }
             | Ask::Part { .. }
             | Ask::Members
+            | Ask::ReadAt { .. }
             | Ask::Wish(_)) => {
                 panic!("{other:?}")
             }

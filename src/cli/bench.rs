@@ -224,7 +224,8 @@ impl Client {
 
     async fn call(&mut self, key: &[u8]) -> Result<(), Error> {
         let reads = self.read_ratio > 0 && self.random.below(100) < u64::from(self.read_ratio);
-        match if reads { &mut Work::Get } else { &mut self.work } {
+        match &mut self.work {
+            _ if reads => self.clerk.get(key).await.map(drop),
             Work::Put => self.clerk.put(key, &self.value).await.map(drop),
             Work::Append => self.clerk.append(key, &self.value).await.map(drop),
             Work::Get => self.clerk.get(key).await.map(drop),

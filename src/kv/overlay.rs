@@ -159,7 +159,8 @@ impl<'a> Overlay<'a> {
     fn number_of(&self, key: &[u8]) -> Result<i64, Obstacle> {
         let Some(value) = self.value(key) else { return Ok(0) };
         let text = std::str::from_utf8(value).map_err(|_| Obstacle::NoNumber)?;
-        text.parse().map_err(|_| Obstacle::NoNumber)
+        // As additions write them: `007` or `+49` is more likely a name than a count.
+        text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(Obstacle::NoNumber)
     }
 
     /// Appends to one value, over and over, could copy far more than the transaction is long: hence a limit for all.

@@ -253,7 +253,9 @@ fn transact(
                     let_live(key, life_ms);
                 }
                 let text = if next.contains_key(&key[..]) { value(key) } else { b"0".to_vec() };
-                let old = String::from_utf8(text).ok().and_then(|text| text.parse::<i64>().ok());
+                let old = String::from_utf8(text)
+                    .ok()
+                    .and_then(|text| text.parse::<i64>().ok().filter(|old| old.to_string() == text));
                 let old = old.ok_or(Undone { step, why: Obstacle::NoNumber })?;
                 number = old.checked_add(*by).ok_or(Undone { step, why: Obstacle::Overflow })?;
                 (key.to_vec(), number.to_string().into_bytes())
