@@ -18,8 +18,9 @@ use super::hello::Hello;
 use super::members::{MemberRole, MemberStatus, Members};
 use super::peer::{self, Announcement};
 use crate::kv::{
-    Command, Condition, Keys, Obstacle, Page, Pair, Reply, Scan, Select, Selected, SessionId, Transact,
-    Transacted, Transaction, Undone, Versioned, Wanted, WantedKey, Write,
+    Changed, Command, Condition, Follow, Followed, Keys, Living, Obstacle, Page, Pair, Reply, Scan, Select,
+    Selected, SessionId, Through, Transact, Transacted, Transaction, Undone, Versioned, Wanted, WantedKey,
+    Write,
 };
 use crate::raft::roster::Roster;
 use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
@@ -316,6 +317,33 @@ fn members_and_wishes_about_them() {
     ] {
         check_response(Err(Refusal::Wish(refusal)), &format!("050109{golden}"));
     }
+}
+
+#[test]
+fn following_and_reads_on_any_member() {
+    let follow = Follow { keys: Keys::prefix("p"), after: 7, through: Through::Key("q".into()), wait_ms: 9 };
+    check_request(
+        Ask::ReadAt { at_least: Index(6), query: Query::Follow(follow.into()) },
+        "050d06040001700701017109",
+    );
+    let changed = |value, expired| Changed { index: 8, key: "k".into(), value, expired };
+    let changes = vec![changed(Some("v".into()), false), changed(None, true)];
+    let followed = Followed { after: 7, index: 9, changes, page: Some(Page::default()) };
+    check_response(Ok(Answer::Followed(followed.into())), "05000f07090208016b0101760008016b0001010000");
+
+    let select = Select { conditions: Vec::new(), wanted: Wanted::Lives(vec![WantedKey("k".into())]) };
+    check_request(Ask::Read(Query::Select(select)), "050303000201016b");
+    let living = Living {
+        found: Versioned { value: "v".into(), version: 2 },
+        left: Some(std::time::Duration::from_secs(3)),
+    };
+    let selected = Selected::Lives(vec![Some(living), None]);
+    check_response(Ok(Answer::Selected { index: Index(4), selected }), "05000e0404020101760201030000");
+    let transaction = Transaction::new().replace("k", "v");
+    check_request(
+        Ask::Transact(Transact { session: SessionId(2), sequence: 3, acked_below: 1, transaction }),
+        "050c020301000107016b0176",
+    );
 }
 
 fn status() -> NodeStatus {

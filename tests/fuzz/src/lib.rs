@@ -20,6 +20,7 @@ pub mod memory;
 mod message;
 mod messages;
 mod raft_step;
+mod resp;
 mod session_table;
 mod snapshot;
 mod wal;
@@ -52,6 +53,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "raft_step", run: raft_step::raft_step },
     Target { name: "session_table", run: session_table::session_table },
     Target { name: "config", run: config::config },
+    Target { name: "resp", run: resp::resp },
 ];
 
 /// Runs one input through the target of that name.

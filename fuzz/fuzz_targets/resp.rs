@@ -1,0 +1,4 @@
+//! See `resp` in `tests/fuzz`.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| raftmap_fuzz_targets::run("resp", data));

@@ -1,0 +1,35 @@
+//! What clients of Redis send: the commands do not depend on the pieces in which they come, and claimed lengths get no
+//! memory.
+
+use bytes::{Bytes, BytesMut};
+use raftmap::redis::resp::{Malformed, Parser};
+
+use crate::memory;
+
+/// Input: the length of the pieces, then the bytes.
+pub(crate) fn resp(data: &[u8]) {
+    let Some((piece, bytes)) = data.split_first() else { return };
+    // A typed word of 2 bytes takes a list of its own.
+    let whole = memory::within(200 * bytes.len() + memory::SLACK, "commands", || read([bytes]));
+    assert_eq!(whole, read(bytes.chunks(usize::from(*piece) + 1)));
+    for words in whole.into_iter().flatten() {
+        let mut again = format!("*{}\r\n", words.len()).into_bytes();
+        words.iter().for_each(|word| {
+            again.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat())
+        });
+        assert_eq!(read([&again[..]]), [Ok(words)]);
+    }
+}
+
+fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<Result<Vec<Bytes>, Malformed>> {
+    let (mut parser, mut input, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
+    for piece in pieces {
+        input.extend_from_slice(piece);
+        while !matches!(commands.last(), Some(Err(_)))
+            && let Some(command) = parser.next(&mut input, 4 << 20).transpose()
+        {
+            commands.push(command);
+        }
+    }
+    commands
+}
