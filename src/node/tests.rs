@@ -23,6 +23,7 @@ use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 mod calls;
 mod disks;
 mod ends;
+mod following;
 mod found;
 mod members;
 mod snapshots;

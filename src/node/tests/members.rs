@@ -160,3 +160,40 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
         "without a bound its log stays whole"
     );
 }
+
+#[test]
+fn an_image_has_no_roster_that_may_still_be_cut() {
+    let mut world = founded();
+    let leader = world.leader();
+    world.stuck = vec![0, 1, 2];
+    world.ask(leader, Ask::Wish(Wish::Revoke([1; 32])));
+    world.ask(leader, Ask::Image { at_least: Index(0) });
+    let (replica, tray) = &world.nodes[leader];
+    let Some(Job::HoldImage { roster, .. }) = tray.jobs.last() else { panic!("{:?}", tray.jobs) };
+    assert_eq!((replica.raft().roster().revoked.len(), roster.revoked.len()), (1, 0));
+}
+
+/// etcd#15247, etcd#12528: renewals that a leader keeps to itself. redis#187: replicas that expire by themselves.
+#[test]
+fn a_life_is_renewed_and_ended_by_entries_alone() {
+    let mut world = founded();
+    let (leader, life) = (world.leader(), Duration::from_secs(1));
+    let session = world.open(leader);
+    let ask =
+        |sequence, transaction| Ask::Transact(Transact { session, sequence, acked_below: 1, transaction });
+    let copies =
+        |world: &World| world.nodes.iter().filter(|(replica, _)| replica.map().get(b"k").is_some()).count();
+    world.call(leader, ask(1, Transaction::new().put_for("k", "", life))).expect("done");
+    world.stuck = vec![0, 1, 2];
+    let renewal = world.ask(leader, ask(2, Transaction::new().touch("k", life)));
+    world.run(5);
+    assert_eq!(world.answer(leader, renewal), None, "no disk has it");
+    (world.stuck, world.cut) = (Vec::new(), vec![0, 1, 2]);
+    world.run(1_000);
+    assert_eq!(copies(&world), 3, "an outage ends nothing");
+    world.cut.clear();
+    world.run(80);
+    assert_eq!(copies(&world), 3, "as much is left as before");
+    world.run(150);
+    assert_eq!(copies(&world), 0);
+}

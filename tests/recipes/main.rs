@@ -1,12 +1,17 @@
 //! What people build with the map, by many clients at once.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
+
+mod following;
+mod mistakes;
+#[cfg(feature = "json")]
+mod typed;
 
 use std::time::Duration;
 
 use raftmap::{Attempt, Error, Keys, Scan, Transacted, Transaction, Versioned, local_cluster};
 
-/// Money moves between accounts, and seats are taken, by many at once.
+/// Money moves between accounts, and seats are taken, by many at once. etcd#7383: stretches cannot be read there.
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_at_once_are_as_if_they_came_one_after_the_other() {
     let dir = tempfile::tempdir().unwrap();

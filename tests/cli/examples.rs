@@ -1,0 +1,140 @@
+//! The programs of `examples/`, and the commands that follow, beside a node alone.
+
+use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::cluster::{Ended, free_address, raftmap, run};
+
+/// A process whose lines are waited for. It ends with this.
+pub(crate) struct Running(Child, Receiver<String>);
+
+impl Running {
+    pub(crate) fn start(command: &mut Command) -> Self {
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let outputs: [Box<dyn Read + Send>; 2] =
+            [Box::new(child.stdout.take().unwrap()), Box::new(child.stderr.take().unwrap())];
+        let (sender, lines) = channel();
+        for (output, sender) in outputs.into_iter().zip([sender.clone(), sender]) {
+            std::thread::spawn(move || {
+                BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+            });
+        }
+        Self(child, lines)
+    }
+
+    /// What stands behind these words in the next line that has them.
+    #[track_caller]
+    pub(crate) fn says(&self, words: &str) -> String {
+        let mut others = Vec::new();
+        while let Ok(line) = self.1.recv_timeout(Duration::from_secs(30)) {
+            match line.split_once(words) {
+                Some((_, rest)) => return rest.into(),
+                None => others.push(line),
+            }
+        }
+        panic!("no {words:?} in {others:#?}")
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ended = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+/// A node alone.
+pub(crate) struct Alone {
+    pub(crate) node: Running,
+    address: String,
+    pub(crate) dir: TempDir,
+}
+
+impl Alone {
+    pub(crate) fn start(more: &[&str]) -> Self {
+        let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
+        let mut serve = raftmap(&["serve", "--id", "1", "--listen", &address]);
+        let node = Running::start(serve.arg("--dir").arg(dir.path().join("data")).args(more));
+        Self { node, address, dir }
+    }
+
+    pub(crate) fn call(&self, args: &[&str]) -> Ended {
+        run(&[args, &["--servers", &self.address, "--timeout", "30s"]].concat())
+    }
+
+    /// `cargo test` builds the examples, unless it is told which tests to run.
+    fn example(&self, name: &str) -> Running {
+        let program = Path::new(env!("CARGO_BIN_EXE_raftmap")).with_file_name("examples").join(name);
+        assert!(program.exists(), "no {}: cargo build --examples", program.display());
+        let environment = raftmap(&[]);
+        let environment = environment.get_envs().filter_map(|(name, value)| Some((name, value?)));
+        Running::start(Command::new(program).arg(&self.address).envs(environment))
+    }
+}
+
+#[test]
+fn each_program_does_what_it_says() {
+    let map = Alone::start(&[]);
+    map.call(&["put", "alice", "15"]).code(0);
+    map.example("transfer").says("alice has 5 left");
+    map.example("transfer").says("alice has too little");
+    assert_eq!(map.call(&["get", "bob"]).text(), "10");
+
+    map.example("lock").says("Done");
+    assert!(map.call(&["get", "report"]).text().starts_with("written under token"));
+
+    map.example("cache").says("<h1>/home</h1>");
+    map.call(&["append", "pages/home", " from the cache"]).code(0);
+    map.example("cache").says("</h1> from the cache");
+
+    let config = map.example("config");
+    config.says("log level None, 0 settings");
+    map.call(&["put", "config/log-level", "debug"]).code(0);
+    config.says("log level Some(b\"debug\"), 1 settings");
+
+    let discovery = map.example("discovery");
+    discovery.says("web/a at b\"10.0.0.7:80\"");
+    map.call(&["put", "web/b", "10.0.0.8:80"]).code(0);
+    discovery.says("web/b at");
+}
+
+#[test]
+fn changes_are_printed_and_reads_are_chosen() {
+    let map = Alone::start(&[]);
+    let version = map.call(&["put", "w/a", "one\ttwo", "--json"]).code(0).json()["version"].clone();
+    for reads in ["newest", "own", "within=1s", "any"] {
+        assert_eq!(
+            map.call(&["get", "w/a", "--reads", reads, "--seen", &version.to_string()]).code(0).text(),
+            "one\ttwo"
+        );
+    }
+    assert!(map.call(&["get", "w/a", "--reads", "old"]).code(2).stderr.contains("within=1s"));
+    map.call(&["delete", "w/a"]).code(0);
+    map.call(&["put", "w/b", "", "--for", "200ms"]).code(0);
+    let told = map.call(&["watch", "w/", "--after", "0", "--limit", "4"]).code(0);
+    let told: Vec<_> = told.text().lines().map(|line| line.split_once('\t').unwrap().1).collect();
+    assert_eq!(told, ["put\tw/a\tone\\ttwo", "delete\tw/a", "put\tw/b\t", "expire\tw/b"]);
+    let first = map.call(&["watch", "w/", "--after", "0", "--limit", "1", "--json"]).code(0).json();
+    assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
+    assert!(map.call(&["status"]).text().contains("level 2; the only voter may not fail"));
+    std::thread::scope(|scope| {
+        for op in ["add", "transfer", "follow", "lock"] {
+            let address = &map.address;
+            scope.spawn(move || {
+                run(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--servers", address]).code(0)
+            });
+        }
+    });
+}
+
+#[test]
+fn a_change_of_members_that_takes_long_says_what_it_waits_for() {
+    let ended =
+        run(&["member", "remove", "2", "--timeout", "4s", "--servers", &free_address().to_string()]).code(4);
+    assert!(ended.stderr.contains("waiting for a majority to answer"), "{ended:?}");
+}

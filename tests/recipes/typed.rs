@@ -1,0 +1,37 @@
+//! Maps with types.
+
+use raftmap::TypedError;
+use serde::{Deserialize, Serialize};
+
+use crate::following::{Cluster, soon};
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Reading {
+    degrees: f64,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
+    let cluster = Cluster::of(1).await;
+    let map = cluster.clerk();
+    let (readings, counts) = (&map.typed::<i32, Reading>("r"), &map.typed::<String, i64>("r0"));
+    let mut follower = readings.follow().await.unwrap();
+    let both = map.transact(|t| async move {
+        [256, -1, 3].iter().try_for_each(|key| readings.during(&t).put(key, &Reading { degrees: 0.1 }))?;
+        counts.during(&t).put(&"all".into(), &3)
+    });
+    both.await.unwrap();
+    assert_eq!(map.add("r0/all", 1).await.unwrap(), 4);
+    let keys = |pairs: Vec<(i32, Reading)>| pairs.into_iter().map(|(key, _)| key).collect::<Vec<_>>();
+    assert_eq!(keys(readings.range(.., 9).await.unwrap()), [-1, 3, 256]);
+    assert_eq!(keys(readings.range(0..=256, 1).await.unwrap()), [3]);
+    assert_eq!(soon(follower.changed()).await.unwrap().len(), 3);
+    assert_eq!(keys(follower.range(..=3).unwrap()), [-1, 3]);
+
+    assert!(matches!(readings.put(&3, &Reading { degrees: f64::NAN }).await, Err(TypedError::Value { .. })));
+    assert_eq!(readings.get(&3).await.unwrap(), Some(Reading { degrees: 0.1 }));
+    map.put(readings.key(&3), "warm").await.unwrap();
+    assert!(matches!(readings.get(&3).await, Err(TypedError::Value { .. })));
+    map.put("r/x", "").await.unwrap();
+    assert!(matches!(readings.range(.., 9).await, Err(TypedError::Key { key }) if key == "r/x"));
+}
