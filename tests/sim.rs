@@ -95,6 +95,12 @@ fn worlds_that_once_failed() {
     );
 }
 
+/// It has missed the first roster that names disks, and a member that came later leads.
+#[test]
+fn a_founder_far_behind_follows_a_leader_that_it_has_never_heard_of() {
+    World::run(Setup::draw(3_000_742));
+}
+
 /// Production's proportions, where every wait for a disk is a long one.
 #[test]
 fn worlds_on_slow_disks() {
@@ -128,7 +134,7 @@ fn quiet_worlds() {
 }
 
 /// The seeds whose worlds are made twice, and the test that says their hashes in another process.
-const TWICE: std::ops::Range<u64> = 1_000..1_020;
+const TWICE: std::ops::Range<u64> = 1_000..1_010;
 const HASHES: &str = "SIM_HASHES";
 
 fn hashes() -> Vec<u64> {

@@ -75,7 +75,7 @@ impl Leader {
         }
         let next = match core.roster().level {
             FIRST_LEVEL if !self.is_upgraded(core) => None,
-            FIRST_LEVEL => self.with_disks(core, &[]).ok(),
+            FIRST_LEVEL => self.with_disks(core, &self.never_came(core)).ok(),
             _ => self.next_roster(core),
         };
         let Some(next) = next else { return };
@@ -104,7 +104,7 @@ impl Leader {
     /// Whether nobody is going to take the upgrade of this cluster back, as it was new with it, or all voters
     /// have spoken its level for long. One that is away may be on its way back to the version before.
     fn is_upgraded(&self, core: &Core) -> bool {
-        let is_new = self.first == Index(2);
+        let (is_new, absent) = (self.is_first(), self.never_came(core));
         let is_long = |since: u64| is_new || core.now.saturating_sub(since) >= core.config.probation();
         let speaks = |id| core.met.get(&id).is_some_and(|met| is_long(met.since));
         let heard = |id| self.peers.get(&id).and_then(Progress::heard_at);
@@ -112,7 +112,19 @@ impl Leader {
         let is_here = |id| heard(id).is_some_and(|at| core.now.saturating_sub(at) <= patience);
         core.config.speaks >= LEVEL
             && is_long(0)
-            && core.other_voters().into_iter().all(|id| speaks(id) && is_here(id))
+            && core.other_voters().into_iter().all(|id| speaks(id) && is_here(id) || absent.contains(&id))
+    }
+
+    /// Founders that a new cluster waits for no longer. One that comes sooner votes at once, also where it runs
+    /// 0.1.0; one that comes later is filled first.
+    fn never_came(&self, core: &Core) -> Vec<NodeId> {
+        let is_over = self.is_first() && core.now.saturating_sub(self.began) >= core.config.probation();
+        core.other_voters().into_iter().filter(|id| is_over && !core.met.contains_key(id)).collect()
+    }
+
+    /// Whether no other leader has written to this log.
+    fn is_first(&self) -> bool {
+        self.first == Index(2)
     }
 
     /// The roster that is due: voters that are on their way out leave, or those who have caught up enter.

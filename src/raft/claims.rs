@@ -93,7 +93,13 @@ fn is_heard(core: &Core, from: Seat, body: &Body) -> bool {
         | Body::AppendReply(_)
         | Body::HeartbeatReply { .. } => false,
     };
-    core.roster().names(from) || asks && (core.roster().level > FIRST_LEVEL || !core.has_begun())
+    // A founder may have missed the very first roster that names disks.
+    let may_be_newer = || {
+        let both_speak =
+            core.met.get(&from.id).is_some_and(|met| met.speaks.min(core.config.speaks) > FIRST_LEVEL);
+        core.roster().level > FIRST_LEVEL || !core.has_begun() || both_speak
+    };
+    core.roster().names(from) || asks && may_be_newer()
 }
 
 /// Whether each roster may follow the one before it, as far as we know that one.

@@ -69,6 +69,7 @@ scripts! {
     level_raised_when_all_speak_it
     level_waits_for_who_is_away
     level_waits_for_who_is_older
+    level_without_a_founder
     lost_acknowledgement
     lost_append
     old_disk_of_an_id_counts_nothing

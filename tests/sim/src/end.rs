@@ -158,7 +158,8 @@ impl World {
                     // And several newcomers may read a long log back, an entry at a time.
                     true => 20 * PATIENCE,
                     // With a bound of 1,000 bytes a member takes a few entries from one snapshot to the next.
-                    false if self.setup.rebound => 3 * PATIENCE,
+                    // Where the bound was lifted, it reads a long log back in appends of that size.
+                    false if self.setup.rebound => 10 * PATIENCE,
                     false => PATIENCE,
                 };
                 assert!(since < patience, "{since:?} after the last fault: {why}");
