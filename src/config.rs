@@ -11,7 +11,8 @@ pub use crate::kv::Limits;
 use crate::raft::entry::VOTERS_MAX;
 
 /// A node's settings. Only [`limits`](Self::limits) and the ids of [`peers`](Self::peers) must be equal on
-/// all members; they are written into the log when the cluster is made and cannot change afterwards.
+/// all members; they are written into the log when the cluster is made. Limits never change, and members by
+/// [`NodeOptions`](crate::NodeOptions).
 ///
 /// ```
 /// let config = raftmap::NodeConfig::new(1, "data/1", "127.0.0.1:7001".parse()?);

@@ -79,10 +79,12 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
         }
         Command::Remove(One { id, cluster }) => {
             let clerk = cluster.connect()?;
-            let members = progress::during(clerk.remove_member(id), async || waits_for(&clerk).await)
-                .await
-                .map_err(refused)?;
-            style.print(|| format!("node {id} is out; {}", tolerance(&members)), || object(&members))?;
+            let remove = async {
+                let state = if clerk.members().await?.get(id).is_some() { "is out" } else { "was no member" };
+                Ok::<_, Failure>((state, clerk.remove_member(id).await.map_err(refused)?))
+            };
+            let (state, members) = progress::during(remove, async || waits_for(&clerk).await).await?;
+            style.print(|| format!("node {id} {state}; {}", tolerance(&members)), || object(&members))?;
         }
         Command::Allow(One { id, cluster }) => {
             let members = cluster.connect()?.allow_member(id).await.map_err(refused)?;
@@ -160,7 +162,9 @@ fn list(members: &Members) -> String {
     let mut lines = vec![table, tolerance(members)];
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     if members.level == 1 {
-        lines.push("members cannot change yet: they do so once every member speaks protocol 2".into());
+        lines.push(
+            "members cannot change yet: they do so once every member is there and speaks protocol 2".into(),
+        );
     }
     lines.join("\n")
 }

@@ -128,7 +128,7 @@ fn table(rows: &[Row]) -> String {
     let mut lines = vec![output::table(&HEADING, &rows, 3)];
     match members.level {
         0 => {}
-        1 => lines.push("level 1: members cannot change before all speak protocol 2".into()),
+        1 => lines.push("level 1: members cannot change before all are there and speak protocol 2".into()),
         level => lines.push(format!("level {level}; {}", tolerance(members))),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));

@@ -76,7 +76,7 @@ pub enum StartError {
     /// The log's first entry cannot be made or read.
     #[error("the log's first entry: {0}")]
     Bootstrap(String),
-    /// The log was begun with other members or limits, which cannot change.
+    /// The log was begun with other limits; or with other members, and is still at level 1.
     #[error(
         "this log was begun on other terms, which cannot change: it has [{ours}], the configuration says [{asked}]; \
          start the node with what its log has"

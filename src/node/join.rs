@@ -22,7 +22,7 @@ use crate::clerk::Clerk;
 use crate::raft::Seat;
 use crate::wire::client::{Answer, Ask};
 use crate::wire::hello::DiskMark;
-use crate::wire::members::{Joiner, MemberRole, Members, Wish, WishError};
+use crate::wire::members::{Joiner, MemberRole, Members, Seeks, Wish, WishError};
 
 /// Between two looks at how this node stands.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -34,6 +34,9 @@ const NAMELESS: u32 = 10;
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Between two lines about something that goes on.
 const AGAIN: Duration = Duration::from_secs(10);
+
+const NOBODY_LETS_IN: &str = "has no vote, and finds no leader to let it in: start the other members; where a majority \
+    of the disks is lost for good, see raftmap restore --help";
 
 /// A node on its way into a cluster.
 pub(super) struct Joining {
@@ -50,7 +53,7 @@ pub(super) struct Joining {
     pub(super) shared: Arc<Shared>,
     /// How much of a snapshot has come.
     pub(super) progress: Box<dyn Fn() -> Option<Progress> + Send + Sync>,
-    /// What is left to do once this node has a vote.
+    /// What is left to do once this node is what it asked to be.
     pub(super) settled: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -81,7 +84,7 @@ enum Topic {
 }
 
 /// How a node stands in the roster that it has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
     /// Its disk has no seat.
     Outside,
@@ -110,10 +113,14 @@ impl Joining {
             if standing == Standing::Outside && !comes_in {
                 comes_in = self.begins(&mut story).await;
                 if !comes_in {
+                    if leaderless >= NAMELESS {
+                        story.tell(Topic::Trouble, format!("node {} {NOBODY_LETS_IN}", self.id()));
+                    }
                     continue;
                 }
             }
-            let is_due = here.level <= 1 && look.is_multiple_of(NAMELESS);
+            // One without a vote may have been started with another wish than the roster has.
+            let is_due = (here.level <= 1 || standing == Standing::Copy) && look.is_multiple_of(NAMELESS);
             if standing == Standing::Outside || leaderless >= LEADERLESS || self.has_moved(&here) || is_due {
                 self.ask(&here, &mut story).await;
             }
@@ -123,10 +130,11 @@ impl Joining {
                     if std::mem::take(&mut comes_in) {
                         self.tell_end(&mut story).await;
                     }
-                    if !std::mem::replace(&mut settled, true) {
-                        (self.settled)();
-                    }
                 }
+            }
+            let wanted = if self.joiner.seeks == Seeks::Copy { Standing::Copy } else { Standing::Votes };
+            if standing >= wanted && !std::mem::replace(&mut settled, true) {
+                (self.settled)();
             }
         }
     }

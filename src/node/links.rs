@@ -64,6 +64,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
                 "this node began a new log alone, and is a member of the cluster of node {peer}: its directory was emptied, or is not \
                  where it was; to have it filled, empty it and start it with --join and the address of another member"
             );
+            self.others.give_up(&why);
             self.shared.stop_for(Fault::Log(why));
         }
         ours.check(&theirs, NodeId(peer))?;
@@ -77,13 +78,18 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
                 theirs.node
             ));
         }
-        if self.began_elsewhere(&theirs) {
+        let has_begun_anew = self.others.has_begun_anew(&ours, &theirs);
+        if has_begun_anew || self.began_elsewhere(&theirs) {
             let words = format!(
                 "node {peer} on disk {} has a log that is not of this cluster: it was started with an empty directory and began \
                  another one; stop it, then start it with its volume, or with an empty directory beside a majority that has this log",
                 DiskMark::of(theirs.disk)
             );
             self.others.say(&theirs, &words);
+            if has_begun_anew && self.misses_a_founder() {
+                // That one may have the other log, and nothing would tell it from one that comes late.
+                self.shared.stop_for(Fault::Log(words.clone()));
+            }
             return Err(words);
         }
         self.others.check(&ours, &theirs)
@@ -184,6 +190,11 @@ impl<F: Fs> PeerInput<F> {
             && knows_another
             && theirs.origin().is_some()
             && theirs.cluster == self.hello.cluster
+    }
+
+    fn misses_a_founder(&self) -> bool {
+        let is_unmet = |id: &NodeId| *id != self.hello.node && !self.others.remembers(*id);
+        self.shared.rosters().is_some_and(|rosters| rosters.newest.members.keys().any(is_unmet))
     }
 
     /// Whether this log was begun anew from what was left of another.

@@ -174,7 +174,7 @@ impl Node {
         }
         let cluster = ClusterId(identity.cluster().0);
         let (opened, others) = match open_off_the_runtime(&fs, &options, cluster).await {
-            Err(error) if repair::is_wanted(&error, &options, &identity).await => {
+            Err(error) if repair::is_wanted(&fs, &error, &options, &identity).await => {
                 repair::set_aside(&fs, &options).await?;
                 open_off_the_runtime(&fs, &options, cluster).await?
             }

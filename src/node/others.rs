@@ -32,7 +32,7 @@ use raftmap_storage::types::{DiskId, NodeId};
 
 use super::shared::lock;
 use crate::raft::entry::VOTERS_MAX;
-use crate::wire::hello::{DiskMark, Hello};
+use crate::wire::hello::{DiskMark, Hello, PROTOCOL};
 
 /// The file's name.
 const FILE_NAME: &str = "PEERS";
@@ -97,6 +97,27 @@ impl<F: Fs> Others<F> {
         let Some(words) = two_histories(before, ours, theirs) else { return Ok(()) };
         self.say(theirs, &words);
         Err(words)
+    }
+
+    /// Whether a founder has begun a second log on another disk, while this one names no disks yet. By protocol 2 a
+    /// disk in place of another gets its log in no other way.
+    pub fn has_begun_anew(&self, ours: &Hello, theirs: &Hello) -> bool {
+        let is_nameless =
+            |hello: &Hello| hello.protocol_max > PROTOCOL && hello.has_begun() && hello.origin().is_none();
+        let has_moved = lock(&self.lives).get(&theirs.node).is_some_and(|before| before.disk != theirs.disk);
+        is_nameless(ours) && is_nameless(theirs) && theirs.knows().is_none() && has_moved
+    }
+
+    /// Whether this member was ever met with a log.
+    pub fn remembers(&self, peer: NodeId) -> bool {
+        lock(&self.lives).contains_key(&peer)
+    }
+
+    /// Notes why this directory is not to be started again. Blocks on the disk.
+    pub fn give_up(&self, why: &str) {
+        if let Err(error) = raftmap_storage::forgot::note(&self.fs, &self.dir, why) {
+            tracing::warn!(dir = %self.dir.display(), %error, "the next start will not know: {why}");
+        }
     }
 
     /// Remembers whom a connection leads to, and says so where that is not who it was. Does not block: the
@@ -329,6 +350,18 @@ mod tests {
             assert_eq!(others.greet(&ours, NodeId(3)).knows(), Some(DiskMark::of(disk(3))));
         }
         assert!(said(&others).is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_founder_with_a_log_on_another_disk_has_begun_anew() {
+        let (fs, first) = (ModelFs::new(1), Roster::first(&[NodeId(1), NodeId(3)].into()));
+        let wal = open(&fs);
+        let begun = |node, on| Hello { protocol_max: 2, ..hello(node, on, 1) }.of_log(&first, &first);
+        let (others, ours) = (load(&fs, &wal), begun(1, 1));
+        assert!(!others.has_begun_anew(&ours, &begun(3, 3)), "it comes late");
+        others.met(&ours, &begun(3, 3));
+        assert!(others.has_begun_anew(&ours, &begun(3, 4)));
+        assert!(!others.has_begun_anew(&ours, &hello(3, 4, 1)), "0.1.0 begins without asking");
     }
 
     #[test]

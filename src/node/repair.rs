@@ -2,14 +2,14 @@
 //! fill one with an empty directory.
 //!
 //! Nothing is touched before the others have shown that they can: a leader that a majority has just confirmed,
-//! without this node, and members that may change.
+//! without this node, members that may change, and a seat for this very disk.
 
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity};
-use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
+use raftmap_storage::{DAMAGED, OpenError, disk_of};
 use tokio::runtime::Handle;
 
 use super::StartError;
@@ -18,22 +18,36 @@ use super::options::{NodeOptions, Repair};
 use crate::clerk::Clerk;
 use crate::clerk::link::Connector;
 use crate::clerk::servers::ServerAddress;
+use crate::wire::members::Members;
 
 /// How long the others have to answer. A start that fails for their silence is tried again by whoever
 /// supervises it.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Whether the others are to fill this node, which does not open for this reason.
-pub(super) async fn is_wanted(error: &StartError, options: &NodeOptions, identity: &Identity) -> bool {
+pub(super) async fn is_wanted<F: Fs>(
+    fs: &F,
+    error: &StartError,
+    options: &NodeOptions,
+    identity: &Identity,
+) -> bool {
     let StartError::Storage(OpenError::Damaged(damage)) = error else { return false };
     let (node, dir) = (options.config.id, options.config.dir.display());
     if options.repair == Repair::Never || options.speaks < 2 {
         return false;
     }
-    if !can_be_filled(options, identity).await {
+    let Some(members) = ask_others(options, identity).await.filter(|members| members.level > 1) else {
         tracing::warn!(
             node, %dir, %damage,
             "the others cannot fill this node: they have no leader, or their members cannot change yet; nothing was touched"
+        );
+        return false;
+    };
+    let seat = members.get(node).and_then(|member| member.disk);
+    if disk_of(fs, &options.config.dir).is_some_and(|disk| Some(disk) != seat) {
+        tracing::warn!(
+            node, %dir, %damage,
+            "this directory is another cluster's, or was replaced; nothing was touched: to have this node filled, give it an empty one"
         );
         return false;
     }
@@ -41,18 +55,18 @@ pub(super) async fn is_wanted(error: &StartError, options: &NodeOptions, identit
     true
 }
 
-async fn can_be_filled(options: &NodeOptions, identity: &Identity) -> bool {
+async fn ask_others(options: &NodeOptions, identity: &Identity) -> Option<Members> {
     let mut others = options.members();
     others.remove(&NodeId(options.config.id));
     let others: Vec<_> = others.into_values().chain(options.join.iter().cloned()).collect();
     if others.is_empty() {
-        return false;
+        return None;
     }
     let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current());
-    let Ok(endpoint) = endpoint else { return false };
+
     let servers = others.into_iter().map(ServerAddress::Remote).collect();
-    let clerk = Clerk::new(servers, Connector::new(endpoint)).with_deadline(PATIENCE);
-    clerk.members().await.is_ok_and(|members| members.level > 1)
+    let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(PATIENCE);
+    clerk.members().await.ok()
 }
 
 /// Moves the damaged files away, into a folder beside the new ones.
@@ -72,14 +86,17 @@ pub(super) fn forgets<F: Fs>(fs: &F, options: &NodeOptions) -> Box<dyn Fn(&str) 
     })
 }
 
-/// Lets go of such files: what they held is here again, and a majority counts this copy.
+/// Lets go of such files: what they held is here again, and a majority counts this copy. Those that do
+/// not say whose they are stay.
 pub(super) fn settled<F: Fs>(fs: &F, options: &NodeOptions) -> Box<dyn Fn() + Send + Sync> {
     let (fs, dir) = (fs.clone(), options.config.dir.clone());
     Box::new(move || {
         let (fs, dir) = (fs.clone(), dir.clone());
         // Nobody waits for it.
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = raftmap_storage::clear_aside(&fs, &dir) {
+            if disk_of(&fs, &dir.join(DAMAGED)).is_some()
+                && let Err(error) = raftmap_storage::clear_aside(&fs, &dir)
+            {
                 tracing::warn!(dir = %dir.display(), error = chain(&error), "the damaged files stay where they are");
             }
         });

@@ -113,6 +113,11 @@ pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<(), IoFai
     }
 }
 
+/// The id that a directory was given when it was made, where that can be read.
+pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
+    read(fs, dir).ok().map(|node| node.disk)
+}
+
 /// Reads the file, which exists.
 pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
     let path = dir.join(NAME);

@@ -130,7 +130,7 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
     let said = operate(&cluster, &["member", "remove", "2"]).code(0);
     assert_eq!(said.text(), "node 2 is out; of 3 voters 1 may fail\n");
     assert_eq!(ended(&mut cluster, 2).await.code(), Some(5), "{}", cluster.logs());
-    operate(&cluster, &["member", "remove", "2"]).code(0);
+    assert!(operate(&cluster, &["member", "remove", "2"]).code(0).text().starts_with("node 2 was no member"));
 
     let leader = cluster.leader().await;
     operate(&cluster, &["member", "lead"]).code(0);
@@ -150,15 +150,7 @@ async fn a_damaged_directory_is_filled_anew() {
     wait(&cluster, &clerk, "a new cluster", settled(&[1, 2, 3])).await;
     let victim = if cluster.leader().await == 3 { 2 } else { 3 };
     cluster.terminate(victim).await;
-    for entry in fs::read_dir(cluster.node_dir(victim)).unwrap() {
-        let path = entry.unwrap().path();
-        let mut bytes = fs::read(&path).unwrap();
-        // The identity stays readable; what the log holds does not.
-        if bytes.len() > 4_096 {
-            bytes[200..300].fill(0xff);
-            fs::write(&path, bytes).unwrap();
-        }
-    }
+    damage(&cluster.node_dir(victim));
     cluster.spawn(victim);
     wait(&cluster, &clerk, "filled anew", settled(&[1, 2, 3])).await;
     cluster.wait_all_applied().await;
@@ -170,6 +162,41 @@ async fn a_damaged_directory_is_filled_anew() {
         assert!(begun.elapsed() < PATIENCE, "{} stays", aside.display());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+}
+
+/// The identity stays readable; what the log holds does not.
+fn damage(dir: &std::path::Path) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if bytes.len() > 4_096 {
+            bytes[200..300].fill(0xff);
+            fs::write(&path, bytes).unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_directory_of_another_cluster_is_not_touched() {
+    let mut cluster = three().await;
+    wait(&cluster, &cluster.clerk(), "a new cluster", settled(&[1, 2, 3])).await;
+    let foreign = cluster.dir.path().join("foreign");
+    cluster.terminate(3).await;
+    fs::rename(cluster.node_dir(3), &foreign).unwrap();
+    for id in [1, 2] {
+        cluster.kill(id);
+        fs::remove_dir_all(cluster.node_dir(id)).unwrap();
+    }
+    (1..=3).for_each(|id| cluster.spawn(id));
+    wait(&cluster, &cluster.clerk(), "a second cluster", settled(&[1, 2, 3])).await;
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.node_dir(3)).unwrap();
+    damage(&foreign);
+    fs::rename(foreign, cluster.node_dir(3)).unwrap();
+    cluster.spawn(3);
+    assert!(!ended(&mut cluster, 3).await.success());
+    assert!(cluster.logs().contains("is another cluster's"), "{}", cluster.logs());
+    assert!(!cluster.node_dir(3).join("damaged").exists());
 }
 
 /// It was told of a single server, which is not there any more.

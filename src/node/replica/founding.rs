@@ -11,7 +11,7 @@
 //! | all have said hello                                                 | founds       |
 //! | a majority with this node has, for so long as [`PATIENCE`] says     | founds       |
 //!
-//! Whoever was started to join is none of the founders, and is not heard here. Where a member speaks protocol 1
+//! Whoever was started to join is none of the founders, and is not heard before it has a log. Where a member speaks protocol 1
 //! alone, nobody can be taken in: whoever joins waits until that one is upgraded.
 
 use std::collections::BTreeMap;
@@ -67,9 +67,10 @@ impl Founding {
     }
 
     pub(super) fn met(&mut self, met: Met) {
-        let joins = !met.begun && met.requires > 1;
-        if let Some(said) = self.others.get_mut(&met.seat.id).filter(|_| !joins) {
-            *said = Some(met);
+        // A member that came later knows as well as a founder that the cluster exists.
+        let counts = if met.requires > 1 { met.begun } else { self.others.contains_key(&met.seat.id) };
+        if counts {
+            self.others.insert(met.seat.id, Some(met));
         }
     }
 
@@ -153,6 +154,11 @@ mod tests {
         let knows = Some(DiskMark::of(DiskId([7; 16])));
         check(3, &[Met { knows, ..met(2) }], 0, join(&[]));
         check(3, &[met(2), Met { requires: 2, begun: true, ..met(3) }], PATIENCE, join(&[]));
+    }
+
+    #[test]
+    fn emptied_founders_do_not_begin_anew_beside_members_that_came_later() {
+        check(3, &[met(2), Met { requires: 2, begun: true, ..met(5) }], PATIENCE, join(&[]));
     }
 
     /// A second machine under a founder's id does not speak for it.
