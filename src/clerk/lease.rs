@@ -93,6 +93,22 @@ async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
     }
 }
 
+impl Lease {
+    /// Gives back every lock and every place in a line that this lease has, and waits for that. Dropping them does
+    /// the same in the background, which a process that ends cuts short.
+    ///
+    /// # Errors
+    /// As [`Lock::release`](crate::Lock::release); what is left goes after its time.
+    pub async fn release_all(&self) -> Result<()> {
+        let held = |(place, sure)| Held { keeper: self.keeper.clone(), place, sure };
+        let all: Vec<Held> = self.keeper.kept().clone().into_iter().map(held).collect();
+        for held in &all {
+            held.release().await?;
+        }
+        Ok(())
+    }
+}
+
 impl Keeper {
     /// Takes the last place in a line, if the condition is met, and keeps it.
     pub(super) async fn insert(

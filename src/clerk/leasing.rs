@@ -44,7 +44,13 @@ pub enum Turn {
 impl Line {
     /// That of the lock `name`.
     pub fn of(name: &[u8]) -> Self {
-        Self { prefix: [name, b"/"].concat() }
+        let mut prefix = Vec::new();
+        for part in name.split(|byte| *byte == b'/') {
+            // Or `orders/000017` would stand in the line of `orders`.
+            let looks_like_a_place = part.starts_with(b"0000") || part.starts_with(b"~");
+            prefix.extend(looks_like_a_place.then_some(&b'~').into_iter().chain(part).chain(b"/"));
+        }
+        Self { prefix }
     }
 
     /// Where its keys lie: each goes on with the 16 hex digits of its version, which begin with zeros, so that

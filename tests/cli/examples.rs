@@ -51,7 +51,7 @@ impl Drop for Running {
 /// A node alone.
 pub(crate) struct Alone {
     pub(crate) node: Running,
-    address: String,
+    pub(crate) address: String,
     pub(crate) dir: TempDir,
 }
 

@@ -85,3 +85,32 @@ async fn members_that_speak_protocol_1_refuse_them_and_say_so() {
     assert!(refused.stderr.contains("protocol 1") && refused.stderr.contains("upgrade"), "{refused:?}");
     cluster.call(&["get", "visits"]).code(1);
 }
+
+#[test]
+fn neither_the_lock_nor_its_command_outlives_the_other() {
+    use std::io::{BufRead, BufReader};
+    use std::process::Stdio;
+
+    let alone = super::examples::Alone::start(&[]);
+    let lock = |words: &[&str]| {
+        let mut command = raftmap(&["lock", "--servers", &alone.address]);
+        command.args(words).stdin(Stdio::null()).stdout(Stdio::piped());
+        command
+    };
+    let ended = |words: &[&str]| Ended::of(lock(words).output().unwrap());
+    ended(&["", "--", "true"]).code(2);
+    ended(&["job", "--ttl", "10ms", "--", "true"]).code(2);
+    ended(&["job", "--ttl", "1h", "--", "/no/such/program"]).code(4);
+    let begun = std::time::Instant::now();
+    ended(&["job", "--try", "--at-least", "1s", "--", "true"]).code(0);
+    assert!(begun.elapsed() >= Duration::from_secs(1));
+
+    let mut holder =
+        lock(&["job/000017", "--", "sh", "-c", "echo runs; sleep 20; echo still"]).spawn().unwrap();
+    let mut said = BufReader::new(holder.stdout.take().unwrap()).lines();
+    assert_eq!(said.next().unwrap().unwrap(), "runs");
+    ended(&["job", "--try", "--", "true"]).code(0);
+    holder.kill().unwrap();
+    holder.wait().unwrap();
+    assert!(said.next().is_none());
+}

@@ -113,3 +113,13 @@ async fn a_transaction_has_1024_steps_and_one_more_changes_nothing() {
     let _done = map.commit(steps(1_024)).await.unwrap();
     assert_eq!(map.len().await.unwrap(), 1_024);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_gives_back_all_that_it_has() {
+    let cluster = Cluster::of(1).await;
+    let lease = cluster.clerk().lease(TTL).await.unwrap();
+    let locks = [lease.lock("a").await.unwrap(), lease.lock("b").await.unwrap()];
+    lease.release_all().await.unwrap();
+    assert_eq!(cluster.clerk().len().await.unwrap(), 0);
+    soon(locks[0].lost()).await;
+}
