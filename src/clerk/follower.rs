@@ -103,7 +103,7 @@ impl Clerk {
 impl Follower {
     /// All followed keys as one entry of the log has left them. Asks nobody.
     pub fn view(&self) -> View {
-        self.state.mirror(|mirror| mirror.view().clone())
+        self.state.mirror(Mirror::take_view)
     }
 
     /// Waits for a difference to what this call returned last, or to the first copy. The future may be dropped at any
@@ -121,10 +121,11 @@ impl Follower {
     /// # Errors
     /// As [`Clerk::get`]; [`Error::NoAnswer`] also where the log does not come that far until the deadline.
     pub async fn reached(&self, index: u64) -> Result<()> {
+        let is_behind = || self.state.mirror(|mirror| mirror.view().index() < index);
         let catch_up = async {
-            while self.view().index() < index {
+            while is_behind() {
                 self.state.step(&self.clerk).await?;
-                if self.view().index() < index {
+                if is_behind() {
                     tokio::time::sleep(PAUSE).await;
                 }
             }

@@ -35,7 +35,7 @@ pub struct Change {
 pub struct Update {
     /// The index of the later view.
     pub index: u64,
-    /// One for each key that differs, keys rising.
+    /// One for each key that differs, keys rising. None where a key came and went, and a view was taken between.
     pub changes: Vec<Change>,
     /// It sums up several entries of the log, or may do so.
     pub merged: bool,
@@ -159,6 +159,8 @@ pub struct Mirror {
     /// The first entry of those changes, and whether there were others.
     first_untold: Option<u64>,
     merged: bool,
+    /// The reader has taken a view with those changes, and must hear if they are undone.
+    has_glimpsed: bool,
 }
 
 impl Mirror {
@@ -174,12 +176,19 @@ impl Mirror {
             untold: BTreeMap::new(),
             first_untold: None,
             merged: false,
+            has_glimpsed: false,
         }
     }
 
     /// The latest whole copy.
     pub fn view(&self) -> &View {
         &self.shown
+    }
+
+    /// The same, for a reader who goes by it until the next update.
+    pub fn take_view(&mut self) -> View {
+        self.has_glimpsed |= !self.untold.is_empty();
+        self.shown.clone()
     }
 
     /// Whether a newer copy is being loaded.
@@ -264,7 +273,7 @@ impl Mirror {
 
     /// The difference to the view at the call before, if there is one.
     pub fn update(&mut self) -> Option<Update> {
-        if self.untold.is_empty() {
+        if !std::mem::take(&mut self.has_glimpsed) && self.untold.is_empty() {
             return None;
         }
         self.first_untold = None;

@@ -114,6 +114,8 @@ pub struct Machine {
     requests: BTreeMap<u64, CallId>,
     /// The newest state that an answer told of.
     seen: Index,
+    /// The same, without what others were told.
+    told: Index,
     /// When the latest read began that a majority has confirmed: `seen` has all that was acknowledged before.
     confirmed: Option<Duration>,
     /// A stale read found nobody who has applied that, and no answer since was up to date.
@@ -149,6 +151,7 @@ impl Machine {
             lessons: Lessons::default(),
             requests: BTreeMap::new(),
             seen: Index(0),
+            told: Index(0),
             confirmed: None,
             looked_in_vain: false,
             next_call: 1,
@@ -310,8 +313,18 @@ impl Machine {
         if let Some(call) = self.calls.get_mut(id) {
             call.doubtful = true;
         }
+        if server == self.servers.current() {
+            self.recall_waiting(server);
+        }
         self.servers.leave(self.now, server);
         self.calls.set_state(id, State::Ready);
+    }
+
+    /// Questions that may wait at a server would learn of its silence only when their time is over.
+    fn recall_waiting(&mut self, silent: ServerId) {
+        let waits = |call: &Call| matches!(*call.state(), State::Sent { server, at, .. } if server == silent && at > self.now);
+        let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
+        waiting.into_iter().for_each(|id| self.calls.set_state(id, State::Ready));
     }
 
     /// Each time longer, up to a bound.

@@ -2,6 +2,7 @@
 //! ends.
 
 mod members;
+mod reads;
 mod sessions;
 
 use std::net::SocketAddr;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::calls::{Call, State, What};
 use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
-use crate::wire::client::{Answer, Refusal, Response};
+use crate::wire::client::{Answer, Query, Refusal, Response};
 use crate::wire::members::WishError;
 
 /// The id under which servers answer what they cannot read.
@@ -41,7 +41,26 @@ impl Machine {
         let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
         let new = self.calls.iter().filter(|(_, call)| call.is_new() && is_there(call));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
-            self.not_supported(id, WishError::Older { ids: Vec::new() });
+            let (Some(call), older) = (self.calls.get_mut(id), WishError::Older { ids: Vec::new() }) else {
+                continue;
+            };
+            match &call.what {
+                // Any member that is upgraded can tell.
+                What::ReadAt { query: Query::Follow(_), .. } => {
+                    call.set_back(Ending::NotDone(Refusal::Wish(older)));
+                    self.servers.leave(self.now, server);
+                    self.pause_longer(id);
+                }
+                What::ReadAt { query, .. } => {
+                    call.what = What::Read { query: query.clone(), begun: self.now };
+                    self.calls.set_state(id, State::Ready);
+                }
+                What::Write { .. }
+                | What::Read { .. }
+                | What::Stale { .. }
+                | What::Close(_)
+                | What::About(_) => self.not_supported(id, older),
+            }
         }
     }
 

@@ -65,12 +65,15 @@ impl Machine {
     /// The answer to a call tells of the state at `index`.
     pub(super) fn told_of(&mut self, id: CallId, index: Index) {
         self.saw(index);
+        self.told = self.told.max(index);
         self.looked_in_vain = false;
         match self.calls.get(id).map(|call| &call.what) {
             Some(What::Read { begun, .. }) => self.confirmed = self.confirmed.max(Some(*begun)),
             // Only a confirmed leader answers from before what was asked for: that index was of another log.
             Some(What::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
-                self.seen = index
+                // A write may have been answered meanwhile.
+                self.seen = if self.told < *at_least { self.told } else { index };
+                self.told = self.seen;
             }
             Some(_) | None => {}
         }

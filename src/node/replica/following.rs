@@ -4,7 +4,8 @@ use super::followers::Parked;
 use super::reads::PAGE_COST;
 use super::{Asker, Host, Replica};
 use crate::config::TICK;
-use crate::kv::{Follow, Followed, PAGE_BYTES};
+use crate::kv::{Follow, Followed, PAGE_BYTES, Through};
+use crate::raft::RoleKind;
 use crate::wire::client::{Answer, Refusal, Response};
 
 /// The longest that a question waits for a change.
@@ -18,6 +19,10 @@ impl Replica {
     /// Answers, or lets the question wait where there is nothing to tell. Returns what that has cost.
     pub(super) fn follow(&mut self, asker: Asker, follow: Box<Follow>, host: &mut impl Host) -> usize {
         self.history.allow(self.config.history_bytes);
+        if follow.through != Through::Nothing && self.leader_may_know_more(follow.after) {
+            tell(asker, Err(self.not_leader()), host);
+            return 1;
+        }
         let followed = self.map.follow(&self.history, &follow);
         let cost = cost(&followed);
         match follow.wait_ms > 0 && followed == Followed::nothing(follow.after..followed.index) {
@@ -25,6 +30,11 @@ impl Replica {
             false => tell(asker, Ok(followed), host),
         }
         cost
+    }
+
+    /// A follower that was restarted, or sent a snapshot, tells of no gap that its leader may not have.
+    fn leader_may_know_more(&self, after: u64) -> bool {
+        self.soft.role != RoleKind::Leader && after < self.history.since()
     }
 
     /// The asker knows more than this member has applied so far.
@@ -42,7 +52,7 @@ impl Replica {
     /// Answers a question that has waited. Returns what that has cost.
     pub(super) fn answer_woken(&mut self, parked: Parked, host: &mut impl Host) -> usize {
         let Parked { asker, mut follow, quiet_until } = parked;
-        if self.map.applied().index.0 < follow.after {
+        if self.map.applied().index.0 < follow.after || self.leader_may_know_more(quiet_until) {
             tell(asker, Err(self.not_leader()), host);
             return 1;
         }
