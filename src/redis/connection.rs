@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::LOGIN;
 use super::resp::Parser;
 use super::session::Session;
 
 const READ_BYTES: usize = 16 << 10;
+/// How long a client has to take the replies of one turn before the next one adds to them.
+const READER_PAUSE: Duration = Duration::from_millis(50);
 /// How long a client that is closed has to take its last replies.
 const LAST_WORDS: Duration = Duration::from_secs(10);
 
@@ -26,15 +28,12 @@ impl<S: AsyncRead + AsyncWrite + Send> Stream for S {}
 pub(super) async fn serve(stream: Pin<Box<dyn Stream>>, mut session: Session) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (mut parser, mut input, mut unsent) = (Parser::default(), BytesMut::new(), false);
-    let mut login_ends = Instant::now() + LOGIN;
+    let (mut login_ends, mut has_more) = (Instant::now() + LOGIN, false);
     while session.is_open() {
         input.reserve(READ_BYTES);
         unsent |= !session.output.is_empty();
         let is_in = session.is_in();
-        if is_in {
-            // `RESET` makes a stranger of it again.
-            login_ends = Instant::now() + LOGIN;
-        }
+
         tokio::select! {
             biased;
             () = sleep_until(login_ends), if !is_in => break,
@@ -42,11 +41,18 @@ pub(super) async fn serve(stream: Pin<Box<dyn Stream>>, mut session: Session) ->
                 sent?;
                 unsent = false;
             }
-            read = reader.read_buf(&mut input) => match read? {
+            () = sleep(if unsent { READER_PAUSE } else { Duration::ZERO }), if has_more => {
+                has_more = session.take(&mut parser, &mut input).await;
+            }
+            read = reader.read_buf(&mut input), if !has_more => match read? {
                 0 => break,
-                _ => session.take(&mut parser, &mut input).await,
+                _ => has_more = session.take(&mut parser, &mut input).await,
             },
             event = session.subscriptions.next() => session.announce(event),
+        }
+        if is_in {
+            // `RESET` makes a stranger of it again.
+            login_ends = Instant::now() + LOGIN;
         }
     }
     let last_words = async {

@@ -1,7 +1,9 @@
 //! What a connection remembers: its login, its protocol, `WATCH` and `MULTI`. Each command goes from here to whoever
 //! carries it out.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 
@@ -21,6 +23,9 @@ const STRANGER_BYTES_MAX: usize = 16 << 10;
 /// Commands of a pipeline that share a transaction.
 const GATHERED_MAX: usize = 256;
 const WATCHED_MAX: usize = 512;
+/// Replies leave after so long, or so many bytes: a client that hears nothing sends its whole pipeline again.
+const TURN: Duration = Duration::from_millis(100);
+const TURN_BYTES: usize = 1 << 20;
 
 /// See the module's description.
 pub(super) struct Session {
@@ -31,6 +36,8 @@ pub(super) struct Session {
     version: Version,
     watched: Watched,
     multi: Option<Multi>,
+    /// Commands that were read, and are carried out one by one before more are.
+    singly: VecDeque<Result<Command, Refusal>>,
     pub(super) subscriptions: Subscriptions,
     /// Replies that have not left yet.
     pub(super) output: BytesMut,
@@ -63,6 +70,7 @@ impl Session {
             version: Version::Two,
             watched,
             multi: None,
+            singly: VecDeque::new(),
             subscriptions,
             output,
         }
@@ -76,10 +84,18 @@ impl Session {
         self.standing == Standing::In
     }
 
-    /// Carries out every command that `input` has whole.
-    pub(super) async fn take(&mut self, parser: &mut Parser, input: &mut BytesMut) {
-        let mut gathered = Vec::new();
+    /// Carries out commands that `input` has whole, for one turn. Returns whether there may be more of them.
+    pub(super) async fn take(&mut self, parser: &mut Parser, input: &mut BytesMut) -> bool {
+        let (mut gathered, replied) = (Vec::new(), self.output.len());
+        let begun = Instant::now();
         while self.is_open() {
+            if begun.elapsed() > TURN && gathered.is_empty() || self.output.len() > replied + TURN_BYTES {
+                return true;
+            }
+            if let Some(command) = self.singly.pop_front() {
+                self.run(command).await;
+                continue;
+            }
             let next = parser.next(input, if self.is_in() { COMMAND_BYTES_MAX } else { STRANGER_BYTES_MAX });
             match next.map(|words| words.map(Command::of)) {
                 Ok(Some(Ok(command))) if self.may_gather(&command) && gathered.len() < GATHERED_MAX => {
@@ -88,13 +104,22 @@ impl Session {
                 next => {
                     self.run_gathered(std::mem::take(&mut gathered)).await;
                     match next {
-                        Ok(Some(command)) if self.is_open() => self.run(command).await,
-                        Ok(_) => return,
-                        Err(malformed) => self.close(refusal(malformed)),
+                        Ok(Some(command)) => self.singly.push_back(command),
+                        Ok(None) if self.singly.is_empty() => return false,
+                        Ok(None) => {}
+                        Err(malformed) => {
+                            while let Some(command) = self.singly.pop_front()
+                                && self.is_open()
+                            {
+                                self.run(command).await;
+                            }
+                            self.close(refusal(malformed));
+                        }
                     }
                 }
             }
         }
+        false
     }
 
     fn may_gather(&self, command: &Command) -> bool {
@@ -111,11 +136,7 @@ impl Session {
                 Err(error) => return self.reply_all(vec![Reply::Error(error.into()); commands.len()]),
             }
         }
-        for command in commands {
-            if self.is_open() {
-                self.run(Ok(command)).await;
-            }
-        }
+        self.singly.extend(commands.into_iter().map(Ok));
     }
 
     async fn run(&mut self, command: Result<Command, Refusal>) {

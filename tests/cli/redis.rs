@@ -251,3 +251,15 @@ fn clients_of_others_work() {
         tool("ruby", &["-e", include_str!("redis_client.rb"), &port]).code(0);
     }
 }
+
+#[test]
+fn a_client_that_reads_gets_more_replies_to_one_pipeline_than_may_wait() {
+    let (alone, port) = start(&[]);
+    let part = "x".repeat(100_000);
+    (0..10).for_each(|_| _ = alone.call(&["append", "large", &part]).code(0));
+    let mut client = connect(&port);
+    client.0.get_mut().write_all(format!("{}QUIT\r\n", "GET large\r\n".repeat(40)).as_bytes()).unwrap();
+    let mut replies = Vec::new();
+    client.0.read_to_end(&mut replies).unwrap();
+    assert!(replies.len() > 40_000_000 && replies.ends_with(b"+OK\r\n"), "{} bytes", replies.len());
+}
