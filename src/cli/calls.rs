@@ -250,7 +250,13 @@ impl Add {
     /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, by) = (key_bytes(self.key), self.by);
-        let sum = call(&self.cluster, |clerk| async move { clerk.add(&key, by).await }).await?;
+        let sum = call(&self.cluster, |clerk| async move {
+            match clerk.add(&key, by).await {
+                Err(raftmap::Error::Undone(undone)) => Ok(Err(undone.why)),
+                other => other.map(Ok),
+            }
+        });
+        let sum = sum.await?.map_err(|why| Failure::not_done(format!("nothing was added: {why}")))?;
         done(style.print(|| sum.to_string(), || json!({ "sum": sum })), Exit::Done)
     }
 }

@@ -50,6 +50,9 @@ impl Args {
         let refused = |what: String| Failure::usage(format!("{}: {what}", self.file.display()));
         let input = files::open(&self.file).map_err(|error| refused(format!("cannot be opened: {error}")))?;
         let lines = parts::read(input, PARTS_MAX).map_err(|error| refused(error.to_string()))?;
+        if lines.is_empty() {
+            return Err(refused("has no condition and no step".into()));
+        }
         let (conditions, steps): (Vec<Line>, Vec<Line>) = lines.into_iter().partition(is_condition);
         let numbers: Vec<usize> = conditions.iter().map(|line| line.line).collect();
         let tells = steps.iter().any(|line| matches!(line.part, Part::Add(_) | Part::Clear));

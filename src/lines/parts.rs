@@ -133,7 +133,11 @@ fn read_line(line: usize, text: &[u8]) -> Result<Line, String> {
     };
     let raw: Raw = serde_json::from_slice(text).map_err(malformed)?;
     let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
-    Ok(Line { line, key, part: raw.part()? })
+    let part = raw.part()?;
+    if key.is_empty() && !matches!(part, Part::Insert(_) | Part::Clear) {
+        return Err("has an empty key".into());
+    }
+    Ok(Line { line, key, part })
 }
 
 #[cfg(test)]
