@@ -467,7 +467,8 @@ const FORBIDDEN_TEXT: &[&str] = &[
 /// Any text file, whatever its language.
 pub(crate) fn text(path: &str, content: &str) -> Vec<String> {
     let lines = content.lines().count();
-    let long = lines > LINES_MAX && !path.ends_with(".lock");
+    let is_made_by_a_tool = path.ends_with(".lock") || path.ends_with(".patch");
+    let long = lines > LINES_MAX && !is_made_by_a_tool;
     let mut found: Vec<String> =
         long.then(|| format!("{path}: {lines} lines, {LINES_MAX} allowed")).into_iter().collect();
     for (line, text) in (1..).zip(content.lines()) {

@@ -30,6 +30,8 @@ const BINARIES: &[Binary] = &[
     binary("lib", "raftmap", None, "RAFTMAP_WORLDS"),
     binary("sim", "raftmap", Some("sim"), "SIM_SEEDS"),
     binary("lab", "raftmap", Some("lab"), "LAB_SEEDS"),
+    binary("addresses", "raftmap", Some("addresses"), ""),
+    binary("recipes", "raftmap", Some("recipes"), ""),
     binary("bounds", "raftmap", Some("bounds"), ""),
     binary("embedded", "raftmap", Some("embedded"), ""),
     binary("faults", "raftmap", Some("faults"), ""),
