@@ -76,7 +76,7 @@ mod tests {
         let cluster = local_cluster(1, dir.path()).await.unwrap();
         let counters = cluster[0].figures().await.unwrap().counters;
         let parts: BTreeSet<&str> = counters.keys().filter_map(|name| name.split('_').next()).collect();
-        assert_eq!(parts, BTreeSet::from(["log", "net", "node", "raft"]), "{counters:?}");
+        assert_eq!(parts, BTreeSet::from(["log", "map", "net", "node", "raft"]), "{counters:?}");
         assert!(counters["log_bytes"] > 0, "{counters:?}");
     }
 }

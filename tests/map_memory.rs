@@ -347,7 +347,8 @@ fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
         }
         nodes[0].wait_ready(Duration::from_secs(60)).await?;
         let mut heap = Vec::new();
-        for loads in [1, 3] {
+        // The first two fill the history of changes.
+        for loads in [2, 3] {
             for _ in 0..loads {
                 burst(&mut nodes, &configs[2]).await?;
             }
@@ -358,6 +359,6 @@ fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
         Ok::<_, Box<dyn std::error::Error>>(heap)
     });
     let heap = heap.expect("calls and restarts succeed");
-    println!("{heap:?} bytes after one load and after four");
+    println!("{heap:?} bytes after two loads and after five");
     assert!(heap[1] <= heap[0] + MIB, "it grows with each load: {heap:?}");
 }

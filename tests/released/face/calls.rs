@@ -129,6 +129,8 @@ async fn reads(node: &Node) {
 async fn looks(node: &Node) {
     let leader: Option<u64> = node.leader();
     assert!(leader.is_some_and(|leader| (1..=3).contains(&leader)));
+    // A follower may not have applied the last write yet.
+    node.wait_ready(PATIENCE).await.unwrap();
     let status: NodeStatus = sent(node.node_status()).await.unwrap();
     let NodeStatus {
         id: NodeId(3),
