@@ -62,12 +62,17 @@
 //! | [`scan`](Clerk::scan)                       | the same, for a page of up to 1 MiB                  | a read               |
 //! | [`len`](Clerk::len)                         | the same, for the number of pairs                    | a read               |
 //! | [`get_stale`](Clerk::get_stale)             | this clerk's own writes, perhaps not others' latest  | no disk, no majority |
+//! | [`follow`](Clerk::follow)                   | a copy of the keys is whole, and stays up to date    | a read for each page |
+//! | [`watch`](Clerk::watch)                     | each later change will be told, in order             | a read               |
+//! | [`register`](Clerk::register)               | the key is there for as long as this process         | writes now and then  |
 //!
 //! - **A write** takes a message to the leader, one from there to each other member, and an `fdatasync` on a majority.
 //!   Writes that come together share messages and syncs. Each is applied exactly once, also if it had to be retried.
 //! - **A read** takes a message to the leader and a round of heartbeats, which reads share. It touches no disk.
 //! - **A stale read** finds this clerk's own writes, except while no server that it is connected to has them.
 //! - On the node that leads, the message to the leader is a function call.
+//! - [`with_reads`](Clerk::with_reads) lets any member answer, [`within`](Clerk::within) keeps a clerk to a prefix, and
+//!   `typed` (feature `json`) gives keys and values types.
 //!
 //! Each call ends by its [deadline](Clerk::with_deadline), five seconds unless you choose another one. After
 //! an [`Error`] the call was definitely not done, with two exceptions: [`Error::Unknown`] has a [`Pending`],
@@ -93,8 +98,8 @@
 //! # Limits
 //!
 //! Everything is in memory, on every member. Keys have 1 byte to 4 KiB, values up to 1 MiB (see [`Limits`]).
-//! A [`Transaction`] has up to 1,024 parts. There are no watches. Never start a member from
-//! an old copy of its directory: acknowledged writes could be lost.
+//! A [`Transaction`] has up to 1,024 parts. A watch that falls behind the members' short history is told of
+//! [a gap](Event::Gap).
 //!
 //! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] asks a
 //! single server how it does. [`restore`] begins a cluster anew from backups, or from what its members' disks still hold.
@@ -187,4 +192,7 @@ pub use crate::wire::members::{MemberRole, MemberStatus, Members};
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/calls.md")]
+#[doc = include_str!("../docs/following.md")]
+#[doc = include_str!("../docs/reads.md")]
+#[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
 struct Manual;

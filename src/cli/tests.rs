@@ -5,7 +5,7 @@ use clap::Parser;
 use super::*;
 
 /// The pages whose examples are typed into a shell.
-const PAGES: [&str; 8] = [
+const PAGES: [&str; 9] = [
     include_str!("../../README.md"),
     include_str!("../../docs/benchmarks.md"),
     include_str!("../../docs/certificates.md"),
@@ -13,6 +13,7 @@ const PAGES: [&str; 8] = [
     include_str!("../../docs/mapreduce.md"),
     include_str!("../../docs/members.md"),
     include_str!("../../docs/operating.md"),
+    include_str!("../../docs/redis.md"),
     include_str!("../../docs/torture.md"),
 ];
 
@@ -101,7 +102,10 @@ fn a_refused_argument_is_named_with_what_would_do() {
         ("raftmap serve --id 1 --dir d", "--listen <IP:PORT>"),
         ("raftmap serve --peers 1=127.0.0.1:1 --dir d --listen 127.0.0.1:1", "--id <ID>"),
         ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --max-raft-state 1MB", "`1MB` is no size"),
-        ("raftmap bench --servers 127.0.0.1:1 --op scan", "[possible values: put, append, get]"),
+        (
+            "raftmap bench --servers 127.0.0.1:1 --op scan",
+            "[possible values: put, append, get, add, transfer, follow, lock]",
+        ),
         ("raftmap demo --nodes 0", "0 is not in 1..=9"),
         ("raftmap demo --clients 257", "257 is not in 1..=256"),
         (
