@@ -101,6 +101,11 @@ fn a_founder_far_behind_follows_a_leader_that_it_has_never_heard_of() {
     World::run(Setup::draw(3_000_742));
 }
 
+#[test]
+fn an_older_copy_is_found_out_while_its_original_is_in_doubt() {
+    World::run(Setup::draw(3_002_331));
+}
+
 /// Production's proportions, where every wait for a disk is a long one.
 #[test]
 fn worlds_on_slow_disks() {

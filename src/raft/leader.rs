@@ -312,11 +312,11 @@ impl Leader {
         *peer = new;
     }
 
-    /// What each disk that follows has shown to hold since it called.
+    /// What each disk that follows has shown to hold since it called, also one that is in doubt now.
     pub(super) fn shown(&self) -> impl Iterator<Item = (Seat, Index)> {
         self.peers
             .iter()
-            .filter_map(|(id, peer)| Some((Seat { id: *id, disk: peer.answers()? }, peer.counted())))
+            .filter_map(|(id, peer)| Some((Seat { id: *id, disk: peer.answers()? }, peer.matched())))
     }
 
     /// A member's log is empty: a snapshot fills it. Not of a roster that may still be cut, or it would have a
