@@ -71,16 +71,16 @@ const HARDSTATE: u8 = 2;
 const SYNCED: u8 = 6;
 const FRAME_HEADER: usize = 40;
 
-/// Whether `buf` is frames of terms and votes (and of what was synced before) and no others.
+/// Whether `buf` is frames of terms and votes (and of what was synced before) and no others, with zeros to the end of their page.
 fn votes_alone(mut buf: &[u8]) -> bool {
-    while let Some(header) = buf.get(..FRAME_HEADER) {
+    while let Some(header) = buf.get(..FRAME_HEADER).filter(|header| header[0] != 0) {
         if header[0] != HARDSTATE && header[0] != SYNCED {
             return false;
         }
         let payload = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
         buf = buf.get(FRAME_HEADER + payload.next_multiple_of(8)..).unwrap_or_default();
     }
-    buf.is_empty()
+    buf.iter().all(|byte| *byte == 0)
 }
 
 impl<F: File> File for LiarFile<F> {
