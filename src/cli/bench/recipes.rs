@@ -52,7 +52,8 @@ impl Work {
 pub(super) async fn transfer(numbers: &Clerk, keys: [&[u8]; 2]) -> Result<(), Error> {
     let number = |found: Versioned| str::from_utf8(&found.value).ok()?.parse::<i64>().ok();
     let moved = numbers.transact(|t| async move {
-        for ((key, found), by) in keys.iter().zip(t.get_many(keys).await?).zip([-1, 1]) {
+        let amount = i64::from(keys[0] != keys[1]);
+        for ((key, found), by) in keys.iter().zip(t.get_many(keys).await?).zip([-amount, amount]) {
             t.put(key, found.and_then(number).unwrap_or(0).saturating_add(by).to_string());
         }
         Ok(())

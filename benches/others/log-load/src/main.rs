@@ -5,7 +5,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use raftmap_storage::os::OsFs;
-use raftmap_storage::types::{Batch, ClusterId, Entry, NodeId, Position};
+use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, Term};
 use raftmap_storage::{Chore, Identity, Options, open};
 
 type Failed = Box<dyn std::error::Error>;
@@ -18,6 +18,7 @@ fn main() -> Result<(), Failed> {
     let (batch, bytes, seconds): (u64, usize, u64) = (batch.parse()?, bytes.parse()?, seconds.parse()?);
     let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
     let (mut wal, _) = open(OsFs, Path::new(dir), identity, Options::new(None, 1 << 20))?;
+    wal.push(0, Batch { hard_state: Some(HardState { term: Term(1), vote: None }), ..Batch::default() })?;
     // As in a node, another thread makes the next files.
     let ((chores, to_do), (done, results)) = (channel::<Chore<OsFs>>(), channel());
     std::thread::spawn(move || to_do.iter().try_for_each(|chore| done.send(chore.run())));
@@ -56,5 +57,7 @@ fn value(bytes: usize, seed: u64) -> Vec<u8> {
         random ^= random << 17;
         random.to_le_bytes()
     };
-    std::iter::repeat_with(draw).flatten().take(bytes).collect()
+    let mut value = std::iter::repeat_with(draw).take(bytes.div_ceil(8)).collect::<Vec<_>>().into_flattened();
+    value.truncate(bytes);
+    value
 }

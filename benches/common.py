@@ -1,0 +1,95 @@
+"""What `compare` and `scale` share: three nodes on loopback, and their figures on the page."""
+
+import json, os, socket, statistics, subprocess, time
+
+HERE = os.path.dirname(os.path.realpath(__file__))
+DOCS = os.path.join(HERE, "..", "docs")
+
+
+def lines(*command):
+    """The JSON lines of a command."""
+    ended = subprocess.run([str(word) for word in command], capture_output=True, text=True)
+    if ended.returncode:
+        raise SystemExit(f"{command} ended with {ended.returncode}: {ended.stderr[-2000:]}")
+    return [json.loads(line) for line in ended.stdout.splitlines() if line.startswith("{")]
+
+
+class Processes:
+    """Ends what it has started, and only that."""
+
+    def __enter__(self):
+        self.all = []
+        return self
+
+    def start(self, *command, output=subprocess.DEVNULL):
+        self.all.append(subprocess.Popen([str(word) for word in command], stdout=output, stderr=subprocess.DEVNULL))
+        return self.all[-1]
+
+    def __exit__(self, *_):
+        for process in self.all:
+            process.kill()
+        for process in self.all:
+            process.wait()
+
+
+class Cluster(Processes):
+    """Three nodes with default settings. Node N speaks the Redis protocol on port 17900 + N."""
+
+    IDS = (1, 2, 3)
+    SERVERS = ",".join(f"127.0.0.1:{17800 + id}" for id in IDS)
+
+    def __init__(self, binary, data):
+        self.binary, self.data, self.nodes = binary, data, {}
+
+    def __enter__(self):
+        super().__enter__()
+        for id in self.IDS:
+            self.serve(id)
+        time.sleep(1)
+        return self
+
+    def serve(self, id):
+        peers = ",".join(f"{id}=127.0.0.1:{17800 + id}" for id in self.IDS)
+        others = ["--peers", peers] if id in self.IDS else ["--join", self.SERVERS]
+        self.nodes[id] = self.start(self.binary, "serve", "--id", id, "--dir", f"{self.data}/{id}", *others,
+                                    "--listen", f"127.0.0.1:{17800 + id}", "--redis", f"127.0.0.1:{17900 + id}")
+
+    def command(self, *words):
+        return [self.binary, *words, "--json", "--servers", self.SERVERS]
+
+    def ask(self, *words):
+        return lines(*self.command(*words))[-1]
+
+
+class Redis:
+    """As much of a client as loads need."""
+
+    def __init__(self, port):
+        self.socket = socket.create_connection(("127.0.0.1", port))
+        self.replies = self.socket.makefile("rb")
+
+    def ask(self, *commands):
+        """The first line of each reply."""
+        self.socket.sendall(b"".join(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+                                     for words in commands))
+        return [self.reply() for _ in commands]
+
+    def reply(self):
+        line = self.replies.readline().strip()
+        if line[:1] == b"$" and line != b"$-1":
+            self.replies.read(int(line[1:]) + 2)
+        for _ in range(int(line[1:]) if line[:1] == b"*" else 0):
+            self.reply()
+        return line
+
+
+def spread(values, digits=2):
+    """The median, with the least and the greatest."""
+    return "{1:,.{0}f} ({2:,.{0}f} to {3:,.{0}f})".format(digits, statistics.median(values), min(values), max(values))
+
+
+def publish(script, text):
+    """Puts it into docs/benchmarks.md, in the place of what this script made before."""
+    page, begin, end = os.path.join(DOCS, "benchmarks.md"), f"<!-- made by benches/{script} -->\n", "<!-- until here -->\n"
+    before, rest = open(page, encoding="utf-8").read().split(begin)
+    open(page, "w", encoding="utf-8").write(before + begin + text + end + rest.split(end, 1)[1])
