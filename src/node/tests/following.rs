@@ -3,7 +3,7 @@
 use super::*;
 use crate::kv::{Follow, Followed, Keys, Through};
 
-fn follow(prefix: &str, after: u64) -> Ask {
+pub(super) fn follow(prefix: &str, after: u64) -> Ask {
     let follow = Follow { keys: Keys::prefix(prefix), after, through: Through::All, wait_ms: 5_000 };
     Ask::ReadAt { at_least: Index(after), query: Query::Follow(follow.into()) }
 }

@@ -154,6 +154,12 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
     }
     world.run(10);
     assert_eq!(value(world.call(lost, Ask::Stale(get()))), "a");
+    let watch = world.ask(lost, super::following::follow("k", session.0));
+    let answer = world.answer(lost, watch);
+    assert!(
+        matches!(answer, Some(Err(Refusal::NotLeader { .. }))),
+        "a snapshot tells no changes: {answer:?}"
+    );
     assert_eq!(
         world.nodes[leader].0.raft().snapshot_index(),
         Index(0),

@@ -125,3 +125,10 @@ fn the_first_roster_gets_disks_and_an_origin_once() {
     let more = Roster { outgoing: roster(&[], &[1, 2], &[]).outgoing, ..roster(&[1], &[], &[]) };
     assert_eq!(more.may_follow(&first), Err("the level changes without the voters"));
 }
+
+#[test]
+fn voters_on_their_way_out_elect_nobody_alone() {
+    let joint = roster(&[1, 2, 3], &[3, 4, 5], &[]);
+    assert_eq!(joint.tally(|seat| (seat.id.0 >= 3).then_some(true)), Tally::Open);
+    assert_eq!(joint.tally(|seat| Some(seat.id.0 >= 3)), Tally::Lost);
+}
