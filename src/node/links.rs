@@ -62,7 +62,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         if self.began_in_vain(&theirs) {
             let why = format!(
                 "this node began a new log alone, and is a member of the cluster of node {peer}: its directory was emptied, or is not \
-                 where it was; to have it filled, empty it and start it with --join and the address of another member"
+                 where it was; to have it filled, give it a new directory and start it with --join and the address of another member"
             );
             self.others.give_up(&why);
             self.shared.stop_for(Fault::Log(why));
@@ -86,8 +86,8 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
                 DiskMark::of(theirs.disk)
             );
             self.others.say(&theirs, &words);
-            if has_begun_anew && self.misses_a_founder() {
-                // That one may have the other log, and nothing would tell it from one that comes late.
+            if has_begun_anew {
+                // A founder that was never here may have the other log, and nothing would tell it from one that comes late.
                 self.shared.stop_for(Fault::Log(words.clone()));
             }
             return Err(words);
@@ -190,11 +190,6 @@ impl<F: Fs> PeerInput<F> {
             && knows_another
             && theirs.origin().is_some()
             && theirs.cluster == self.hello.cluster
-    }
-
-    fn misses_a_founder(&self) -> bool {
-        let is_unmet = |id: &NodeId| *id != self.hello.node && !self.others.remembers(*id);
-        self.shared.rosters().is_some_and(|rosters| rosters.newest.members.keys().any(is_unmet))
     }
 
     /// Whether this log was begun anew from what was left of another.

@@ -108,11 +108,6 @@ impl<F: Fs> Others<F> {
         is_nameless(ours) && is_nameless(theirs) && theirs.knows().is_none() && has_moved
     }
 
-    /// Whether this member was ever met with a log.
-    pub fn remembers(&self, peer: NodeId) -> bool {
-        lock(&self.lives).contains_key(&peer)
-    }
-
     /// Notes why this directory is not to be started again. Blocks on the disk.
     pub fn give_up(&self, why: &str) {
         if let Err(error) = raftmap_storage::forgot::note(&self.fs, &self.dir, why) {

@@ -257,3 +257,21 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     writer.check(&clerk).await;
     cluster.wait_equal().await;
 }
+
+/// Both logs have the same indexes and terms, and no roster names disks yet.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_founder_stops_beside_a_second_log_that_was_begun_while_it_was_away() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let put = async |cluster: &Cluster, value| {
+        cluster.clerk().with_deadline(PATIENCE).put("k", value).await.unwrap()
+    };
+    (1..=2).for_each(|id| cluster.spawn(id));
+    put(&cluster, "old").await;
+    cluster.terminate(1).await;
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.node_dir(2)).unwrap();
+    (2..=3).for_each(|id| cluster.spawn(id));
+    put(&cluster, "new").await;
+    cluster.spawn(1);
+    assert_eq!(ended(&mut cluster, 1).await.code(), Some(5), "{}", cluster.logs());
+}
