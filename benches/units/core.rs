@@ -88,6 +88,7 @@ impl Members {
 
 fn config(id: u64) -> Config {
     Config {
+        start: raftmap::raft::Start::default(),
         id: NodeId(id),
         disk: ANY_DISK,
         speaks: 1,

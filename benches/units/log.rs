@@ -7,7 +7,7 @@ use bytes::Bytes;
 use divan::Bencher;
 use divan::counter::BytesCount;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::types::{Batch, ClusterId, Entry, NodeId, Position};
+use raftmap::storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, Term};
 use raftmap::storage::{Identity, Options, Wal, open};
 
 /// Entries of a batch, and the bytes of each.
@@ -30,7 +30,8 @@ fn durable(bencher: Bencher<'_, '_>, (entries, bytes): (u64, usize)) {
         make_spares(&mut wal.borrow_mut());
         number += 1;
         let entries = (last + 1..=last + entries).map(|at| Entry::new(Position::new(at, 1), payload.clone()));
-        let batch = Batch { entries: entries.collect(), ..Batch::default() };
+        let hard_state = (number == 1).then_some(HardState { term: Term(1), vote: None });
+        let batch = Batch { entries: entries.collect(), hard_state, ..Batch::default() };
         last += batch.entries.len() as u64;
         (number, batch)
     };
