@@ -14,6 +14,9 @@
 //! | `repair`      | what becomes of a damaged directory                                  |
 //! | `start`       | what a node needs before its directory is touched                    |
 //! | `open`        | from a directory to a replica                                        |
+//! | `assemble`    | from a replica to a running node                                     |
+//! | `live`        | the host of a running node                                           |
+//! | `ends`        | how a node's threads end                                             |
 //! | `others`      | what a member remembers of the others' directories                   |
 //! | `renewal`     | a certificate exchanged while the node runs                          |
 //! | `revocation`  | which keys may be revoked                                            |
@@ -41,8 +44,10 @@
 //! | `fault`       | why a node stopped by itself                                         |
 
 pub mod arrivals;
+mod assemble;
 pub mod clients;
 pub mod driver;
+mod ends;
 mod error;
 pub mod fault;
 pub mod host;
@@ -51,6 +56,7 @@ pub mod inbox;
 pub mod jobs;
 mod join;
 pub mod links;
+mod live;
 mod local;
 pub mod log_threads;
 pub mod log_time;
@@ -72,47 +78,35 @@ pub mod sync_times;
 mod tests;
 pub mod waiting;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use raftmap_net::{ClientEndpoint, Identity, IdentityError, PeerConfig, Peers, Port};
+use raftmap_net::{IdentityError, Peers};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::OsFs;
-use raftmap_storage::types::{Batch, ClusterId, Index, NodeId};
+use raftmap_storage::types::{ClusterId, Index};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinHandle as Task};
+use tokio::task::JoinError;
 
-use self::arrivals::Arrivals;
+use self::assemble::Network;
 pub use self::error::StartError;
 pub use self::fault::Fault;
 use self::inbox::Lane;
-use self::jobs::{JobSender, Jobs};
-use self::join::Joining;
-use self::links::{PeerInput, PeerOutput};
 use self::local::LocalClients;
-use self::log_threads::{WriterHandle, WriterThreads};
 use self::open::Opened;
 pub use self::options::{NodeOptions, OptionsError, Repair};
 use self::others::Others;
 use self::renewal::Renewal;
-use self::replica::{ClientId, Host, Input, Job, Replica};
+use self::replica::{Host, Input};
 use self::runtime::{GOODBYE, OwnRuntime};
-use self::serve::Service;
-use self::shared::{CloseOnDrop, Rosters, Shared, lock};
+use self::shared::{Shared, lock};
 use crate::clerk::Clerk;
-use crate::clerk::link::Connector;
-use crate::clerk::servers::ServerAddress;
 use crate::error::{Error, Result};
-use crate::raft::roster::{Address, Roster};
-use crate::raft::{BatchNumber, Outbound, SoftState};
-use crate::wire::client::{Answer, Ask, Figures, NodeStatus, Response, ServerHello};
-use crate::wire::hello::PROTOCOL;
+use crate::raft::SoftState;
+use crate::wire::client::{Answer, Ask, Figures, NodeStatus};
 
 /// A member of a cluster, running in this process. It is also a [`Clerk`]: calls go to its own replica where
 /// that leads, and to the leader where it does not.
@@ -181,7 +175,7 @@ impl Node {
             opened => opened?,
         };
         let network = Network { port, identity, others: Arc::new(others) };
-        run(fs, options, network, opened)
+        assemble::run(fs, options, network, opened)
     }
 
     /// Waits until there is a leader, this node has applied everything that was committed when it was asked,
@@ -446,304 +440,5 @@ fn not_opened(error: JoinError) -> StartError {
     match error.is_panic() {
         true => StartError::Panicked(error),
         false => StartError::NoRuntime,
-    }
-}
-
-/// What a node has for others before it listens to them.
-struct Network<F: Fs> {
-    port: Port,
-    identity: Identity,
-    others: Arc<Others<F>>,
-}
-
-/// Starts the network and the threads of an opened node.
-fn run<F: Fs>(
-    fs: F,
-    options: NodeOptions,
-    network: Network<F>,
-    opened: Opened<F>,
-) -> Result<Node, StartError> {
-    let shared = Arc::new(Shared::default());
-    // Closing the inbox ends whatever ran before an error.
-    assemble(fs, options, network, opened, &shared).inspect_err(|_| shared.inbox.close())
-}
-
-fn assemble<F: Fs>(
-    fs: F,
-    options: NodeOptions,
-    network: Network<F>,
-    opened: Opened<F>,
-    shared: &Arc<Shared>,
-) -> Result<Node, StartError> {
-    let Opened { wal, replica, hello } = opened;
-    let options = options.speak(hello.protocol_max);
-    let config = &options.config;
-    let Network { port, identity, others } = network;
-    let (cluster, guard) = (hello.cluster, wal.guard());
-    let (newest, settled) = (replica.raft().roster().clone(), replica.raft().settled_roster().clone());
-    shared.set_rosters(Rosters { newest, settled });
-    let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current())
-        .map_err(raftmap_net::StartError::Identity)?;
-    let renewal = Renewal {
-        dir: config.identity.clone(),
-        shown: tokio::sync::Mutex::new(identity.clone()),
-        endpoint: endpoint.clone(),
-    };
-    let clients = LocalClients::new(shared.clone(), serve::owner(identity.name()));
-    let clerk = own_clerk(&options, endpoint, &clients);
-
-    let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
-    let coming = arrivals.clone();
-    let joining = Joining {
-        joiner: join::joiner(&options, hello.disk),
-        is_new: !replica.raft().has_begun() && options.founders().is_none(),
-        dir: config.dir.clone(),
-        here: clients.clone(),
-        clerk: clerk.clone(),
-        shared: shared.clone(),
-        progress: Box::new(move || coming.progress()),
-        settled: repair::settled(&fs, &options),
-    };
-    let input = PeerInput { shared: shared.clone(), hello, others, arrivals, guard: guard.clone() };
-    let forgets = repair::forgets(&fs, &options);
-
-    let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
-    let runtime = OwnRuntime::start().map_err(no_thread)?;
-    let peers = start_network(port, &options, identity, input, runtime.handle())?;
-
-    let (writer, writer_threads) = log_threads::start(wal, shared.clone()).map_err(no_thread)?;
-    let jobs =
-        Jobs { fs, dir: config.dir.clone(), cluster, shared: shared.clone(), peers: peers.clone(), guard };
-    let (jobs, jobs_thread) = jobs.start().map_err(no_thread)?;
-    let (soft_sender, soft) = watch::channel(replica.soft_state());
-    let peer_output = PeerOutput { peers: peers.clone() };
-    let told = options.members();
-    peers.set(whom_to_call(&told, replica.raft().roster()));
-    if !options.join.is_empty() {
-        peers.seek(options.join.iter().map(|address| address.as_str().into()).collect());
-    }
-    peers.revoke(&replica.raft().settled_roster().revoked);
-    let host = LiveHost {
-        peers: peer_output,
-        writer,
-        shared: shared.clone(),
-        jobs,
-        soft: soft_sender,
-        told,
-        started: Instant::now(),
-        forgets,
-    };
-    let replica = start_replica(replica, host, runtime.handle());
-    let threads = Threads { replica, writer: writer_threads, jobs: jobs_thread };
-    let ended = watch_over(threads, peers.clone(), shared.clone(), runtime.clone()).map_err(no_thread)?;
-    tokio::spawn(outlive(shared.clone(), ended.clone()));
-    // Where one member speaks the first protocol alone, members do not change.
-    if options.speaks > 1 {
-        tokio::spawn(joining.run(ended.clone()));
-    }
-    let (shared, peers) = (shared.clone(), Mutex::new(Some(peers)));
-    Ok(Node { clerk, clients, shared, peers, renewal, ended, soft, _runtime: runtime })
-}
-
-/// Runs where the node was started: the node's clerk does so, too, and would wait for ever once that has ended.
-fn outlive(shared: Arc<Shared>, mut ended: watch::Receiver<bool>) -> impl Future<Output = ()> {
-    // Made here, not in the task: a runtime may end before it has begun that.
-    let stop = StopOnDrop(Some(shared));
-    async move {
-        // The sender lives in the thread that sets it; if that is gone, the node is.
-        let _gone = ended.wait_for(|ended| *ended).await;
-        stop.disarm();
-    }
-}
-
-struct StopOnDrop(Option<Arc<Shared>>);
-
-impl StopOnDrop {
-    fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for StopOnDrop {
-    fn drop(&mut self) {
-        let runtime_ended =
-            || Fault::Network("the tokio runtime on which the node was started has ended".into());
-        self.0.take().into_iter().for_each(|shared| shared.stop_for(runtime_ended()));
-    }
-}
-
-/// The clerk that goes to this node first.
-fn own_clerk(options: &NodeOptions, endpoint: ClientEndpoint, clients: &LocalClients) -> Clerk {
-    let mut members = options.members();
-    let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
-    let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
-    let clerk = Clerk::new(std::iter::once(own).chain(others).collect(), Connector::new(endpoint));
-    clerk.attach(|events| clients.link(events));
-    clerk
-}
-
-fn start_network<F: Fs>(
-    port: Port,
-    options: &NodeOptions,
-    identity: Identity,
-    input: PeerInput<F>,
-    runtime: &Handle,
-) -> Result<Arc<Peers>, StartError> {
-    let config = &options.config;
-    let peer_config = PeerConfig {
-        listen: config.listen,
-        identity,
-        // Whoever calls at once must be known. Those with names follow as soon as the network is there.
-        peers: options.members().iter().filter_map(|(id, address)| Some((id.0, address.socket()?))).collect(),
-        limits: raftmap_net::Limits::default(),
-    };
-    let shared = input.shared.clone();
-    let hello = ServerHello { protocol: PROTOCOL, node: NodeId(config.id) };
-    let service = Arc::new(Service { shared: shared.clone(), hello });
-    // A leader that cannot hear must not stay one.
-    let on_dead = Box::new(move |reason| shared.stop_for(Fault::Network(reason)));
-    let peers = Peers::start_on(port, peer_config, Arc::new(input), service, on_dead, runtime)?;
-    Ok(Arc::new(peers))
-}
-
-fn start_replica<F: Fs>(
-    replica: Replica,
-    mut host: LiveHost<F>,
-    runtime: &Handle,
-) -> Task<Result<(), Fault>> {
-    runtime.spawn(async move {
-        let shared = host.shared.clone();
-        let _close = CloseOnDrop(shared.clone());
-        driver::run(replica, &shared.inbox, &shared.crashed, &mut host).await
-    })
-}
-
-/// Where each member is: as the roster says, and as this node was told. Without a roster, all that it was told of.
-fn whom_to_call(told: &BTreeMap<NodeId, Address>, roster: &Roster) -> BTreeMap<u64, Vec<Arc<str>>> {
-    let listed = roster.members.iter().map(|(id, member)| (*id, member.address.as_ref()));
-    let leaving = roster.outgoing.keys().map(|id| (*id, None));
-    let mut all: BTreeMap<u64, BTreeSet<&Address>> = BTreeMap::new();
-    for (id, address) in listed.chain(leaving) {
-        all.entry(id.0).or_default().extend(address.into_iter().chain(told.get(&id)));
-    }
-    if all.is_empty() {
-        all.extend(told.iter().map(|(id, address)| (id.0, [address].into())));
-    }
-    let words =
-        |addresses: BTreeSet<&Address>| addresses.iter().map(|address| address.as_str().into()).collect();
-    all.into_iter().map(|(id, addresses)| (id, words(addresses))).collect()
-}
-
-struct Threads<F: Fs> {
-    replica: Task<Result<(), Fault>>,
-    writer: WriterThreads<F>,
-    jobs: JoinHandle<()>,
-}
-
-/// Ends the node's threads in order when the replica's ends, for whatever reason, and says so.
-fn watch_over<F: Fs>(
-    threads: Threads<F>,
-    peers: Arc<Peers>,
-    shared: Arc<Shared>,
-    runtime: OwnRuntime,
-) -> std::io::Result<watch::Receiver<bool>> {
-    let (ended, receiver) = watch::channel(false);
-    std::thread::Builder::new().name("raftmap-watch".into()).spawn(move || {
-        let thread = |name: &str| Some(Fault::Thread(name.into()));
-        let replica = runtime.handle().block_on(threads.replica);
-        let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
-        drop(threads.writer.stop);
-        let writer = threads.writer.writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let chores = threads.writer.chores.join().map_or_else(|_| thread("the log's chores"), |()| None);
-        let jobs = threads.jobs.join().map_or_else(|_| thread("the snapshot writer"), |()| None);
-        // The log's own word is the one that says what to do.
-        if let Some(found) = writer.or(replica).or(chores).or(jobs) {
-            tracing::error!(fault = %found, "the node has stopped by itself");
-            shared.set_fault(found);
-        }
-        drop(peers);
-        ended.send_replace(true);
-        // Whoever drops a node does not wait, and its connections are to hear of it.
-        std::thread::sleep(GOODBYE);
-    })?;
-    Ok(receiver)
-}
-
-/// What the replica acts through in a running node.
-struct LiveHost<F: Fs> {
-    peers: PeerOutput,
-    writer: WriterHandle<F>,
-    shared: Arc<Shared>,
-    jobs: JobSender,
-    soft: watch::Sender<SoftState>,
-    /// Where this node was told that members are.
-    told: BTreeMap<NodeId, Address>,
-    started: Instant,
-    /// Notes that the directory lacks something.
-    forgets: Box<dyn Fn(&str) + Send>,
-}
-
-impl<F: Fs> Host for LiveHost<F> {
-    fn roster(&mut self, roster: &Arc<Roster>) {
-        self.shared.set_newest(roster);
-        self.peers.peers.set(whom_to_call(&self.told, roster));
-    }
-
-    fn founded(&mut self, roster: &Arc<Roster>) {
-        self.roster(roster);
-        self.peers.peers.meet_again();
-    }
-
-    fn may_revoke(&self, key: [u8; 32], roster: &Roster) -> Result<(), String> {
-        let peers = &self.peers.peers;
-        revocation::check(key, roster, peers.own_key(), &peers.keys())
-    }
-
-    fn forgot(&mut self, why: &str) {
-        (self.forgets)(why);
-    }
-
-    fn settled(&mut self, roster: &Arc<Roster>) {
-        self.shared.set_settled(roster);
-        self.peers.peers.revoke(&roster.revoked);
-    }
-
-    fn send(&mut self, outbound: Outbound) {
-        self.peers.send(&outbound);
-    }
-
-    fn submit(&mut self, number: BatchNumber, batch: Batch) {
-        self.writer.submit(number, batch);
-    }
-
-    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
-        self.writer.submit_at_once(number, batch);
-    }
-
-    fn reply(&mut self, client: ClientId, response: Response) {
-        self.shared.clients.reply(client, response);
-    }
-
-    fn start(&mut self, job: Job) {
-        self.jobs.start(job);
-    }
-
-    fn changed(&mut self, state: SoftState) {
-        tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
-        self.soft.send_replace(state);
-    }
-
-    fn address_of(&self, member: NodeId) -> Option<SocketAddr> {
-        self.peers.peers.address(member.0)
-    }
-
-    fn time(&self) -> Duration {
-        self.started.elapsed()
-    }
-
-    fn counters(&self) -> Vec<(&'static str, u64)> {
-        let mut counters = self.peers.peers.counters();
-        counters.extend(self.shared.inbox.counters());
-        counters
     }
 }

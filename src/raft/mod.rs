@@ -31,6 +31,7 @@
 //! | file        | its job                                                              |
 //! |-------------|----------------------------------------------------------------------|
 //! | `hearing`   | terms of messages, which role hears what, and the giving of votes    |
+//! | `roles`     | from one role to the next                                            |
 //! | `follower`  | keeps a log equal to its leader's                                    |
 //! | `candidate` | PreVote and the election                                             |
 //! | `leader`    | makes entries, sends them, counts copies, proves that it still leads |
@@ -54,6 +55,7 @@
 //! | `wishes`    | what is asked of a leader about its members                          |
 //! | `quorum`    | majorities                                                           |
 //! | `timer`     | election timeouts, from a seed                                       |
+//! | `queries`   | what a host may ask                                                  |
 //! | `status`    | how it does, for people and tests                                    |
 //! | `config`    | limits and times                                                     |
 //! | `error`     | refusals                                                             |
@@ -77,9 +79,11 @@ mod leader;
 mod log;
 pub mod message;
 mod progress;
+mod queries;
 mod quorum;
 mod reads;
 pub mod ready;
+mod roles;
 mod roll_call;
 pub mod roster;
 pub mod rosters;
@@ -514,39 +518,6 @@ impl Raft {
         !Arc::ptr_eq(&self.told_roster, self.roster())
     }
 
-    /// The whole state at a glance.
-    pub fn status(&self) -> Status {
-        let (core, SoftState { term, leader, role }) = (&self.core, self.soft_state());
-        let (peers, tolerates) = match &self.role {
-            Role::Leader(leader) => {
-                let peer = |(id, progress): (&NodeId, &_)| PeerStatus::new(core, *id, progress);
-                (leader.peers().iter().map(peer).collect(), Some(leader.tolerates(core)))
-            }
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => (Vec::new(), None),
-        };
-        Status {
-            id: core.id(),
-            term,
-            role,
-            leader,
-            last: core.log.last(),
-            committed: core.committed,
-            applied: core.applied,
-            durable: core.disk.durable(),
-            snapshot: core.log.snapshot(),
-            raft_state_bytes: core.raft_state_bytes(),
-            dropped: core.dropped,
-            roster: core.rosters.newest().0,
-            tolerates,
-            peers,
-        }
-    }
-
-    /// The last durable or installed snapshot stands for everything up to here; 0 where there is none.
-    pub fn snapshot_index(&self) -> Index {
-        self.core.log.snapshot()
-    }
-
     /// No entry up to here will be read back any more: its segments may go.
     pub fn forget_older(&mut self) -> Index {
         self.core.log.forget()
@@ -555,63 +526,6 @@ impl Raft {
     /// The disk is short of space: what the log keeps behind its snapshot, for followers, goes.
     pub fn make_room(&mut self) {
         self.core.log.await_from(None);
-    }
-
-    /// Entries up to here are on this node's disk.
-    pub fn durable(&self) -> Index {
-        self.core.disk.durable()
-    }
-
-    /// Whether the next [`Ready`] can hand out committed entries: each hands out a few hundred at most.
-    pub fn has_committed(&self) -> bool {
-        self.core.has_committed()
-    }
-
-    /// Whether it is in vain to wait until a leader says which entries are committed: no leader was heard for
-    /// an election timeout, or this disk hangs while it reads them.
-    pub fn waits_in_vain(&self) -> bool {
-        let unled = match &self.role {
-            Role::Follower(follower) => follower.timed_out,
-            Role::PreCandidate(_) | Role::Candidate(_) => true,
-            Role::Leader(_) => false,
-        };
-        unled || self.core.hangs_reading()
-    }
-
-    /// Whether this node is among the first followers, as many as the leader's majority can do without.
-    pub fn may_fall_silent(&self) -> bool {
-        let (Some(leader), roster) = (self.leader(), self.core.roster()) else { return false };
-        let spare = roster.voters().count().saturating_sub(1) / 2;
-        let mut first = roster.voters().filter(|voter| voter.id != leader).take(spare);
-        !roster.is_joint() && first.any(|voter| voter.id == self.core.id())
-    }
-
-    /// Whether this node leads and a snapshot is on its way to a follower.
-    pub fn sends_snapshot(&self) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
-        let (now, patience) = (self.core.now, self.core.config.election_ticks.1);
-        leader.peers().values().any(|peer| peer.awaits_snapshot(now, patience))
-    }
-
-    /// Bytes on disk of the entries above the last durable snapshot, and of one hard state.
-    pub fn raft_state_bytes(&self) -> u64 {
-        self.core.raft_state_bytes()
-    }
-
-    /// Who leads, as far as this node knows.
-    pub fn soft_state(&self) -> SoftState {
-        let role = match &self.role {
-            Role::Follower(_) => RoleKind::Follower,
-            Role::PreCandidate(_) => RoleKind::PreCandidate,
-            Role::Candidate(_) => RoleKind::Candidate,
-            Role::Leader(_) => RoleKind::Leader,
-        };
-        SoftState { term: self.core.term(), leader: self.leader(), role }
-    }
-
-    /// Entries that the log in memory knows of: what [`Raft::check_invariants`] costs.
-    pub fn log_length(&self) -> u64 {
-        self.core.log.last().index.0 - self.core.log.base().index.0
     }
 
     /// Checks the invariants of this module's documentation.
@@ -649,59 +563,5 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => None,
             Role::Leader(_) => Some(self.core.id()),
         }
-    }
-}
-
-/// Roles.
-impl Raft {
-    /// The one door from role to role.
-    fn become_next(&mut self, mut next: Next) {
-        loop {
-            next = match next {
-                Next::Stay => return,
-                Next::Follow { term, leader } => self.follow(term, leader),
-                Next::PreCampaign => {
-                    let campaign = Campaign::ask(&mut self.core);
-                    let then = campaign.outcome(&self.core, Next::Campaign);
-                    self.role = Role::PreCandidate(campaign);
-                    then
-                }
-                Next::Campaign => self.campaign(false),
-                Next::TakeOver => self.campaign(true),
-                Next::Lead => {
-                    self.role = Role::Leader(Leader::new(&mut self.core));
-                    Next::Stay
-                }
-            };
-        }
-    }
-
-    fn campaign(&mut self, transfer: bool) -> Next {
-        let campaign = Campaign::run(&mut self.core, transfer);
-        let then = campaign.outcome(&self.core, Next::Lead);
-        self.role = Role::Candidate(campaign);
-        then
-    }
-
-    fn follow(&mut self, term: Term, leader: Option<NodeId>) -> Next {
-        self.remember_followers();
-        if term > self.core.term() {
-            self.core.set_hard_state(term, None);
-        }
-        // Within its term a vote stays, whatever becomes of the candidate.
-        let timer = self.core.new_timer(leader);
-        let waiting = Follower::new(&self.core, leader, timer);
-        match std::mem::replace(&mut self.role, Role::Follower(waiting)) {
-            // Only a leader or a vote is a reason to wait longer, not a higher term (Raft paper, Figure 2).
-            Role::Follower(before) => {
-                self.role = Role::Follower(Follower::new(&self.core, leader, before.into_timer()));
-            }
-            Role::PreCandidate(_) | Role::Candidate(_) => {}
-            Role::Leader(leader) => {
-                self.core.log.await_from(None);
-                self.core.ready.reads_failed.extend(leader.abandon_reads());
-            }
-        }
-        Next::Stay
     }
 }

@@ -1,0 +1,97 @@
+//! What a host may ask of the core. Nothing here changes it.
+
+use raftmap_storage::types::{Index, NodeId};
+
+use super::{PeerStatus, Raft, Role, RoleKind, SoftState, Status};
+
+impl Raft {
+    /// The whole state at a glance.
+    pub fn status(&self) -> Status {
+        let (core, SoftState { term, leader, role }) = (&self.core, self.soft_state());
+        let (peers, tolerates) = match &self.role {
+            Role::Leader(leader) => {
+                let peer = |(id, progress): (&NodeId, &_)| PeerStatus::new(core, *id, progress);
+                (leader.peers().iter().map(peer).collect(), Some(leader.tolerates(core)))
+            }
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => (Vec::new(), None),
+        };
+        Status {
+            id: core.id(),
+            term,
+            role,
+            leader,
+            last: core.log.last(),
+            committed: core.committed,
+            applied: core.applied,
+            durable: core.disk.durable(),
+            snapshot: core.log.snapshot(),
+            raft_state_bytes: core.raft_state_bytes(),
+            dropped: core.dropped,
+            roster: core.rosters.newest().0,
+            tolerates,
+            peers,
+        }
+    }
+
+    /// The last durable or installed snapshot stands for everything up to here; 0 where there is none.
+    pub fn snapshot_index(&self) -> Index {
+        self.core.log.snapshot()
+    }
+
+    /// Entries up to here are on this node's disk.
+    pub fn durable(&self) -> Index {
+        self.core.disk.durable()
+    }
+
+    /// Whether the next [`Ready`](super::Ready) can hand out committed entries: each hands out a few hundred at most.
+    pub fn has_committed(&self) -> bool {
+        self.core.has_committed()
+    }
+
+    /// Whether it is in vain to wait until a leader says which entries are committed: no leader was heard for
+    /// an election timeout, or this disk hangs while it reads them.
+    pub fn waits_in_vain(&self) -> bool {
+        let unled = match &self.role {
+            Role::Follower(follower) => follower.timed_out,
+            Role::PreCandidate(_) | Role::Candidate(_) => true,
+            Role::Leader(_) => false,
+        };
+        unled || self.core.hangs_reading()
+    }
+
+    /// Whether this node is among the first followers, as many as the leader's majority can do without.
+    pub fn may_fall_silent(&self) -> bool {
+        let (Some(leader), roster) = (self.leader(), self.core.roster()) else { return false };
+        let spare = roster.voters().count().saturating_sub(1) / 2;
+        let mut first = roster.voters().filter(|voter| voter.id != leader).take(spare);
+        !roster.is_joint() && first.any(|voter| voter.id == self.core.id())
+    }
+
+    /// Whether this node leads and a snapshot is on its way to a follower.
+    pub fn sends_snapshot(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        let (now, patience) = (self.core.now, self.core.config.election_ticks.1);
+        leader.peers().values().any(|peer| peer.awaits_snapshot(now, patience))
+    }
+
+    /// Bytes on disk of the entries above the last durable snapshot, and of one hard state.
+    pub fn raft_state_bytes(&self) -> u64 {
+        self.core.raft_state_bytes()
+    }
+
+    /// Who leads, as far as this node knows.
+    pub fn soft_state(&self) -> SoftState {
+        let role = match &self.role {
+            Role::Follower(_) => RoleKind::Follower,
+            Role::PreCandidate(_) => RoleKind::PreCandidate,
+            Role::Candidate(_) => RoleKind::Candidate,
+            Role::Leader(_) => RoleKind::Leader,
+        };
+        SoftState { term: self.core.term(), leader: self.leader(), role }
+    }
+
+    /// Entries that the log in memory knows of: what [`Raft::check_invariants`] costs.
+    pub fn log_length(&self) -> u64 {
+        self.core.log.last().index.0 - self.core.log.base().index.0
+    }
+}
