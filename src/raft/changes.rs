@@ -104,7 +104,7 @@ impl Leader {
     /// Whether nobody is going to take the upgrade of this cluster back, as it was new with it, or all voters
     /// have spoken its level for long. One that is away may be on its way back to the version before.
     fn is_upgraded(&self, core: &Core) -> bool {
-        let (is_new, absent) = (self.is_first(), self.never_came(core));
+        let (is_new, absent) = (self.is_first() || core.is_new, self.never_came(core));
         let is_long = |since: u64| is_new || core.now.saturating_sub(since) >= core.config.probation();
         let speaks = |id| core.met.get(&id).is_some_and(|met| is_long(met.since));
         let heard = |id| self.peers.get(&id).and_then(Progress::heard_at);
@@ -161,7 +161,7 @@ impl Leader {
             }
             next.members.entry(*id).and_modify(|member| member.role = Role::Voter);
             if let Some(gone) = instead_of {
-                next.members.remove(&gone);
+                next.remove(gone);
             }
         }
         next

@@ -57,6 +57,8 @@ pub(super) struct Core {
     pub(super) awaits_older: Option<u64>,
     /// Who has said hello in this life; at most [`SEATS_MAX`].
     pub(super) met: BTreeMap<NodeId, Acquaintance>,
+    /// This life has founded the cluster, and has met no member of an older level.
+    pub(super) is_new: bool,
     pub(super) greetings: Greetings,
     /// Ticks since this life began.
     pub(super) now: u64,
@@ -104,6 +106,7 @@ impl Core {
             applied: base.index,
             awaits_older: None,
             met: BTreeMap::new(),
+            is_new: false,
             greetings: Greetings::default(),
             now: 0,
             dropped: 0,
@@ -347,6 +350,7 @@ impl Core {
     }
 
     pub(super) fn met(&mut self, seat: Seat, speaks: u16, address: SocketAddr) {
+        self.is_new &= speaks > FIRST_LEVEL;
         let before = self.met.get(&seat.id).filter(|before| before.speaks == speaks);
         let since = before.map_or(self.now, |before| before.since);
         if self.met.len() < SEATS_MAX || self.met.contains_key(&seat.id) {
@@ -362,6 +366,7 @@ impl Core {
         }
         self.rosters.reset(Index(0), Arc::new(roster));
         self.log.append(bootstrap);
+        self.is_new = self.met.values().all(|met| met.speaks > FIRST_LEVEL);
     }
 
     /// The log has one more entry. A roster counts from here on, committed or not (thesis 4.1).

@@ -316,7 +316,7 @@ impl Seeks {
 
 impl Roster {
     /// Takes a node out, and out of all that others wait for.
-    fn remove(&mut self, id: NodeId) {
+    pub(super) fn remove(&mut self, id: NodeId) {
         self.members.remove(&id);
         for member in self.members.values_mut() {
             if member.role == (Role::Joining { instead_of: Some(id) }) {
@@ -328,8 +328,12 @@ impl Roster {
     /// Writes what a member says of itself: where it is, and what it wants to be. A vote stays.
     fn keep_up(&mut self, joiner: &Joiner) {
         let id = joiner.seat.id;
-        let other =
-            joiner.seeks.instead_of().filter(|other| *other != id && self.members.contains_key(other));
+        // Whoever joins under that id has come after the one that was meant.
+        let is_in = |member: &Member| !matches!(member.role, Role::Joining { .. });
+        let other = joiner
+            .seeks
+            .instead_of()
+            .filter(|other| *other != id && self.members.get(other).is_some_and(is_in));
         let Some(member) = self.members.get_mut(&id) else { return };
         member.address = Some(joiner.address.clone());
         member.role = match (member.role, joiner.seeks) {

@@ -27,6 +27,7 @@
 //! | `transfer n1->n3 [fail] [unheard] [early]`             | its snapshot arrives, or as told below        |
 //! | `inject n2->n1 t5 heartbeat …`                         | a message nobody sent                         |
 //! | `join n4 [n1]`                                         | starts a node on a new disk: empty, or with what n1 has applied |
+//! | `found n1`                                             | its empty log begins, with all nodes as voters |
 //! | `change n1 disks`, `change n1 n4?`, `change n1 -n3`    | asks for another roster                       |
 //! | `connect n1`                                           | it meets all others that run                  |
 //! | `met n1 n2 [speaks=2]`                                 | n2 says hello to n1                           |
@@ -44,7 +45,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_storage::types::{Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{ClusterId, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
 
 use super::cluster::{Cluster, Envelope, address, config, disk_id};
 use super::files::{Disk, Queue};
@@ -198,6 +199,12 @@ fn command(cluster: &mut Cluster, line: &str) {
         "transfer" => transfer(cluster, &words),
         "inject" => inject(cluster, &words),
         "join" => cluster.join(node(words.get(1)), words.plain.get(2).map(|from| node(from))),
+        "found" => {
+            let (id, voters) = (node(words.get(1)), cluster.ids().into_iter().collect());
+            let bootstrap = entry::Bootstrap { cluster: ClusterId::default(), voters, limits: Bytes::new() };
+            cluster.raft(id).unwrap().found(&bootstrap).unwrap();
+            cluster.pump(id);
+        }
         "change" => change(cluster, &words),
         "connect" => cluster.connect(node(words.get(1))),
         "met" => {

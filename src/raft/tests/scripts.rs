@@ -66,6 +66,7 @@ scripts! {
     leader_with_a_slow_disk
     leader_yields_to_higher_term
     learner_has_no_vote
+    level_raised_by_a_second_leader
     level_raised_when_all_speak_it
     level_waits_for_who_is_away
     level_waits_for_who_is_older
@@ -127,6 +128,7 @@ scripts! {
     swap_in_one_step
     swap_of_all_voters
     swap_of_the_only_voter
+    swap_spares_a_later_disk
     timer_and_refused_votes
     two_leaders_in_one_term
     two_nodes
