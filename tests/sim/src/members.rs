@@ -293,7 +293,10 @@ impl World {
         // Of several who are to lead one does.
         self.wishes.wanted.retain(|_, (wish, _)| !matches!(wish, Wish::Lead(_)));
         let Some(roster) = self.watch.roster().cloned() else { return };
-        let waits = |at: &usize| self.nodes[*at].is_double && !roster.names(self.nodes[*at].seat());
+        let seated = || self.machines().map(|at| self.nodes[at].seat()).filter(|seat| roster.names(*seat));
+        // One that has come in, and was emptied since, is all that is left of its id.
+        let is_taken = |own: Seat| !roster.names(own) && seated().any(|seat| seat.id == own.id);
+        let waits = |at: &usize| self.nodes[*at].is_double && is_taken(self.nodes[*at].seat());
         for at in self.machines().filter(waits).collect::<Vec<_>>() {
             self.retire(at);
         }

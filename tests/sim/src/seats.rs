@@ -29,7 +29,8 @@ pub fn hold(nodes: &[Node], lost: &Lost, rosters: &[&Arc<Roster>], index: Index,
     rosters.iter().any(|roster| roster.agrees(holds))
 }
 
-/// Committed rosters, in order: a disk that one of them dropped is named by none that follows.
+/// Committed rosters, in order: a disk that one of them dropped is named by none that follows. One that was
+/// never filled has no history, and cannot be told from a new one.
 #[derive(Debug, Default)]
 pub struct Rosters {
     newest: Option<(Index, Arc<Roster>)>,
@@ -42,7 +43,7 @@ impl Rosters {
     }
 
     /// This one is in force at a committed entry.
-    pub fn committed(&mut self, index: Index, roster: &Arc<Roster>) -> Result<(), String> {
+    pub fn committed(&mut self, nodes: &[Node], index: Index, roster: &Arc<Roster>) -> Result<(), String> {
         if self.newest.as_ref().is_some_and(|(at, newest)| *at >= index || **newest == **roster) {
             return Ok(());
         }
@@ -52,7 +53,10 @@ impl Rosters {
         };
         let named = seats(roster);
         if let Some((_, before)) = &self.newest {
-            self.dropped.extend(seats(before).difference(&named));
+            let is_empty = |seat: Seat| {
+                nodes.iter().any(|node| node.has_seat(seat) && node.shadow.durable.last() == Index(0))
+            };
+            self.dropped.extend(seats(before).difference(&named).filter(|seat| !is_empty(**seat)));
         }
         self.newest = Some((index, roster.clone()));
         match named.intersection(&self.dropped).next() {

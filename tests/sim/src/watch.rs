@@ -204,7 +204,7 @@ impl Watch {
             let by: Vec<_> = [Some(raft.roster()), raft.roster_at(index)].into_iter().flatten().collect();
             self.commit(nodes, &by, index, mark, status.term)?;
             if let Some(roster) = raft.roster_at(index) {
-                self.rosters.committed(index, roster)?;
+                self.rosters.committed(nodes, index, roster)?;
             }
         }
         // How large its last entry is, a node says as it writes it.
