@@ -73,13 +73,14 @@ async fn wait(cluster: &Cluster, clerk: &Clerk, what: &str, holds: impl Fn(&Memb
     }
 }
 
-/// Just these vote, nothing is under way, and all are heard.
+/// Just these vote, by their disks, nothing is under way, and all are heard.
 fn settled(ids: &[u64]) -> impl Fn(&Members) -> bool {
     let ids: BTreeSet<u64> = ids.iter().copied().collect();
     move |members| {
         let vote = |member: &&raftmap::MemberStatus| member.role == MemberRole::Voter;
         let voters: BTreeSet<u64> = members.members.iter().filter(vote).map(|member| member.id).collect();
-        voters == ids
+        members.level == 2
+            && voters == ids
             && members.members.len() == ids.len()
             && members.tolerates == Some((ids.len() as u32 - 1) / 2)
     }
@@ -114,7 +115,6 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
     let clerk = cluster.clerk();
     let writer = Writer::start(cluster.clerk());
     let before = wait(&cluster, &clerk, "a new cluster", settled(&[1, 2, 3])).await;
-    assert_eq!(before.level, 2);
 
     // A dead machine: another one is started by the same line.
     cluster.kill(3);
