@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex};
 
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Receiver, SnapshotError};
+use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
 use raftmap_storage::types::{ClusterId, NodeId, SnapshotId};
 
+use super::building::Building;
 use super::fault::{Fault, chain};
 use super::host::Arrived;
 use super::jobs::{self, LoadError};
@@ -115,11 +116,14 @@ impl<F: Fs> Arrivals<F> {
             );
         }
         let kept = lock(&self.broken_off).take().filter(|kept| *kept.id() == snapshot);
-        let receiver = match kept {
+        let mut receiver = match kept {
             Some(receiver) => receiver,
             None => self.begin(snapshot)?,
         };
-        let arriving = Arriving { arrivals: self.clone(), from, announcement, receiver: Some(receiver) };
+        // Half a map is not kept for a transfer that may never go on.
+        receiver.rewind();
+        let work = Some((receiver, Building::new(length)));
+        let arriving = Arriving { arrivals: self.clone(), from, announcement, work };
         // Found out at the end, it would have filled the disk for nothing, again and again.
         self.find_room(length.saturating_sub(arriving.offset()))?;
         Ok(arriving)
@@ -152,13 +156,13 @@ pub struct Arriving<F: Fs> {
     from: NodeId,
     announcement: Announcement,
     /// `None` once it has ended, or failed: a receiver that failed once takes nothing more.
-    receiver: Option<Receiver<F>>,
+    work: Option<(Receiver<F>, Building)>,
 }
 
 impl<F: Fs> Arriving<F> {
     /// How many of its bytes are here.
     pub fn offset(&self) -> u64 {
-        self.receiver.as_ref().map_or(0, Receiver::offset)
+        self.work.as_ref().map_or(0, |(receiver, _)| receiver.offset())
     }
 
     /// Takes its next bytes.
@@ -166,37 +170,48 @@ impl<F: Fs> Arriving<F> {
     /// # Errors
     /// The transfer is over.
     pub fn chunk(&mut self, bytes: &[u8]) -> Result<(), Refused> {
-        let mut receiver = self.take_receiver()?;
+        let (mut receiver, mut building) = self.take_work()?;
         receiver.write(bytes)?;
+        // After a break the map catches up at twice the file's pace: all at once, the sender would give up meanwhile.
+        for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
+            let Some(content) = receiver.read_back()? else { break };
+            building.feed(content);
+        }
         *lock(&self.arrivals.progress) = Some(Progress { here: receiver.offset(), of: receiver.id().length });
-        self.receiver = Some(receiver);
+        self.work = Some((receiver, building));
         Ok(())
     }
 
-    /// Publishes the file and reads it into a map, so that the replica only has to exchange its own.
+    /// Publishes the file and ends its map, so that the replica only has to exchange its own.
     ///
     /// # Errors
     /// It is not what was announced, or cannot be kept.
     pub fn finish(mut self) -> Result<Arrived, Refused> {
-        self.take_receiver()?.publish()?;
+        let (mut receiver, mut building) = self.take_work()?;
+        while let Some(content) = receiver.read_back()? {
+            building.feed(content);
+        }
+        receiver.publish()?;
         let Arrivals { fs, dir, cluster, .. } = &self.arrivals;
         let Announcement { term, snapshot, membership } = self.announcement.clone();
-        let (roster, map) = jobs::load(fs, dir, &snapshot, *cluster)?;
+        let reader = Reader::open_verified(fs, dir, &snapshot)?;
+        let map = jobs::as_named(building.finish().map_err(LoadError::from)?, &reader)?;
+        let roster = jobs::own_roster(&reader, *cluster)?;
         if roster.membership() != membership {
             return Err("the snapshot and its announcement name other members".to_owned().into());
         }
         Ok(Arrived { from: self.from, term, snapshot, roster, map })
     }
 
-    fn take_receiver(&mut self) -> Result<Receiver<F>, Refused> {
-        self.receiver.take().ok_or_else(|| "the transfer has ended".to_owned().into())
+    fn take_work(&mut self) -> Result<(Receiver<F>, Building), Refused> {
+        self.work.take().ok_or_else(|| "the transfer has ended".to_owned().into())
     }
 }
 
 impl<F: Fs> Drop for Arriving<F> {
     fn drop(&mut self) {
         *lock(&self.arrivals.progress) = None;
-        let Some(receiver) = self.receiver.take() else { return };
+        let Some((receiver, _)) = self.work.take() else { return };
         let left = receiver.id().length.saturating_sub(receiver.offset());
         // On a full disk its bytes are in the way of the log.
         if self.arrivals.find_room(left).is_ok() {

@@ -233,7 +233,12 @@ pub fn map_of(reader: &Reader) -> Result<StateMachine, LoadError> {
     for slice in reader.content() {
         restore.feed(&slice?)?;
     }
-    let (map, name) = (restore.finish()?, reader.id().position);
+    as_named(restore.finish()?, reader)
+}
+
+/// The map, if it ends where its snapshot's name says.
+pub(super) fn as_named(map: StateMachine, reader: &Reader) -> Result<StateMachine, LoadError> {
+    let name = reader.id().position;
     match map.applied() {
         found if found != name => Err(LoadError::OtherPosition { name, found }),
         _ => Ok(map),
@@ -252,12 +257,16 @@ pub fn load<F: Fs>(
     cluster: ClusterId,
 ) -> Result<(Arc<Roster>, StateMachine), LoadError> {
     let reader = Reader::open_verified(fs, dir, snapshot)?;
-    let map = map_of(&reader)?;
+    Ok((own_roster(&reader, cluster)?, map_of(&reader)?))
+}
+
+/// As [`roster_of`], if the snapshot is of this cluster.
+pub(super) fn own_roster(reader: &Reader, cluster: ClusterId) -> Result<Arc<Roster>, LoadError> {
     let found = reader.header().cluster;
     if found != cluster {
         return Err(LoadError::OtherCluster { found, ours: cluster });
     }
-    Ok((Arc::new(roster_of(&reader)?), map))
+    Ok(Arc::new(roster_of(reader)?))
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@
 //! | `older`       | entries that left the heap: which are wanted, and what has come back |
 //! | `join`        | comes into a cluster, and notices that this node is out of it        |
 //! | `arrivals`    | snapshots on their way in, whatever carries them                     |
+//! | `building`    | their maps, built meanwhile                                          |
 //! | `links`       | members: messages in and out, snapshots over their streams           |
 //! | `serve`       | requests of clients in                                               |
 //! | `clients`     | answers out                                                          |
@@ -45,6 +46,7 @@
 
 pub mod arrivals;
 mod assemble;
+mod building;
 pub mod clients;
 pub mod driver;
 mod ends;
@@ -100,7 +102,7 @@ use self::open::Opened;
 pub use self::options::{NodeOptions, OptionsError, Repair};
 use self::others::Others;
 use self::renewal::Renewal;
-use self::replica::{Host, Input};
+use self::replica::Input;
 use self::runtime::{GOODBYE, OwnRuntime};
 use self::shared::{Shared, lock};
 use crate::clerk::Clerk;

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_net::{Class, PeerHandler, Peers, SnapshotBody, SnapshotReport};
+use raftmap_net::{Class, Peers, SnapshotBody, SnapshotReport};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError};
-use raftmap_storage::types::SnapshotId;
 
 use crate::node::fault::chain;
 use crate::node::inbox::Lane;
@@ -82,7 +81,7 @@ impl SnapshotBody for OutgoingSnapshot {
     }
 
     fn read(&self, offset: u64, length: usize) -> Result<Bytes, String> {
-        self.0.read(offset, length).map_err(|error| chain(&error))
+        self.0.read_checked(offset, length).map_err(tell)
     }
 }
 
@@ -117,7 +116,11 @@ pub fn send_snapshot<F: Fs>(
     // Who came in place of that disk has no seat yet: with a log it would be taken for one that had.
     let connected = shared.connected(peer.id).map(|connected| connected.disk);
     let is_there = peer.disk == ANY_DISK || connected == Some(peer.disk);
-    let own = if is_there { read_own(fs, dir, &snapshot) } else { Err("its disk is not connected".into()) };
+    let own = if is_there {
+        Reader::open_verified(fs, dir, &snapshot).map_err(tell)
+    } else {
+        Err("its disk is not connected".into())
+    };
     let begun = own.and_then(|reader| {
         let announcement = announcement.encode().map_err(|error| chain(&error))?;
         peers
@@ -129,12 +132,10 @@ pub fn send_snapshot<F: Fs>(
     }
 }
 
-/// This node's own snapshot, whose damage is worth more than a line on its way to somebody.
-fn read_own<F: Fs>(fs: &F, dir: &Path, snapshot: &SnapshotId) -> Result<Reader, String> {
-    Reader::open(fs, dir, snapshot).map_err(|error| {
-        if matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }) {
-            tracing::error!(error = chain(&error), "the snapshot of this node is damaged");
-        }
-        chain(&error)
-    })
+/// Damage of this node's own snapshot is worth more than a line on its way to somebody.
+fn tell(error: SnapshotError) -> String {
+    if matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }) {
+        tracing::error!(error = chain(&error), "the snapshot of this node is damaged");
+    }
+    chain(&error)
 }

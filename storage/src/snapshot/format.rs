@@ -34,6 +34,7 @@
 //! | 60     | 4     | CRC-32 of the trailer's bytes 0 to 59    |
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -103,6 +104,12 @@ impl Layout {
         let last = body.checked_sub(chunks.saturating_sub(1) * CHUNK_STEP as u64)?;
         let whole = chunks == 0 || last > CHUNK_CRC as u64;
         whole.then(|| Self { header, content: body - chunks * CHUNK_CRC as u64, chunks })
+    }
+
+    /// The chunks that these bytes of the file touch.
+    pub(super) fn among(&self, bytes: Range<u64>) -> Range<u64> {
+        let [start, end] = [bytes.start, bytes.end].map(|at| at.saturating_sub(self.header));
+        start / CHUNK_STEP as u64..end.div_ceil(CHUNK_STEP as u64).min(self.chunks)
     }
 
     /// Where chunk `number` begins, its checksum first, and the bytes it takes with it.

@@ -2,6 +2,7 @@
 //! mapped, and each chunk is checked again as it is handed out.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ impl Reader {
         let path = dir.join(file_name(id.position));
         let file = open(fs, &path)?;
         check_length(&file, &path, id)?;
-        let checked = Check::new(&file, &path).ends()?;
+        let checked = Check::new(&path).ends(&file)?;
         check_id(&checked, &path, id)?;
         Self::map(path, file, checked)
     }
@@ -107,6 +108,17 @@ impl Reader {
             offset,
             source,
         })
+    }
+
+    /// As [`Reader::read`], once each chunk among these bytes was checked.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`].
+    pub fn read_checked(&self, offset: u64, length: usize) -> Result<Bytes, SnapshotError> {
+        let bytes = self.read(offset, length)?;
+        let mut chunks = self.checked.layout.among(offset..offset + bytes.len() as u64);
+        chunks.try_for_each(|number| self.chunk(number).map(drop))?;
+        Ok(bytes)
     }
 
     /// The whole file; empty where the disk does not give all of it back any more ([`Reader::read`] says
@@ -220,84 +232,115 @@ fn check_id(checked: &Checked, path: &Path, id: &SnapshotId) -> Result<(), Snaps
 
 /// Checks all of a file through one buffer of one chunk: the ends first, which fix where everything else
 /// stands.
-pub(super) fn check(file: &impl File, path: &Path) -> Result<Checked, SnapshotError> {
-    let mut check = Check::new(file, path);
-    let checked = check.ends()?;
-    check.chunks(&checked.layout)?;
-    if *check.digest.finalize().as_bytes() != checked.id.digest {
-        let end = checked.id.length - TRAILER as u64;
-        return Err(SnapshotError::damaged(path, end, "the digest does not match"));
-    }
-    Ok(checked)
+fn check(file: &impl File, path: &Path) -> Result<Checked, SnapshotError> {
+    Check::new(path).finish(file)
 }
 
-struct Check<'a, F> {
-    file: &'a F,
-    path: &'a Path,
+/// A check from the first byte to the last, which can follow a file while it grows.
+pub(super) struct Check {
+    path: PathBuf,
     buffer: Vec<u8>,
-    digest: blake3::Hasher,
+    digest: Box<blake3::Hasher>,
+    /// Of a file that grows, once its header is there.
+    layout: Option<Layout>,
+    /// The first chunk that is not checked.
+    next: u64,
 }
 
-impl<'a, F: File> Check<'a, F> {
-    fn new(file: &'a F, path: &'a Path) -> Self {
-        Self { file, path, buffer: vec![0; CHUNK_STEP], digest: blake3::Hasher::new() }
+impl Check {
+    pub(super) fn new(path: &Path) -> Self {
+        Self { path: path.into(), buffer: vec![0; CHUNK_STEP], digest: Box::default(), layout: None, next: 0 }
+    }
+
+    /// The next chunk's content, if it stands before the `missing` end of the file.
+    pub(super) fn follow(
+        &mut self,
+        file: &impl File,
+        missing: Range<u64>,
+    ) -> Result<Option<&[u8]>, SnapshotError> {
+        // No header is longer than a chunk.
+        if self.layout.is_none() && missing.start >= missing.end.min(CHUNK_STEP as u64) {
+            let (.., header_len) = self.header(file, missing.end.saturating_sub(TRAILER as u64))?;
+            self.layout = Layout::of(missing.end, header_len);
+        }
+        let Some(layout) = self.layout.filter(|layout| self.next < layout.chunks) else { return Ok(None) };
+        let (offset, length) = layout.chunk(self.next);
+        (offset + length as u64 <= missing.start).then(|| self.chunk(file, &layout)).transpose()
+    }
+
+    /// Checks what is left of a whole file.
+    pub(super) fn finish(&mut self, file: &impl File) -> Result<Checked, SnapshotError> {
+        let checked = self.ends(file)?;
+        while self.next < checked.layout.chunks {
+            self.chunk(file, &checked.layout)?;
+        }
+        if *self.digest.finalize().as_bytes() != checked.id.digest {
+            let end = checked.id.length - TRAILER as u64;
+            return Err(SnapshotError::damaged(&self.path, end, "the digest does not match"));
+        }
+        Ok(checked)
     }
 
     /// What header and trailer say, where they agree with the file's length.
-    fn ends(&mut self) -> Result<Checked, SnapshotError> {
-        let (path, length) = (self.path, file_len(self.file, self.path)?);
+    fn ends(&mut self, file: &impl File) -> Result<Checked, SnapshotError> {
+        let length = file_len(file, &self.path)?;
         let Some(end) = length.checked_sub(TRAILER as u64).filter(|end| *end >= HEADER_MIN as u64) else {
             return Err(SnapshotError::damaged(
-                path,
+                &self.path,
                 length,
                 "the file is too short for a header and a trailer",
             ));
         };
-        let trailer = decode_trailer(self.read(end, TRAILER)?).map_err(|fault| self.fault(end, fault))?;
-        let (header, roster, header_len) = self.header(end)?;
+        let trailer =
+            decode_trailer(self.read(file, end, TRAILER)?).map_err(|fault| self.fault(end, fault))?;
+        let (header, roster, header_len) = self.header(file, end)?;
         let layout = Layout::of(length, header_len)
             .filter(|layout| trailer.length == length && trailer.content == layout.content)
-            .ok_or_else(|| SnapshotError::damaged(path, end, "the trailer's lengths are not the file's"))?;
+            .ok_or_else(|| {
+                SnapshotError::damaged(&self.path, end, "the trailer's lengths are not the file's")
+            })?;
         let id = SnapshotId { position: header.position, length, digest: trailer.digest };
         Ok(Checked { id, header, roster, layout })
     }
 
     /// `length` bytes at `offset`; at most a chunk with its checksum.
-    fn read(&mut self, offset: u64, length: usize) -> Result<&[u8], SnapshotError> {
+    fn read(&mut self, file: &impl File, offset: u64, length: usize) -> Result<&[u8], SnapshotError> {
         let buffer = self.buffer.get_mut(..length).unwrap_or_default();
-        match read_exact_at(self.file, buffer, offset) {
+        match read_exact_at(file, buffer, offset) {
             Ok(()) => Ok(buffer),
             Err(source) => Err(SnapshotError::Unreadable { path: self.path.to_path_buf(), offset, source }),
         }
     }
 
     /// The header, its roster, and its length; `end` is where the trailer begins.
-    fn header(&mut self, end: u64) -> Result<(Header, Bytes, u64), SnapshotError> {
-        let claimed = format::header_len(self.read(0, HEADER_MIN)?);
+    fn header(&mut self, file: &impl File, end: u64) -> Result<(Header, Bytes, u64), SnapshotError> {
+        let claimed = format::header_len(self.read(file, 0, HEADER_MIN)?);
         let length = claimed.map_err(|fault| self.fault(0, fault))?;
         if length as u64 > end {
             return Err(self.fault(0, Fault::Damaged("the header does not fit the file")));
         }
-        let decoded = decode_header(self.read(0, length)?);
+        let decoded = decode_header(self.read(file, 0, length)?);
         let (header, roster) = decoded.map_err(|fault| self.fault(0, fault))?;
-        self.digest.update(self.buffer.get(..length).unwrap_or_default());
+        if self.digest.count() == 0 {
+            self.digest.update(self.buffer.get(..length).unwrap_or_default());
+        }
         Ok((header, roster, length as u64))
     }
 
-    fn chunks(&mut self, layout: &Layout) -> Result<(), SnapshotError> {
-        for number in 0..layout.chunks {
-            let (offset, length) = layout.chunk(number);
-            if open_chunk(number, self.read(offset, length)?).is_none() {
-                return Err(SnapshotError::damaged(self.path, offset, BAD_CHUNK));
-            }
-            self.digest.update(self.buffer.get(..length).unwrap_or_default());
-        }
-        Ok(())
+    fn chunk(&mut self, file: &impl File, layout: &Layout) -> Result<&[u8], SnapshotError> {
+        let (offset, length) = layout.chunk(self.next);
+        self.read(file, offset, length)?;
+        let chunk = self.buffer.get(..length).unwrap_or_default();
+        let content = open_chunk(self.next, chunk)
+            .ok_or_else(|| SnapshotError::damaged(&self.path, offset, BAD_CHUNK))?;
+        self.digest.update(chunk);
+        self.next += 1;
+        Ok(content)
     }
 
     fn fault(&self, offset: u64, fault: Fault) -> SnapshotError {
         match fault {
-            Fault::Damaged(what) => SnapshotError::damaged(self.path, offset, what),
+            Fault::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
             Fault::Unsupported(what) => SnapshotError::Unsupported { path: self.path.to_path_buf(), what },
         }
     }

@@ -571,3 +571,42 @@ const GOLDEN_ROSTER: &str = concat!(
     "50454e440105000000000000009d00000000000000697311629883133db3d7194b92e1abcb43fe04b1bb150ddbe86f30",
     "acd3513944000000008e3610cb",
 );
+
+#[test]
+fn content_is_read_back_while_it_arrives_and_the_digest_still_decides() {
+    let (theirs, content) = (disk(), pattern(3 * CHUNK + 5));
+    let id = write(&theirs, &content).unwrap();
+    let file = theirs.peek(&path()).unwrap();
+    // Sound chunks of another snapshot, before the announced trailer.
+    let other = disk();
+    write(&other, &vec![0; content.len()]).unwrap();
+    let mixed =
+        [&other.peek(&path()).unwrap()[..file.len() - TRAILER], &file[file.len() - TRAILER..]].concat();
+    for piece in [7, CHUNK_STEP - 1, CHUNK_STEP + header_len(), file.len()] {
+        for bytes in [&file, &mixed] {
+            let mut receiver = Receiver::create(disk(), Path::new(DIR), id, u64::MAX).unwrap();
+            let mut back = Vec::new();
+            for piece in bytes.chunks(piece) {
+                receiver.write(piece).unwrap();
+                while let Some(chunk) = receiver.read_back().unwrap() {
+                    back.extend_from_slice(chunk);
+                }
+                assert!(receiver.offset() as usize - back.len() < CHUNK + 200, "it keeps up");
+            }
+            assert_eq!([back == content, receiver.publish().is_ok()], [*bytes == file; 2], "{piece}");
+        }
+    }
+}
+
+#[test]
+fn no_byte_of_a_damaged_chunk_is_given_to_a_peer() {
+    let fs = disk();
+    let id = write(&fs, &pattern(3 * CHUNK)).unwrap();
+    let (mut file, second) = (fs.peek(&path()).unwrap(), header_len() + CHUNK_STEP);
+    file[second + 100] ^= 1;
+    fs.put(&path(), file);
+    let reader = Reader::open_verified(&fs, Path::new(DIR), &id).unwrap();
+    let gives = |offset: usize, length| reader.read_checked(offset as u64, length).is_ok();
+    assert!(gives(0, second) && gives(second + CHUNK_STEP, usize::MAX));
+    assert!(!gives(0, second + 1) && !gives(second + CHUNK_STEP - 1, 1));
+}

@@ -133,6 +133,7 @@ impl<F: Fs> Writer<F> {
 pub struct Receiver<F: Fs> {
     output: Output<F>,
     id: SnapshotId,
+    check: read::Check,
 }
 
 impl<F: Fs> Receiver<F> {
@@ -149,7 +150,8 @@ impl<F: Fs> Receiver<F> {
             let path = dir.join(file_name(id.position));
             return Err(SnapshotError::Mismatch { path, what: "no snapshot is that short" });
         }
-        Ok(Self { output: Output::create(fs, dir, id.position)?, id })
+        let output = Output::create(fs, dir, id.position)?;
+        Ok(Self { check: read::Check::new(&output.path), output, id })
     }
 
     /// As [`Writer::guarded`].
@@ -182,8 +184,22 @@ impl<F: Fs> Receiver<F> {
         self.output.append(bytes)
     }
 
-    /// Reads back everything, checks it against the announced id, and publishes it as [`Writer::publish`]
-    /// does.
+    /// Reads the next chunk's content back, if all of it was taken. Its checksum holds; that it is the announced
+    /// snapshot's, only [`Receiver::publish`] says.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`], [`SnapshotError::Unsupported`].
+    pub fn read_back(&mut self) -> Result<Option<&[u8]>, SnapshotError> {
+        self.check.follow(&self.output.temp, self.output.offset..self.id.length)
+    }
+
+    /// [`Receiver::read_back`] begins again with the first chunk.
+    pub fn rewind(&mut self) {
+        self.check = read::Check::new(&self.output.path);
+    }
+
+    /// Reads back what is left, checks everything against the announced id, and publishes it as
+    /// [`Writer::publish`] does.
     ///
     /// # Errors
     /// [`SnapshotError::Mismatch`], [`SnapshotError::Damaged`] or [`SnapshotError::Unsupported`] publish
@@ -194,7 +210,7 @@ impl<F: Fs> Receiver<F> {
         if self.output.offset != self.id.length {
             return Err(self.mismatch("fewer bytes than announced"));
         }
-        let found = read::check(&self.output.temp, &self.output.path)?;
+        let found = self.check.finish(&self.output.temp)?;
         if found.id != self.id {
             return Err(self.mismatch("another position or digest"));
         }
