@@ -1,6 +1,7 @@
 //! A map that is built while its snapshot is still being read: a large one on a thread of its own, so that disk
 //! and processor work at the same time.
 
+use std::hint::black_box;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
@@ -27,7 +28,11 @@ impl Building {
         let (sender, chunks) = sync_channel::<Vec<u8>>(WAITING);
         let thread = std::thread::Builder::new().name("raftmap-build".into()).spawn(move || {
             let mut restore = Restore::new();
-            chunks.iter().try_for_each(|chunk| restore.feed(&chunk))?;
+            for chunk in chunks {
+                // glibc grows a thread's heap by no more than is asked for: a system call for each page of the map.
+                drop(black_box(Vec::<u8>::with_capacity(chunk.len() * 3 / 2)));
+                restore.feed(&chunk)?;
+            }
             restore.finish()
         });
         Some(Self::Beside(sender, thread.ok()?))

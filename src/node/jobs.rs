@@ -15,6 +15,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name};
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
+use super::building::Building;
 use super::fault::{Fault, chain};
 use super::images::Images;
 use super::inbox::{Inbox, Lane};
@@ -22,7 +23,7 @@ use super::links;
 use super::older::Errand;
 use super::replica::{Input, Job};
 use super::shared::{CloseOnDrop, Shared};
-use crate::kv::{Image, Restore, RestoreError, StateMachine};
+use crate::kv::{Image, RestoreError, StateMachine};
 use crate::raft::roster::{FIRST_LEVEL, Roster, RosterError};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::peer::Announcement;
@@ -229,11 +230,11 @@ pub enum LoadError {
 /// # Errors
 /// See [`LoadError`].
 pub fn map_of(reader: &Reader) -> Result<StateMachine, LoadError> {
-    let mut restore = Restore::new();
+    let mut building = Building::new(reader.id().length);
     for slice in reader.content() {
-        restore.feed(&slice?)?;
+        building.feed(&slice?);
     }
-    as_named(restore.finish()?, reader)
+    as_named(building.finish()?, reader)
 }
 
 /// The map, if it ends where its snapshot's name says.

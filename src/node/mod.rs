@@ -34,7 +34,7 @@
 //! | `older`       | entries that left the heap: which are wanted, and what has come back |
 //! | `join`        | comes into a cluster, and notices that this node is out of it        |
 //! | `arrivals`    | snapshots on their way in, whatever carries them                     |
-//! | `building`    | their maps, built meanwhile                                          |
+//! | `building`    | a map built while its snapshot is read                               |
 //! | `links`       | members: messages in and out, snapshots over their streams           |
 //! | `serve`       | requests of clients in                                               |
 //! | `clients`     | answers out                                                          |

@@ -347,7 +347,9 @@ async fn copy_body(
 ) -> Result<(), SnapshotError> {
     let mut chunk = BytesMut::with_capacity(RECEIVE_CHUNK);
     loop {
-        let part = timed(stall, recv.read_chunk(RECEIVE_CHUNK, true)).await?.map_err(StreamError::from)?;
+        let part = timed(stall, recv.read_chunk(RECEIVE_CHUNK - chunk.len(), true))
+            .await?
+            .map_err(StreamError::from)?;
         let Some(part) = part else { break };
         left = left
             .checked_sub(part.bytes.len() as u64)
@@ -355,6 +357,7 @@ async fn copy_body(
         chunk.extend_from_slice(&part.bytes);
         if chunk.len() >= RECEIVE_CHUNK {
             timed(stall, writing.chunk(chunk.split().freeze())).await??;
+            chunk.reserve(RECEIVE_CHUNK);
         }
     }
     if left > 0 {
