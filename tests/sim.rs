@@ -106,6 +106,11 @@ fn an_older_copy_is_found_out_while_its_original_is_in_doubt() {
     World::run(Setup::draw(3_002_331));
 }
 
+#[test]
+fn a_second_machine_of_an_id_comes_in_once_the_first_is_exchanged() {
+    World::run(Setup::draw(3_007_163));
+}
+
 /// Production's proportions, where every wait for a disk is a long one.
 #[test]
 fn worlds_on_slow_disks() {

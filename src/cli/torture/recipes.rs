@@ -1,10 +1,11 @@
 //! What people build with the map, beside the plain clients and through the same faults: transfers, reads on any
-//! member, a follower, a watch, a lock and keys that go by themselves. What they see goes into `books`.
+//! member, a follower, a watch, a lock, permits, a registration and keys that go by themselves. What they
+//! see goes into `books`.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use raftmap::{Clerk, Error, Event, Keys, Reads, Transacted, Transaction, Versioned};
+use raftmap::{Clerk, Error, Event, Keys, Reads, Scan, Transacted, Transaction, Versioned};
 use tokio::time::{sleep, timeout};
 
 use super::books::{ACCOUNTS, Balances, Books, Count, Sight, Transfer};
@@ -45,6 +46,10 @@ impl Recipes {
                 self.lock(one),
                 self.lock(other),
                 self.live(one),
+                self.permit(one),
+                self.permit(one),
+                self.permit(other),
+                self.register(other),
                 self.follow(one),
                 self.watch(other)
             )?;
@@ -58,7 +63,7 @@ impl Recipes {
         };
         tokio::select! {
             ended = all => ended?,
-            () = late => return Err("all is healed, and a transaction, a follower, a watch or a key's life has found no end".into()),
+            () = late => return Err("all is healed, and a transaction, a follower, a watch, a registration or a key's life has found no end".into()),
         }
         Ok(std::mem::take(&mut *self.books()))
     }
@@ -156,6 +161,34 @@ impl Recipes {
             }
             let _goes_by_itself = lock.release().await;
         }
+        Ok(())
+    }
+
+    /// Three want one of two.
+    async fn permit(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(lease) = self.begin(|| clerk.lease(SECOND)).await else { return Ok(()) };
+        while self.goes_on().await {
+            let Ok(permit) = lease.permit("permits", 2).await else { continue };
+            let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
+            if line.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
+                return Err(format!("a third of two permits was given, with token {}", permit.token()));
+            }
+            sleep(PAUSE * 8).await;
+            let _goes_by_itself = permit.release().await;
+        }
+        Ok(())
+    }
+
+    /// Whatever has taken its key away, it comes back.
+    async fn register(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(here) = self.begin(|| clerk.register("here", "", SECOND)).await else { return Ok(()) };
+        while self.goes_on().await {
+            self.commit(clerk, Transaction::new().delete("here")).await?;
+            while !matches!(clerk.get("here").await, Ok(Some(_))) {
+                sleep(PAUSE * 4).await;
+            }
+        }
+        let _goes_by_itself = here.end().await;
         Ok(())
     }
 

@@ -92,6 +92,7 @@ pub const RARE: &[&str] = &[
     "a clerk left a server that was silent to all its calls",
     "a clerk left a silent server",
     "a clerk opened a session twice, for the answer was late",
+    "a client was sure of a second permit",
     "a client was sure of the lock",
     "a cluster was restored",
     "a cluster was upgraded",

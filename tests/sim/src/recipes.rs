@@ -253,7 +253,7 @@ impl World {
     }
 
     fn take_answer(&mut self, at: usize, open: Open, answer: Answer) {
-        let sure = self.sure_until(open.sent);
+        let (sure, permits) = (self.sure_until(open.sent), self.holders_max());
         let (Some(model), client) = (&self.model, &mut self.clients[at]) else { return };
         let own = &mut client.recipes;
         match (answer, open.asked) {
@@ -275,10 +275,11 @@ impl World {
             }
             (Answer::Got { index, found }, _) => assert_eq!(found.as_ref(), model.get(b"reg-0", index.0)),
             (Answer::Page { page, .. }, _) => {
-                own.standing = own.standing.take().and_then(|standing| match standing.place.turn(&page, 1) {
-                    Turn::Gone => None,
-                    turn => Some(Standing { holds: turn == Turn::Holds, ..standing }),
-                });
+                own.standing =
+                    own.standing.take().and_then(|standing| match standing.place.turn(&page, permits) {
+                        Turn::Gone => None,
+                        turn => Some(Standing { holds: turn == Turn::Holds, ..standing }),
+                    });
             }
             (Answer::Transacted { index, result }, Asked::Commit(asked)) => {
                 assert_eq!(model.entry(index.0).outcome, Some(Outcome::Transacted { at: index, result }));
@@ -306,7 +307,12 @@ impl World {
         sent + own * 1_000 / (fastest * 95 / 100)
     }
 
-    /// No key goes while its holder is sure of it, and whoever holds is the first in line: so never two.
+    /// How many may hold at once: in most worlds the line is a lock's.
+    fn holders_max(&self) -> u32 {
+        if self.setup.seed.is_multiple_of(5) { 2 } else { 1 }
+    }
+
+    /// No key goes while its holder is sure of it, and whoever holds is among the first in line: so never too many.
     fn check_holders(&mut self) {
         let Some(model) = &self.model else { return };
         let standings = self.clients.iter().filter_map(|client| client.recipes.standing.as_ref());
@@ -314,7 +320,11 @@ impl World {
             let key = &standing.place.key;
             assert!(model.get(key, model.index()).is_some(), "{standing:?} has gone at {:?}", self.now);
             if standing.holds {
-                assert_eq!(model.pairs(&line().keys(), model.index())[0].0, key, "two hold the lock");
+                let ahead = model.pairs(&line().keys(), model.index()).partition_point(|pair| pair.0 < key);
+                assert!(ahead < self.holders_max() as usize, "{standing:?} holds behind {ahead} others");
+                if ahead > 0 {
+                    self.trace.sometimes("a client was sure of a second permit");
+                }
                 self.trace.sometimes("a client was sure of the lock");
             }
         }
