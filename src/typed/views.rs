@@ -1,12 +1,15 @@
 //! A typed map within a transaction, and followed.
 
 use std::ops::RangeBounds;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
+use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{MapKey, Result, TypedMap, encode, found};
-use crate::{Attempt, Change, Error, Follower, Keys};
+use crate::{Attempt, Change, Error, Follower, Keys, Update};
 
 /// A [`TypedMap`] as one [`Attempt`] reads and writes it.
 #[derive(Debug)]
@@ -107,15 +110,27 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedFollower<K, V> {
 
     /// As [`Follower::changed`]. A pair that does not fit the types is an error of its own, and hides no other.
     pub async fn changed(&mut self) -> Result<Vec<Result<TypedChange<K, V>>>, Error> {
-        let changes = self.follower.changed().await?.changes;
+        self.follower.changed().await.map(|update| self.typed(update))
+    }
+
+    fn typed(&self, update: Update) -> Vec<Result<TypedChange<K, V>>> {
         let typed = |Change { key, now, .. }| {
             Ok(TypedChange { key: self.map.read_key(&key)?, now: found(&key, now.as_ref())? })
         };
-        Ok(changes.into_iter().map(typed).collect())
+        update.changes.into_iter().map(typed).collect()
     }
 
     /// The copy in bytes, which knows its [`age`](Follower::age) and what it has [`reached`](Follower::reached).
     pub fn bytes(&self) -> &Follower {
         &self.follower
+    }
+}
+
+/// What [`TypedFollower::changed`] returns. Ends behind its first error.
+impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedFollower<K, V> {
+    type Item = Result<Vec<Result<TypedChange<K, V>>>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        Pin::new(&mut self.follower).poll_next(context).map_ok(|update| self.typed(update))
     }
 }

@@ -1,5 +1,6 @@
 //! Maps with types.
 
+use futures_core::Stream;
 use raftmap::TypedError;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,10 @@ async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
     assert_eq!(keys(readings.range(0..=256, 1).await.unwrap()), [3]);
     assert_eq!(soon(follower.changed()).await.unwrap().len(), 3);
     assert_eq!(keys(follower.range(..=3).unwrap()), [-1, 3]);
+    readings.delete(&256).await.unwrap();
+    let next = std::future::poll_fn(|context| std::pin::Pin::new(&mut follower).poll_next(context));
+    let gone = soon(next).await.unwrap().unwrap().remove(0).unwrap();
+    assert_eq!((gone.key, gone.now), (256, None));
 
     assert!(matches!(readings.put(&3, &Reading { degrees: f64::NAN }).await, Err(TypedError::Value { .. })));
     assert_eq!(readings.get(&3).await.unwrap(), Some(Reading { degrees: 0.1 }));
