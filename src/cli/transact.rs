@@ -24,6 +24,7 @@ FILE has a condition or a step on each line. All steps are done, or none; and on
   {\"do\":\"insert\",\"key\":\"log/\",\"value\":\"…\"}     under a new key that begins so, behind earlier ones
   {\"do\":\"delete\",\"key\":\"draft/1\"}
   {\"do\":\"clear\",\"key\":\"tmp/\"}                  all keys that begin so, 1,024 at most
+  {\"do\":\"touch\",\"key\":\"cart\",\"for_ms\":5000}    the key goes by itself then; `put`, `add` and `insert` take it too
 
 Bytes that are no text stand as base64 in `key_base64` and `value_base64`. With --json: done, version and
 number (what the last `add` made, or how many keys the last `clear` removed), or done, line and current.
@@ -99,16 +100,21 @@ fn is_condition(line: &Line) -> bool {
     matches!(line.part, Part::At(_) | Part::Present | Part::Holds(_))
 }
 
-fn with(transaction: Transaction, Line { key, part, .. }: Line) -> Transaction {
-    match part {
-        Part::At(version) => transaction.when(Condition::at(key, version)),
-        Part::Present => transaction.when(Condition::present(key)),
-        Part::Holds(value) => transaction.when(Condition::holds(key, value)),
-        Part::Put(value) => transaction.put(key, value),
-        Part::Append(value) => transaction.append(key, value),
-        Part::Delete => transaction.delete(key),
-        Part::Add(by) => transaction.add(key, by),
-        Part::Insert(value) => transaction.insert(key, value),
-        Part::Clear => transaction.clear(Keys::prefix(key)),
+fn with(transaction: Transaction, Line { key, part, life, .. }: Line) -> Transaction {
+    match (part, life) {
+        (Part::At(version), _) => transaction.when(Condition::at(key, version)),
+        (Part::Present, _) => transaction.when(Condition::present(key)),
+        (Part::Holds(value), _) => transaction.when(Condition::holds(key, value)),
+        (Part::Put(value), Some(life)) => transaction.put_for(key, value, life),
+        (Part::Put(value), None) => transaction.put(key, value),
+        (Part::Append(value), _) => transaction.append(key, value),
+        (Part::Delete, _) => transaction.delete(key),
+        (Part::Add(by), Some(life)) => transaction.add_for(key, by, life),
+        (Part::Add(by), None) => transaction.add(key, by),
+        (Part::Insert(value), Some(life)) => transaction.insert_for(key, value, life),
+        (Part::Insert(value), None) => transaction.insert(key, value),
+        (Part::Touch, Some(life)) => transaction.touch(key, life),
+        (Part::Touch, None) => transaction.keep(key),
+        (Part::Clear, _) => transaction.clear(Keys::prefix(key)),
     }
 }

@@ -1,6 +1,8 @@
 //! The conditions and steps of a transaction, one a line.
 
 use std::io::BufRead;
+use std::num::NonZeroU64;
+use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -30,6 +32,8 @@ pub enum Part {
     Insert(Vec<u8>),
     /// Remove all keys that begin with this one.
     Clear,
+    /// Give the key another life.
+    Touch,
 }
 
 /// A line of a transaction.
@@ -41,6 +45,8 @@ pub struct Line {
     pub key: Vec<u8>,
     /// What is asked of that.
     pub part: Part,
+    /// After which time the key goes by itself.
+    pub life: Option<Duration>,
 }
 
 /// A line, as it is spelled.
@@ -56,6 +62,7 @@ struct Raw {
     value_base64: Option<String>,
     version: Option<u64>,
     by: Option<i64>,
+    for_ms: Option<NonZeroU64>,
 }
 
 impl Raw {
@@ -75,9 +82,10 @@ impl Raw {
             (None, Some("add")) => Part::Add(self.by.ok_or("has no `by`")?),
             (None, Some("insert")) => Part::Insert(value()?),
             (None, Some("clear")) => Part::Clear,
+            (None, Some("touch")) => self.for_ms.map(|_| Part::Touch).ok_or("has no `for_ms`")?,
             (None, Some(other)) => {
                 return Err(format!(
-                    "`do` is `{other}`, it can be put, append, delete, add, insert or clear"
+                    "`do` is `{other}`, it can be put, append, delete, add, insert, clear or touch"
                 ));
             }
             (None, None) | (Some(_), Some(_)) => {
@@ -87,11 +95,13 @@ impl Raw {
         // What is written and not meant would be overlooked.
         let takes_value = matches!(part, Part::Holds(_) | Part::Put(_) | Part::Append(_) | Part::Insert(_));
         let has_value = self.value.is_some() || self.value_base64.is_some();
+        let takes_life = matches!(part, Part::Put(_) | Part::Add(_) | Part::Insert(_) | Part::Touch);
         let takes_version = self.when.as_deref() == Some("at");
         for (name, has, takes) in [
             ("value", has_value, takes_value),
             ("version", self.version.is_some(), takes_version),
             ("by", self.by.is_some(), matches!(part, Part::Add(_))),
+            ("for_ms", self.for_ms.is_some(), takes_life),
         ] {
             if has && !takes {
                 return Err(format!("has a `{name}`, which means nothing here"));
@@ -137,7 +147,7 @@ fn read_line(line: usize, text: &[u8]) -> Result<Line, String> {
     if key.is_empty() && !matches!(part, Part::Insert(_) | Part::Clear) {
         return Err("has an empty key".into());
     }
-    Ok(Line { line, key, part })
+    Ok(Line { line, key, part, life: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
 }
 
 #[cfg(test)]
@@ -148,7 +158,7 @@ mod tests {
     fn each_part_has_its_words() {
         let check = |text: &str, part: Part| {
             let lines = read(text.as_bytes(), 9).unwrap();
-            assert_eq!(lines, [Line { line: 1, key: b"k".to_vec(), part }], "{text}");
+            assert_eq!(lines, [Line { line: 1, key: b"k".to_vec(), part, life: None }], "{text}");
         };
         check(r#"{"when":"at","key":"k","version":7}"#, Part::At(7));
         check(r#"{"when":"absent","key":"k"}"#, Part::At(0));
@@ -182,6 +192,9 @@ mod tests {
         check(r#"{"do":"delete","key":"k","value":"v"}"#, "has a `value`");
         check(r#"{"do":"put","key":"k","value":"v","version":7}"#, "has a `version`");
         check(r#"{"do":"put","key":"k","value":"v","vertion":7}"#, "unknown field");
+        check(r#"{"do":"touch","key":"k"}"#, "has no `for_ms`");
+        check(r#"{"do":"touch","key":"k","for_ms":0}"#, "nonzero");
+        check(r#"{"do":"delete","key":"k","for_ms":5}"#, "has a `for_ms`");
         let three = "{\"do\":\"clear\",\"key\":\"\"}\n".repeat(3);
         assert!(read(three.as_bytes(), 2).unwrap_err().to_string().starts_with("line 3: is one too many"));
     }

@@ -1,10 +1,10 @@
 //! Numbers that are added to, and several keys at once.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::cluster::{Cluster, Ended, raftmap};
+use super::cluster::{Cluster, Ended, PATIENCE, raftmap};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn several_keys_are_changed_together_or_not_at_all() {
@@ -43,6 +43,17 @@ async fn several_keys_are_changed_together_or_not_at_all() {
     std::fs::write(&file, "{\"do\":\"delete\"}").unwrap();
     let mistaken = cluster.call(&["transact", path]).code(2);
     assert!(mistaken.stderr.contains("order.jsonl: line 1: has no `key`"), "{mistaken:?}");
+
+    let brief = r#"{"do":"put","key":"order/2","value":"","for_ms":1}
+        {"do":"add","key":"order/3","by":1,"for_ms":1}
+        {"do":"insert","key":"order/","value":"","for_ms":1}
+        {"do":"touch","key":"order/1","for_ms":1}"#;
+    std::fs::write(&file, brief).unwrap();
+    cluster.call(&["transact", path]).code(0);
+    let begun = Instant::now();
+    while !cluster.clerk().scan(raftmap::Scan::prefix("order/")).await.unwrap().pairs.is_empty() {
+        assert!(begun.elapsed() < PATIENCE, "a key outlives its time");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
