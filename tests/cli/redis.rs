@@ -149,7 +149,7 @@ fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
         "SCAN 7",
         "SUBSCRIBE news",
         "SETRANGE c 9999999 x",
-        "CLIENT MAINT_NOTIFICATIONS on",
+        "CLIENT MAINT_NOTIFICATIONS on", // go-redis#3536, redis-py#3852: an error, and the connection stays
     ] {
         client.check(refused, "-ERR ");
     }

@@ -118,7 +118,7 @@ async fn a_lock_is_renewed_until_its_key_is_gone_and_permits_are_counted() {
 }
 
 /// A majority is gone for longer than the lease: the holder cannot know, and says so in time. Nobody else gets the lock
-/// meanwhile, and nothing has ended when the others are back.
+/// meanwhile, and nothing has ended when the others are back. etcd#5571: a holder that waits to be told.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_ends_no_life_and_a_holder_does_not_rely_on_it() {
     let dir = tempfile::tempdir().unwrap();

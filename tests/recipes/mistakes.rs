@@ -123,3 +123,19 @@ async fn a_lease_gives_back_all_that_it_has() {
     assert_eq!(cluster.clerk().len().await.unwrap(), 0);
     soon(locks[0].lost()).await;
 }
+
+/// kubernetes#64539: a renewal for each key.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_renews_its_keys_together() {
+    let cluster = Cluster::of(1).await;
+    let (map, ttl) = (cluster.clerk(), Duration::from_secs(4));
+    let (lease, mut held) = (map.lease(ttl).await.unwrap(), Vec::new());
+    for name in 0..40 {
+        held.push(lease.lock(name.to_string()).await.unwrap());
+    }
+    let before = map.put("clock", "").await.unwrap();
+    tokio::time::sleep(ttl).await;
+    let entries = map.put("clock", "").await.unwrap() - before;
+    assert!(entries < 40, "{entries} entries");
+    assert_eq!(map.len().await.unwrap(), 41);
+}

@@ -126,7 +126,8 @@ fn a_transaction_that_arrives_twice_counts_once_also_after_a_restore() {
     assert_eq!(restored.value("n"), Some(b"1".to_vec()));
 }
 
-/// Members of 0.1.0 read version 1 alone, and get nothing else before the first transaction.
+/// Members of 0.1.0 read version 1 alone, and get nothing else before the first transaction. An entry
+/// switches, not a member's version: logcabin#125, rabbitmq/ra#60, databend#19794.
 #[test]
 fn the_content_has_its_second_version_from_the_first_transaction_on() {
     let mut log = Log::new(SMALL);
@@ -320,6 +321,7 @@ fn a_snapshot_keeps_lives_and_none_without_its_key() {
     }
 }
 
+/// etcd#9360: what expires together holds up all other writes.
 #[test]
 fn many_lives_that_end_at_once_end_in_several_entries() {
     let mut log = Log::new(Limits::default());
