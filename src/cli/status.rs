@@ -40,6 +40,14 @@ struct Row {
     members: Members,
 }
 
+impl Row {
+    /// Bytes that have come of a snapshot that is on its way, and its length.
+    fn filled(&self) -> Option<(u64, u64)> {
+        let count = |name| self.counters.get(name).copied();
+        count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|of| *of > 0))
+    }
+}
+
 /// Asks all servers at once and prints what they say.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     // Without a usable identity nobody is asked, and no server is to blame.
@@ -121,7 +129,7 @@ fn table(rows: &[Row]) -> String {
     let rows: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
-            Ok(node) => cells(row.address, node, leader, members),
+            Ok(node) => cells(row, node, leader, members),
             Err(_) => vec!["?".into(), row.address.to_string(), "unreachable".into()],
         })
         .collect();
@@ -135,18 +143,18 @@ fn table(rows: &[Row]) -> String {
     lines.join("\n")
 }
 
-fn cells(
-    address: SocketAddr,
-    node: &NodeStatus,
-    leader: Option<&NodeStatus>,
-    members: &Members,
-) -> Vec<String> {
-    let seat = seat(node, members).filter(|seat| *seat != "voter");
+fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
+    let seat = seat(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
-    let role = [Some(&*node.role), seat, full].into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let filled = row.filled().map(|(here, of)| format!("{} of {}", size::show(here), size::show(of)));
+    let role = [Some(&*node.role), seat, filled.as_deref(), full]
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(", ");
     vec![
         node.id.to_string(),
-        address.to_string(),
+        row.address.to_string(),
         role,
         node.term.to_string(),
         node.last.to_string(),
@@ -162,7 +170,11 @@ fn cells(
 }
 
 /// What a node is there for; `out`: it is no member. `None`: nobody can tell.
-fn seat(node: &NodeStatus, members: &Members) -> Option<&'static str> {
+fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static str> {
+    // Whatever seat its id has is another disk's, or of no use yet.
+    if row.members.level > 0 && row.members.members.is_empty() {
+        return Some(if row.filled().is_some() { "filling" } else { "waiting" });
+    }
     (!members.members.is_empty()).then(|| members.get(node.id.0).map_or("out", role))
 }
 
@@ -187,10 +199,18 @@ fn object(rows: &[Row]) -> Value {
 }
 
 fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
-    let disk = members.get(node.id.0).and_then(|member| member.disk);
+    let own = Some(&row.members).filter(|own| !own.members.is_empty());
+    let disk = own.and(members.get(node.id.0)).and_then(|member| member.disk);
+    let (filled_bytes, fill_bytes) = row.filled().unzip();
     json!({
-        "seat": seat(node, members),
+        "seat": seat(row, node, members),
         "disk": disk.map(|disk| disk.to_string()),
+        "boot": row.counters.get("node_boot"),
+        "speaks": row.counters.get("node_speaks"),
+        "level": own.map(|own| own.level),
+        "era": own.map(|own| own.era),
+        "filled_bytes": filled_bytes,
+        "fill_bytes": fill_bytes,
         "address": row.address,
         "reachable": true,
         "id": node.id.0,
@@ -275,6 +295,17 @@ mod tests {
             "{table}"
         );
         assert!(lines[3].starts_with("?   127.0.0.1:7003  unreachable"), "{table}");
+    }
+
+    #[test]
+    fn a_node_that_is_being_filled_shows_how_far() {
+        let mut rows = rows();
+        rows[1].members.level = 1;
+        rows[1]
+            .counters
+            .extend([("node_filled_bytes_now".into(), 1 << 20), ("node_fill_bytes_now".into(), 4 << 20)]);
+        assert!(table(&rows).contains("filling, 1MiB of 4MiB"), "{}", table(&rows));
+        assert_eq!(object(&rows)["nodes"][1]["fill_bytes"], 4 << 20);
     }
 
     #[test]

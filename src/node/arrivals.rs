@@ -27,11 +27,22 @@ pub struct Arrivals<F: Fs> {
     guard: Option<DirGuard<F>>,
     /// A snapshot whose transfer broke off: another one of the same digest goes on where it stopped.
     broken_off: Arc<Mutex<Option<Receiver<F>>>>,
-    progress: Arc<Mutex<Option<Progress>>>,
+    progress: Gauge,
+}
+
+/// Shows others how far a snapshot is.
+#[derive(Clone, Debug, Default)]
+pub struct Gauge(Arc<Mutex<Option<Progress>>>);
+
+impl Gauge {
+    /// Of the snapshot that is coming in, if there is one.
+    pub fn read(&self) -> Option<Progress> {
+        *lock(&self.0)
+    }
 }
 
 /// How much of a snapshot is here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Bytes that have come.
     pub here: u64,
@@ -90,7 +101,7 @@ impl<F: Fs> Clone for Arrivals<F> {
 impl<F: Fs> Arrivals<F> {
     /// Into this directory, of this cluster.
     pub fn new(fs: F, dir: PathBuf, cluster: ClusterId) -> Self {
-        Self { fs, dir, cluster, guard: None, broken_off: Arc::default(), progress: Arc::default() }
+        Self { fs, dir, cluster, guard: None, broken_off: Arc::default(), progress: Gauge::default() }
     }
 
     /// Publishes only in the directory that `guard` holds.
@@ -98,9 +109,9 @@ impl<F: Fs> Arrivals<F> {
         Self { guard: Some(guard), ..self }
     }
 
-    /// Of the snapshot that is coming in, if there is one.
-    pub fn progress(&self) -> Option<Progress> {
-        *lock(&self.progress)
+    /// Of each snapshot that comes in here.
+    pub fn progress(&self) -> Gauge {
+        self.progress.clone()
     }
 
     /// Takes an announced snapshot of `length` bytes up, where its last transfer broke off or anew.
@@ -177,7 +188,8 @@ impl<F: Fs> Arriving<F> {
             let Some(content) = receiver.read_back()? else { break };
             building.feed(content);
         }
-        *lock(&self.arrivals.progress) = Some(Progress { here: receiver.offset(), of: receiver.id().length });
+        *lock(&self.arrivals.progress.0) =
+            Some(Progress { here: receiver.offset(), of: receiver.id().length });
         self.work = Some((receiver, building));
         Ok(())
     }
@@ -210,7 +222,7 @@ impl<F: Fs> Arriving<F> {
 
 impl<F: Fs> Drop for Arriving<F> {
     fn drop(&mut self) {
-        *lock(&self.arrivals.progress) = None;
+        *lock(&self.arrivals.progress.0) = None;
         let Some((receiver, _)) = self.work.take() else { return };
         let left = receiver.id().length.saturating_sub(receiver.offset());
         // On a full disk its bytes are in the way of the log.

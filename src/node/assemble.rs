@@ -31,7 +31,6 @@ use super::{Node, driver, join, log_threads, repair, serve};
 use crate::clerk::Clerk;
 use crate::clerk::link::Connector;
 use crate::clerk::servers::ServerAddress;
-
 use crate::wire::client::ServerHello;
 use crate::wire::hello::PROTOCOL;
 
@@ -79,7 +78,7 @@ fn assemble<F: Fs>(
     let clerk = own_clerk(&options, endpoint, &clients);
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
-    let coming = arrivals.clone();
+    let progress = arrivals.progress();
     let joining = Joining {
         joiner: join::joiner(&options, hello.disk),
         is_new: !replica.raft().has_begun() && options.founders().is_none(),
@@ -87,10 +86,11 @@ fn assemble<F: Fs>(
         here: clients.clone(),
         clerk: clerk.clone(),
         shared: shared.clone(),
-        progress: Box::new(move || coming.progress()),
+        progress: progress.clone(),
         settled: repair::settled(&fs, &options),
     };
-    let input = PeerInput { shared: shared.clone(), hello, others, arrivals, guard: guard.clone() };
+    let input =
+        PeerInput { shared: shared.clone(), hello: hello.clone(), others, arrivals, guard: guard.clone() };
     let forgets = repair::forgets(&fs, &options);
 
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
@@ -117,6 +117,8 @@ fn assemble<F: Fs>(
         soft: soft_sender,
         told,
         started: Instant::now(),
+        hello,
+        progress,
         forgets,
     };
     let replica = start_replica(replica, host, runtime.handle());

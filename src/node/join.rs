@@ -13,13 +13,14 @@ use std::time::{Duration, Instant};
 use raftmap_storage::types::{DiskId, NodeId};
 use tokio::sync::watch;
 
-use super::arrivals::Progress;
+use super::arrivals::{Gauge, Progress};
 use super::fault::Fault;
 use super::local::LocalClients;
 use super::options::NodeOptions;
 use super::shared::Shared;
 use crate::clerk::Clerk;
 use crate::raft::Seat;
+use crate::raft::roster::GONE;
 use crate::wire::client::{Answer, Ask};
 use crate::wire::hello::DiskMark;
 use crate::wire::members::{Joiner, MemberRole, Members, Seeks, Wish, WishError};
@@ -52,7 +53,7 @@ pub(super) struct Joining {
     pub(super) clerk: Clerk,
     pub(super) shared: Arc<Shared>,
     /// How much of a snapshot has come.
-    pub(super) progress: Box<dyn Fn() -> Option<Progress> + Send + Sync>,
+    pub(super) progress: Gauge,
     /// What is left to do once this node is what it asked to be.
     pub(super) settled: Box<dyn Fn() + Send + Sync>,
 }
@@ -215,7 +216,7 @@ impl Joining {
     }
 
     fn tell_progress(&self, story: &mut Story) {
-        if let Some(Progress { here, of }) = (self.progress)() {
+        if let Some(Progress { here, of }) = self.progress.read() {
             let (here, of) = (here >> 20, of.div_ceil(1 << 20));
             story.tell(Topic::Fills, format!("node {} is being filled: {here} of {of} MiB", self.id()));
         }
@@ -233,7 +234,7 @@ impl Joining {
 /// What a node with a new disk finds in a cluster that exists.
 fn whose_place(members: &Members, id: u64) -> String {
     let before = members.get(id).and_then(|member| Some((member.disk?, member.heard_ms)));
-    match before {
+    match before.filter(|(disk, _)| *disk != GONE) {
         Some((disk, heard_ms)) => {
             let silent = heard_ms.map_or_else(String::new, |ms| format!(", silent for {} s", ms / 1_000));
             format!(
@@ -278,6 +279,7 @@ mod tests {
         let disk = Some(DiskId([0xd3; 16]));
         check(disk, Some(41_234), "it takes the place of disk d3d3d3d3, silent for 41 s");
         check(disk, None, "it takes the place of disk d3d3d3d3");
+        check(Some(GONE), None, "joins a cluster that exists");
         check(None, None, "joins a cluster that exists");
         assert_eq!(whose_place(&Members::default(), 3), "joins a cluster that exists");
     }

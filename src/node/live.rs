@@ -9,16 +9,17 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
 use tokio::sync::watch;
 
+use super::arrivals::{Gauge, Progress};
 use super::jobs::JobSender;
 use super::links::PeerOutput;
 use super::log_threads::WriterHandle;
 use super::replica::{ClientId, Host, Job};
 use super::revocation;
 use super::shared::Shared;
-
 use crate::raft::roster::{Address, Roster};
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
+use crate::wire::hello::Hello;
 
 /// What the replica acts through in a running node.
 pub(super) struct LiveHost<F: Fs> {
@@ -30,6 +31,10 @@ pub(super) struct LiveHost<F: Fs> {
     /// Where this node was told that members are.
     pub(super) told: BTreeMap<NodeId, Address>,
     pub(super) started: Instant,
+    /// What this start says of itself.
+    pub(super) hello: Hello,
+    /// How much of a snapshot has come.
+    pub(super) progress: Gauge,
     /// Notes that the directory lacks something.
     pub(super) forgets: Box<dyn Fn(&str) + Send>,
 }
@@ -95,6 +100,13 @@ impl<F: Fs> Host for LiveHost<F> {
     fn counters(&self) -> Vec<(&'static str, u64)> {
         let mut counters = self.peers.peers.counters();
         counters.extend(self.shared.inbox.counters());
+        let Progress { here, of } = self.progress.read().unwrap_or_default();
+        counters.extend([
+            ("node_boot", self.hello.boot),
+            ("node_speaks", self.hello.protocol_max.into()),
+            ("node_filled_bytes_now", here),
+            ("node_fill_bytes_now", of),
+        ]);
         counters
     }
 }

@@ -8,8 +8,8 @@ use crate::types::{ClusterId, Index, NodeId, Position};
 
 /// What to do with a damaged directory. Emptying it would let a voter vote twice in a term it already voted
 /// in.
-pub const ADVICE: &str = "keep the directory as it is and do not empty it (an emptied voter may vote twice): \
-                          restore a sound copy made after it last stopped, or leave this member off";
+pub const ADVICE: &str = "keep the directory as it is and do not empty it: started beside a majority of the others, \
+                          this member is filled anew; where there is none, see raftmap restore --help";
 
 /// Bytes that were durable once and are not what was written, and where they are.
 #[derive(Clone, Debug, PartialEq, Eq)]

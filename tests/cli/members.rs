@@ -275,3 +275,23 @@ async fn a_founder_stops_beside_a_second_log_that_was_begun_while_it_was_away() 
     cluster.spawn(1);
     assert_eq!(ended(&mut cluster, 1).await.code(), Some(5), "{}", cluster.logs());
 }
+
+/// Its old disk still has the seat, and no majority is there to change that.
+#[tokio::test(flavor = "multi_thread")]
+async fn status_does_not_call_an_emptied_member_a_voter() {
+    let mut cluster = Cluster::prepare(2, &[]);
+    cluster.spawn_all().await;
+    cluster.clerk().add("at level 2", 1).await.unwrap();
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.node_dir(2)).unwrap();
+    cluster.spawn(2);
+    let begun = Instant::now();
+    while cluster.status(2).await.is_none() {
+        assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
+    }
+    let status = operate(&cluster, &["status", "--json"]).code(0).json();
+    let shown = |at: usize| {
+        ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
+    };
+    assert_eq!([shown(0), shown(1)], [r#""voter" 2 2 1"#, r#""waiting" null 2 1"#]);
+}
