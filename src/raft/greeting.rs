@@ -93,8 +93,10 @@ impl Raft {
     /// A member has said hello from this disk, connected at `address`, and speaks protocols up to `speaks`.
     /// Before all voters speak another level than the first, no roster names disks.
     pub fn met(&mut self, seat: Seat, speaks: u16, address: SocketAddr) {
+        self.remember_followers();
         let core = &mut self.core;
         core.met(seat, speaks, address);
+        core.greetings.others.connected(seat);
         if core.config.speaks >= LEVEL
             && core.has_begun()
             && core.met.contains_key(&seat.id)

@@ -96,8 +96,8 @@ pub(super) struct Memories(BTreeMap<NodeId, Memory>);
 #[derive(Debug)]
 struct Memory {
     disk: DiskId,
-    /// The start that called last.
-    calls: Start,
+    /// The start that has called on the newest connection.
+    calls: Option<Start>,
     /// The latest one of which more was heard, and the one before it.
     took_part: Option<Start>,
     before: Option<Start>,
@@ -112,7 +112,7 @@ impl Memories {
         }
         let new = || Memory {
             disk: from.disk,
-            calls: start,
+            calls: None,
             took_part: None,
             before: None,
             known: Known::default(),
@@ -121,7 +121,15 @@ impl Memories {
         if met.disk != from.disk {
             *met = new();
         }
-        met.calls = start;
+        met.calls = Some(start);
+    }
+
+    /// A disk is connected anew, perhaps from another process. Its answers may outrun its call, and must not pass for
+    /// those of a copy that has called before.
+    pub(super) fn connected(&mut self, seat: Seat) {
+        if let Some(met) = self.0.get_mut(&seat.id).filter(|met| met.disk == seat.disk) {
+            met.calls = None;
+        }
     }
 
     /// Whether this disk has called.
@@ -141,9 +149,10 @@ impl Memories {
 
     fn note(&mut self, from: Seat, news: Known) {
         let Some(met) = self.0.get_mut(&from.id).filter(|met| met.disk == from.disk) else { return };
-        if met.took_part != Some(met.calls) && met.took_part.is_none_or(|last| last.count <= met.calls.count)
+        if let Some(calls) = met.calls
+            && met.took_part.is_none_or(|last| last != calls && last.count <= calls.count)
         {
-            met.before = met.took_part.replace(met.calls);
+            met.before = met.took_part.replace(calls);
         }
         let known = &mut met.known;
         known.term = known.term.max(news.term);
@@ -177,6 +186,20 @@ mod tests {
     #[track_caller]
     fn check(known: Known, shown: Shown, expected: Option<Loss>) {
         assert_eq!(known.missing(NodeId(1), shown), expected, "{known:?} {shown:?}");
+    }
+
+    #[test]
+    fn an_answer_that_outruns_its_call_does_not_speak_for_a_copy() {
+        let seat = Seat { id: NodeId(2), disk: DiskId([2; 16]) };
+        let (original, copy) = (Start { count: 1, mark: 7 }, Start { count: 2, mark: 8 });
+        let mut others = Memories::default();
+        others.called(seat, copy, |_| true);
+        others.connected(seat);
+        others.followed(seat, Term(3), Index(9));
+        assert_eq!(
+            others.of(seat, original),
+            Some(Known { term: Term(3), held: Index(9), ..Known::default() })
+        );
     }
 
     #[test]
