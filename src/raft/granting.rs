@@ -132,13 +132,28 @@ impl Leader {
             return self.with_disks(core, &lost).map(Some);
         }
         match roster.disk_of(seat.id) {
-            Some(disk) if disk == seat.disk => Ok(differing(roster, |next| next.keep_up(joiner))),
+            Some(disk) if disk == seat.disk => {
+                let joiner = Joiner { seeks: self.still_seeks(core, joiner), ..joiner.clone() };
+                Ok(differing(roster, |next| next.keep_up(&joiner)))
+            }
             Some(_) if joiner.origin.is_none() => {
                 self.is_free(core, seat.id)?;
                 Ok(differing(roster, |next| next.remove(seat.id)))
             }
             // With a log it had the seat before the disk that has it now.
             Some(_) | None => with_newcomer(roster, joiner).map(Some),
+        }
+    }
+
+    /// A node that joins repeats whom it replaces, also once that one has left and another disk has its id. So it
+    /// may name somebody anew only where that one is silent.
+    fn still_seeks(&self, core: &Core, joiner: &Joiner) -> Seeks {
+        let lives = |other| other == core.id() || !self.is_silent(core, other);
+        match core.roster().members.get(&joiner.seat.id).map(|member| member.role) {
+            Some(Role::Joining { instead_of }) if joiner.seeks.instead_of().is_some_and(lives) => {
+                Seeks::Vote { instead_of }
+            }
+            Some(_) | None => joiner.seeks,
         }
     }
 
@@ -328,12 +343,8 @@ impl Roster {
     /// Writes what a member says of itself: where it is, and what it wants to be. A vote stays.
     fn keep_up(&mut self, joiner: &Joiner) {
         let id = joiner.seat.id;
-        // Whoever joins under that id has come after the one that was meant.
-        let is_in = |member: &Member| !matches!(member.role, Role::Joining { .. });
-        let other = joiner
-            .seeks
-            .instead_of()
-            .filter(|other| *other != id && self.members.get(other).is_some_and(is_in));
+        let other =
+            joiner.seeks.instead_of().filter(|other| *other != id && self.members.contains_key(other));
         let Some(member) = self.members.get_mut(&id) else { return };
         member.address = Some(joiner.address.clone());
         member.role = match (member.role, joiner.seeks) {

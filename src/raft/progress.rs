@@ -457,7 +457,7 @@ impl Progress {
     }
 
     /// Whether a failed transfer has rested for `ticks`, twice as long after each further one, and the
-    /// follower has shown life since: each try reads the whole file.
+    /// follower has shown life since: each try may send the whole file.
     pub(super) fn wants_snapshot_again(&self, now: u64, ticks: u32) -> bool {
         match self.sending {
             Sending::Snapshot(Transfer::Failed { at }) => {
