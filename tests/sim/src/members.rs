@@ -296,7 +296,8 @@ impl World {
         let seated = || self.machines().map(|at| self.nodes[at].seat()).filter(|seat| roster.names(*seat));
         // One that has come in, and was emptied since, is all that is left of its id.
         let is_taken = |own: Seat| !roster.names(own) && seated().any(|seat| seat.id == own.id);
-        let waits = |at: &usize| self.nodes[*at].is_double && is_taken(self.nodes[*at].seat());
+        let may_wait = |node: &Node| node.is_double || node.shadow.durable.last() == Index(0);
+        let waits = |at: &usize| may_wait(&self.nodes[*at]) && is_taken(self.nodes[*at].seat());
         for at in self.machines().filter(waits).collect::<Vec<_>>() {
             self.retire(at);
         }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use raftmap::raft::roster::Roster;
 use raftmap::raft::{Body, RoleKind};
-use raftmap::storage::model::ModelFs;
+use raftmap::storage::fs::Fs;
+use raftmap::storage::model::{Cut, ModelFs};
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{clear_aside, forgot, set_aside};
 
@@ -222,6 +223,11 @@ impl World {
         self.heal_disk(at);
         let (node, disk) = (&self.nodes[at], self.nodes[at].disk.kill());
         assert!(node.open_on(&disk).is_err(), "node {} starts, and is damaged", node.id());
+        // An unlink that a failed sync has dropped comes undone at a power cut. That is new damage, at a time when the
+        // cluster may have no failure to spare.
+        disk.sync_dir(node.dir()).expect("the disk is well");
+        let unseen = disk.cut(Cut::LoseAll).files().into_iter().filter(|path| !disk.files().contains(path));
+        unseen.for_each(|path| disk.delete(&path));
         set_aside(&disk, node.dir()).and_then(|()| clear_aside(&disk, node.dir())).expect("the disk is well");
         self.empty(at);
         self.nodes[at].disk = disk;
