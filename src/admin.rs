@@ -108,7 +108,13 @@ impl Conversation {
         let answer = tokio::time::timeout(self.timeout, self.answers.recv()).await;
         let answer = answer.map_err(|_| Error::NoAnswer { deadline: self.timeout })?;
         let response = answer.ok_or_else(|| unreachable("it hung up".into()))?;
-        response.map_err(|error| Error::Protocol(error.to_string()))?.body.map_err(Error::from)
+        match response.map_err(|error| Error::Protocol(error.to_string()))? {
+            // The id of what a server cannot read.
+            Response { id: 0, .. } => {
+                Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)))
+            }
+            response => response.body.map_err(Error::from),
+        }
     }
 }
 

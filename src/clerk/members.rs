@@ -38,7 +38,8 @@ pub enum MemberError {
     LastVoter,
     /// Some members run a version that cannot do this. Upgrade them.
     #[error(
-        "nothing was changed: nodes {ids:?} run a version that cannot do this, or are told to speak protocol 1: upgrade them first"
+        "nothing was changed: too old for a change of members: upgrade node {} first, or take --speak 1 away",
+        ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
     )]
     Older {
         /// Their ids.
@@ -86,7 +87,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). A member of version 0.1.0 that leads cannot tell: [`Error::NoAnswer`].
+    /// As [`get`](Self::get). A member of version 0.1.0 that leads cannot tell: [`Error::Unsupported`].
     pub async fn members(&self) -> Result<Members> {
         let end = Instant::now() + self.deadline;
         loop {
@@ -195,6 +196,8 @@ impl Clerk {
                     unfinished = Some(error);
                     tokio::time::sleep(PAUSE).await;
                 }
+                // A member of 0.1.0 cannot even say who leads.
+                Ok(Some(WishError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
                 Ok(Some(error)) => return Err(error.into()),
                 // That it is under way says more than that the time is over.
                 Err(error) => return Err(unfinished.map_or_else(|| error.into(), MemberError::from)),

@@ -183,6 +183,7 @@ impl Joining {
         let (id, dir) = (self.id(), self.dir.display());
         let over = match &error {
             WishError::NotLeader { .. } => return,
+            WishError::Older { ids } if ids.is_empty() => return,
             WishError::UnderWay { waits_for } => {
                 return story
                     .tell(Topic::Waits, format!("node {id} is not let in yet: waiting for {waits_for}"));

@@ -39,7 +39,8 @@ impl Machine {
     /// Of what this server was asked, it can have misread nothing but what 0.1.0 does not know.
     fn not_understood(&mut self, server: ServerId) {
         let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
-        let new = self.calls.iter().filter(|(_, call)| call.is_new() && is_there(call));
+        let is_new = |call: &Call| call.is_new() || matches!(call.what, What::About(_));
+        let new = self.calls.iter().filter(|(_, call)| is_new(call) && is_there(call));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let (Some(call), older) = (self.calls.get_mut(id), WishError::Older { ids: Vec::new() }) else {
                 continue;

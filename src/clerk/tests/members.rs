@@ -90,3 +90,12 @@ fn a_member_on_its_way_out_is_not_learned() {
     learn(&mut machine, 1_000, A, Ok(Answer::Members(Box::new(of_one))));
     assert_eq!(machine.address(B), None);
 }
+
+#[test]
+fn whoever_asks_an_older_server_about_members_hears_so_at_once() {
+    let mut machine = keeping_up(vec![remote(1)]);
+    machine.ask(ms(1), ms(900), Ask::Members);
+    sent(&mut machine, A);
+    respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
+    assert!(matches!(machine.outputs().as_slice(), [Output::Finish(_, Ending::NotDone(Refusal::Wish(_)))]));
+}
