@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::{RwLock, oneshot};
 
 use super::leasing::{Line, Place, sure_until};
 use super::{Clerk, Reads, awake};
@@ -45,6 +46,8 @@ pub(super) struct Keeper {
     pub(super) ttl: Duration,
     runtime: Handle,
     kept: Mutex<BTreeMap<Place, Arc<Sure>>>,
+    /// Shared by inserts on their way: whoever has it alone has seen them end.
+    inserting: Arc<RwLock<()>>,
 }
 
 /// Until when a key is surely there, in milliseconds of [`awake::now`]; 0: it is gone.
@@ -70,7 +73,8 @@ impl Clerk {
         // Whoever cannot have locks learns it here.
         self.done(Transaction::new()).await?;
         let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
-        let keeper = Arc::new(Keeper { clerk, ttl, runtime, kept: Mutex::default() });
+        let keeper =
+            Arc::new(Keeper { clerk, ttl, runtime, kept: Mutex::default(), inserting: Arc::default() });
         tokio::spawn(renew(Arc::downgrade(&keeper), ttl));
         Ok(Lease { keeper })
     }
@@ -100,6 +104,7 @@ impl Lease {
     /// # Errors
     /// As [`Lock::release`](crate::Lock::release); what is left goes after its time.
     pub async fn release_all(&self) -> Result<()> {
+        drop(self.keeper.inserting.write().await);
         let held = |(place, sure)| Held { keeper: self.keeper.clone(), place, sure };
         let all: Vec<Held> = self.keeper.kept().clone().into_iter().map(held).collect();
         for held in &all {
@@ -120,9 +125,22 @@ impl Keeper {
         if self.kept().len() >= KEYS_MAX {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }
+        let insert = condition.into_iter().fold(line.join(value, self.ttl), Transaction::when);
+        let (keeper, line, inserting) =
+            (self.clone(), line.clone(), self.inserting.clone().read_owned().await);
+        // A task of its own: where the caller gives up, its key would stand in the line until its time is over.
+        let (taken, waiting) = oneshot::channel();
+        self.runtime.spawn(async move {
+            if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(&line, insert).await) {
+                let _goes_by_itself = unwanted.release().await;
+            }
+            drop(inserting);
+        });
+        waiting.await.unwrap_or(Err(Error::RuntimeEnded))
+    }
+
+    async fn take_place(self: &Arc<Self>, line: &Line, insert: Transaction) -> Result<Option<Held>> {
         let sent = awake::now();
-        let insert = line.join(value, self.ttl);
-        let insert = condition.into_iter().fold(insert, Transaction::when);
         let transacted = match self.clerk.commit(insert).await {
             // Where nobody answers at all, the key goes by itself.
             Err(Error::Unknown(pending)) => pending.transacted(self.ttl).await?,

@@ -139,3 +139,16 @@ async fn a_lease_renews_its_keys_together() {
     assert!(entries < 40, "{entries} entries");
     assert_eq!(map.len().await.unwrap(), 41);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_gives_up_before_its_first_answer_leaves_no_key() {
+    let cluster = Cluster::of(1).await;
+    let map = cluster.clerk();
+    let lease = map.lease(TTL).await.unwrap();
+    let mut lock = Box::pin(lease.lock("l"));
+    std::future::poll_fn(|context| std::task::Poll::Ready(lock.as_mut().poll(context).is_ready())).await;
+    drop(lock);
+    map.put("later", "").await.unwrap();
+    lease.release_all().await.unwrap();
+    tokio::time::timeout(TTL / 2, line(&map, 0)).await.unwrap();
+}
