@@ -213,6 +213,13 @@ impl Output {
         let failed = |path: &Path, source| BackupError::Io { path: path.to_path_buf(), source };
         let name = file.file_name().filter(|_| !file.is_dir());
         let mut name = name.ok_or_else(|| failed(&file, io::ErrorKind::IsADirectory.into()))?.to_os_string();
+        // The rename would put a file in the place of a device or a pipe, and of the link that leads to one.
+        if file == Path::new("-") || file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+            return Err(failed(
+                &file,
+                io::Error::other("a backup goes to a plain file, not to a link, pipe or device"),
+            ));
+        }
         name.push(".part-");
         clear_dead(parent(&file), &name);
         let random = OsFs.entropy().map_err(|source| failed(&file, source))?;

@@ -5,7 +5,7 @@ use std::io::BufRead;
 use std::path::{Path, PathBuf};
 
 use raftmap::lines::pairs::{Pair, Pairs};
-use raftmap::{Clerk, Compared};
+use raftmap::{Clerk, Compared, Limits};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -23,7 +23,7 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 const HELP: &str = "\
 FILE is what `raftmap export` or `raftmap scan --json-lines` printed, or written by hand: one pair a line, as in
 {\"key\":\"color\",\"value\":\"green\"}. Keys that the map has already are replaced; their versions are new ones. A file is read whole
-before the first pair is put, so one with a mistake changes nothing.
+before the first pair is put, so one with a mistake changes nothing. A pair above this cluster's own limits shows when it is put.
 
 What ends halfway names the line to go on from, for --from-line. To begin again does no harm either.
 
@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Leave keys as they are that the map has already
     #[arg(long)]
     if_absent: bool,
-    /// Also take a file without the last line that says how many pairs there are
+    /// Also take a file whose last line does not say how many pairs there are, or says another number
     #[arg(long)]
     partial: bool,
     /// Begin with the pair on this line
@@ -80,7 +80,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         }
         if let Err((line, error)) = put_all(&clerk, batch, args.if_absent, &mut done).await {
             live.clear();
-            return Err(halfway(error.into(), &done, Some(line)));
+            let failure = Failure::from(error).and(&format!("that is line {line}"));
+            return Err(halfway(failure, &done, Some(line)));
         }
         live.show(&format!("{} pairs", done.put + done.kept));
     }
@@ -101,13 +102,23 @@ impl Args {
     fn open(&self) -> Result<Pairs<Box<dyn BufRead>>, Failure> {
         files::open(&self.file)
             .map(Pairs::new)
+            .map(|pairs| if self.partial { pairs.partial() } else { pairs })
             .map_err(|error| self.refused(format!("cannot be opened: {error}")))
     }
 
     /// Reads the whole file, so that a mistake in it is found before anything is put.
     fn check(&self) -> Result<(), Failure> {
         let mut pairs = self.open()?;
-        pairs.by_ref().try_for_each(|pair| pair.map(drop)).map_err(|error| self.refused(error))?;
+        // This cluster's own limits may be lower, and show when a pair is put.
+        let widest = Limits { key_bytes: 64 << 10, value_bytes: 1 << 20, ..Limits::default() };
+        for pair in &mut pairs {
+            let Pair { line, key, value } = pair.map_err(|error| self.refused(error))?;
+            let fits = widest.check_key(&key).and(widest.check_value(value.len() as u64));
+            fits.map_err(|error| self.refused(format!("line {line}: {error}")))?;
+        }
+        if self.from_line > pairs.lines() + 1 {
+            return Err(self.refused(format!("has no line {}", self.from_line)));
+        }
         self.check_end(&pairs)
     }
 

@@ -44,6 +44,8 @@ pub struct Pairs<R> {
     /// Since the last line that said how many.
     counted: u64,
     whole: bool,
+    /// Lines may have been taken out.
+    partial: bool,
 }
 
 /// A line, as it is spelled. A version belongs to the cluster that it came from, and is not read.
@@ -59,7 +61,18 @@ struct Raw {
 impl<R: BufRead> Pairs<R> {
     /// Begins at the first line.
     pub fn new(input: R) -> Self {
-        Self { input, bytes: Vec::new(), line: 0, counted: 0, whole: false }
+        Self { input, bytes: Vec::new(), line: 0, counted: 0, whole: false, partial: false }
+    }
+
+    /// Takes the pairs that are there, whatever a line says of their number.
+    #[must_use]
+    pub fn partial(self) -> Self {
+        Self { partial: true, ..self }
+    }
+
+    /// How many lines were read.
+    pub fn lines(&self) -> usize {
+        self.line
     }
 
     /// Whether the last line that was read said that nothing is missing.
@@ -74,6 +87,10 @@ impl<R: BufRead> Pairs<R> {
             if text.trim_ascii().is_empty() {
                 continue;
             }
+            if text.starts_with(b"RAFTSNP") {
+                return Err("is a backup: `raftmap export --from` makes lines of it".into());
+            }
+            std::str::from_utf8(text).map_err(|_| "is no UTF-8: save the file with that encoding")?;
             let raw: Raw = serde_json::from_slice(text).map_err(|error| malformed(&error))?;
             if let Some(told) = raw.pairs {
                 self.check_count(&told)?;
@@ -91,7 +108,7 @@ impl<R: BufRead> Pairs<R> {
         let counted = std::mem::take(&mut self.counted);
         // Spreadsheets and scripts write 3 as 3.0, or as a text.
         let number = told.as_str().map_or_else(|| told.to_string(), str::to_owned);
-        if number.strip_suffix(".0").unwrap_or(&number) != counted.to_string() {
+        if !self.partial && number.strip_suffix(".0").unwrap_or(&number) != counted.to_string() {
             return Err(format!("says that there are {told} pairs before it, and there are {counted}"));
         }
         self.whole = true;

@@ -61,6 +61,7 @@ async fn a_file_with_a_mistake_changes_nothing() {
     for (text, words) in [
         (format!("{good}\n{{\"key\":\"b\"}}\n{{\"pairs\":2}}\n"), "line 2: has no `value`"),
         (format!("{good}\n{{\"pairs\":2}}\n"), "line 2: says that there are 2 pairs"),
+        (format!("{good}\n{{\"key\":\"\",\"value\":\"\"}}\n{{\"pairs\":2}}\n"), "line 2: "),
         (format!("[{good}]"), "line 1: "),
         (String::new(), "has no last line"),
     ] {
@@ -69,6 +70,10 @@ async fn a_file_with_a_mistake_changes_nothing() {
         assert!(refused.stderr.contains(words), "{refused:?}");
     }
     cluster.call(&["get", "a"]).code(1);
+    // An export from which somebody has taken lines.
+    fs::write(&file, format!("{good}\n{{\"pairs\":2}}\n")).unwrap();
+    import(&cluster, &file, &["--partial", "--from-line", "9"]).code(2);
+    assert_eq!(import(&cluster, &file, &["--partial"]).code(0).text(), "1 pairs put\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +118,9 @@ fn a_backup_looks_at_its_file_first() {
     let dir = tempfile::tempdir().unwrap();
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let servers = nobody.local_addr().unwrap().to_string();
-    for file in [dir.path().to_path_buf(), dir.path().join("no").join("map")] {
+    let socket = dir.path().join("socket");
+    std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    for file in [dir.path().to_path_buf(), socket, dir.path().join("no").join("map")] {
         let file = file.to_str().unwrap();
         run(&["backup", "--out", file, "--servers", &servers, "--timeout", "300ms"]).code(5);
     }
