@@ -272,18 +272,24 @@ async fn wait_until(what: &str, is_so: impl AsyncFn() -> bool) {
 #[test]
 fn steps_in_the_wrong_order_are_refused_with_what_to_do() -> Outcome {
     let cluster = Cluster::new(1)?;
+    let nobody = std::net::UdpSocket::bind("127.0.0.1:0")?;
+    let revoke =
+        format!("cert revoke secrets/theirs --identity secrets/node-1 --servers {}", nobody.local_addr()?);
     for (line, code, said) in [
-        ("cert drop-authority --cluster secrets/cluster", 4, "begin with: raftmap cert new-authority"),
+        ("cert drop-authority --cluster secrets/cluster", 1, "begin with: raftmap cert new-authority"),
         ("cert new-authority --cluster secrets/nowhere", 2, "secrets/nowhere"),
         ("cert new-authority --cluster secrets/node-1", 2, "secrets/node-1/ca-key.pem"),
         ("cert new-authority --cluster secrets/cluster", 0, "cert drop-authority --cluster secrets/cluster"),
-        ("cert new-authority --cluster secrets/cluster", 4, "then run: raftmap cert drop-authority"),
+        ("cert new-authority --cluster secrets/cluster", 1, "then run: raftmap cert drop-authority"),
         ("cert show secrets/node-1", 0, "signed by    authority 1 of 1"),
         ("cert node --cluster secrets/cluster --id 2 --out secrets/node-2", 0, ""),
         ("cert show secrets/node-2", 0, "signed by    authority 2 of 2"),
         ("cert drop-authority --cluster secrets/cluster", 0, "copy secrets/cluster/ca.pem"),
         ("cert show secrets/node-2/cert.pem --json", 0, "\"role\":\"node/2\""),
         ("cert show secrets/cluster", 2, "cert.pem"),
+        ("cert new-cluster --out secrets/staging", 0, ""),
+        ("cert client --cluster secrets/staging --name app --out secrets/theirs", 0, ""),
+        (&revoke, 1, "another cluster"),
     ] {
         let found = cluster.raftmap(line, code)?;
         assert!(found.contains(said), "{line}: {found}");

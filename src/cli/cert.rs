@@ -124,7 +124,7 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             exchanged(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
         }
         Command::Revoke { key, cluster } => {
-            let key = fingerprint(&key)?;
+            let key = fingerprint(&key, cluster.options().identity.as_deref())?;
             cluster.connect()?.revoke_key(key.0).await.map_err(member::refused)?;
             print(style, || format!("key {key} is revoked"), || json!({ "revoked": key.to_string() }))
         }
@@ -136,9 +136,17 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
 }
 
 /// That of a file or directory, or as it was typed.
-fn fingerprint(key: &str) -> Result<Fingerprint, Failure> {
+fn fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Failure> {
     if Path::new(key).exists() {
-        return identity::show(Path::new(key)).map(|shown| shown.fingerprint).map_err(refused);
+        let shown = identity::show(Path::new(key)).map_err(refused)?;
+        // The key that was meant would stay in use.
+        if own
+            .and_then(|own| identity::show(own).ok())
+            .is_some_and(|own| own.name.cluster != shown.name.cluster)
+        {
+            return Err(Failure::new(Exit::No, format!("nothing was changed: {key} is of another cluster")));
+        }
+        return Ok(shown.fingerprint);
     }
     key.parse().map_err(|why| Failure::usage(format!("there is no file {key:?}, and {why}")))
 }
@@ -166,7 +174,7 @@ fn in_json(shown: &Shown) -> serde_json::Value {
 fn not_exchanged(error: ExchangeError) -> Failure {
     match error {
         ExchangeError::Files(error) => refused(error),
-        error => Failure::not_done(chain(&error)),
+        error => Failure::new(Exit::No, chain(&error)),
     }
 }
 

@@ -29,7 +29,7 @@ Examples:
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 --accept-lost-writes
   raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001";
 
-const LOST: &str = "writes acknowledged later, or only by members that are not listed here, are lost";
+const LOST: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
 
 /// Begin a cluster anew from backups, or from the directories of stopped members
 #[derive(Debug, clap::Args)]
