@@ -131,7 +131,7 @@ pub(super) fn tolerance(members: &Members) -> String {
         voters => format!("of {voters} voters"),
     };
     match members.tolerates {
-        None => format!("{} voters", members.voters()),
+        None => format!("{} voters, and no leader answers", members.voters()),
         Some(0) => {
             format!("{voters} {}", if members.voters() == 1 { "may not fail" } else { "none may fail" })
         }
@@ -237,7 +237,7 @@ mod tests {
         check(Some(1), 3, "of 3 voters 1 may fail");
         check(Some(0), 2, "of 2 voters none may fail");
         check(Some(0), 1, "the only voter may not fail");
-        check(None, 3, "3 voters");
+        check(None, 3, "3 voters, and no leader answers");
     }
 
     #[test]

@@ -126,21 +126,30 @@ const HEADING: [&str; 13] = [
 
 fn table(rows: &[Row]) -> String {
     let (leader, members) = (leader(answered(rows)), members(rows));
-    let rows: Vec<Vec<String>> = rows
+    let body: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => cells(row, node, leader, members),
             Err(_) => vec!["?".into(), row.address.to_string(), "unreachable".into()],
         })
         .collect();
-    let mut lines = vec![output::table(&HEADING, &rows, 3)];
+    let mut lines = vec![output::table(&HEADING, &body, 3)];
     match members.level {
         0 => {}
-        1 => lines.push("level 1: members cannot change before all are there and speak protocol 2".into()),
+        1 => lines.push(format!("level 1; {}; {}", tolerance(members), why_level_1(rows))),
         level => lines.push(format!("level {level}; {}", tolerance(members))),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.join("\n")
+}
+
+fn why_level_1(rows: &[Row]) -> String {
+    let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
+    let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
+    match older.is_empty() {
+        true => "the level rises once all members have been there for a minute".into(),
+        false => format!("members cannot change while node {} speaks protocol 1 alone", older.join(", ")),
+    }
 }
 
 fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
@@ -306,6 +315,13 @@ mod tests {
             .extend([("node_filled_bytes_now".into(), 1 << 20), ("node_fill_bytes_now".into(), 4 << 20)]);
         assert!(table(&rows).contains("filling, 1MiB of 4MiB"), "{}", table(&rows));
         assert_eq!(object(&rows)["nodes"][1]["fill_bytes"], 4 << 20);
+    }
+
+    #[test]
+    fn who_holds_the_level_is_named() {
+        let mut rows = rows();
+        rows[0].counters.insert("node_speaks".into(), 2);
+        assert!(why_level_1(&rows).contains("while node 2 speaks"));
     }
 
     #[test]
