@@ -321,7 +321,7 @@ fn absurd_snapshots_are_not_taken() {
         (u64::MAX, u64::MAX, 100_000, "18446744073709551615 bytes"),
         (1 << 63, 1 << 63, 100_000, "9223372036854775808 bytes"),
         (200, 300, 200, "says 300 bytes, the stream 200"),
-        (5_000, 5_000, 5_000, "the trailer is not there"),
+        (5_000, 5_000, 5_000, "the header's magic is not there"),
         (5_000, 5_000, 5_001, "more bytes than were announced"),
         (1 << 32, 1 << 32, 100_000, "4294867296 bytes fewer than were announced"),
         (0, 0, 0, "no snapshot is that short"),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftmap_net::{Class, Peers, SnapshotBody, SnapshotReport};
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Reader, SnapshotError};
+use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
 
 use crate::node::fault::chain;
 use crate::node::inbox::Lane;
@@ -107,9 +107,16 @@ pub fn send_snapshot<F: Fs>(
         }
     };
     let report = Box::new({
-        let ended = ended.clone();
+        let (fs, dir, ended) = (fs.clone(), dir.to_owned(), ended.clone());
         move |report: SnapshotReport| match report {
             SnapshotReport::Progress { .. } => {}
+            // The receiver alone has looked at the digest.
+            SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotError::Refused(_))) => {
+                let (fs, dir, ended) = (fs.clone(), dir.clone(), ended.clone());
+                tokio::task::spawn_blocking(move || {
+                    ended(verify(&fs, &dir, &snapshot).map_err(tell).and(Err(chain(&refused))))
+                });
+            }
             SnapshotReport::Ended(result) => ended(result.map_err(|error| chain(&error))),
         }
     });
