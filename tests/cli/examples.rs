@@ -126,7 +126,7 @@ fn changes_are_printed_and_reads_are_chosen() {
         for op in ["add", "transfer", "follow", "lock"] {
             let address = &map.address;
             scope.spawn(move || {
-                run(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--servers", address]).code(0)
+                run(&["bench", "--op", op, "--clients", "2", "--seconds", "3", "--servers", address]).code(0)
             });
         }
     });

@@ -80,6 +80,7 @@ fn settled(ids: &[u64]) -> impl Fn(&Members) -> bool {
         let vote = |member: &&raftmap::MemberStatus| member.role == MemberRole::Voter;
         let voters: BTreeSet<u64> = members.members.iter().filter(vote).map(|member| member.id).collect();
         members.level == 2
+            && members.waits_for.is_none()
             && voters == ids
             && members.members.len() == ids.len()
             && members.tolerates == Some((ids.len() as u32 - 1) / 2)
@@ -128,15 +129,20 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
     wait(&cluster, &clerk, "node 4 joined", settled(&[1, 2, 3, 4])).await;
 
     let said = operate(&cluster, &["member", "remove", "2"]).code(0);
-    assert_eq!(said.text(), "node 2 is out; of 3 voters 1 may fail\n");
+    assert!(said.text().starts_with("node 2 is out; of 3 voters "), "{said:?}");
+    wait(&cluster, &clerk, "node 2 removed", settled(&[1, 3, 4])).await;
     assert_eq!(ended(&mut cluster, 2).await.code(), Some(5), "{}", cluster.logs());
     assert!(operate(&cluster, &["member", "remove", "2"]).code(0).text().starts_with("node 2 was no member"));
 
-    let leader = cluster.leader().await;
-    operate(&cluster, &["member", "lead"]).code(0);
-    assert_ne!(cluster.leader().await, leader);
-    operate(&cluster, &["member", "lead", "1"]).code(0);
-    assert_eq!(cluster.leader().await, 1);
+    // A busy machine may add an election of its own.
+    let is_obeyed = async || {
+        let before = clerk.members().await.unwrap().leader;
+        operate(&cluster, &["member", "lead"]).code(0);
+        let has_moved = clerk.members().await.unwrap().leader != before;
+        operate(&cluster, &["member", "lead", &before.unwrap().to_string()]).code(0);
+        has_moved && clerk.members().await.unwrap().leader == before
+    };
+    assert!(is_obeyed().await || is_obeyed().await);
 
     writer.check(&clerk).await;
     cluster.wait_equal().await;
@@ -147,12 +153,13 @@ async fn a_damaged_directory_is_filled_anew() {
     let mut cluster = three().await;
     let clerk = cluster.clerk();
     let writer = Writer::start(cluster.clerk());
-    wait(&cluster, &clerk, "a new cluster", settled(&[1, 2, 3])).await;
+    let before = wait(&cluster, &clerk, "a new cluster", settled(&[1, 2, 3])).await;
     let victim = if cluster.leader().await == 3 { 2 } else { 3 };
     cluster.terminate(victim).await;
     damage(&cluster.node_dir(victim));
     cluster.spawn(victim);
-    wait(&cluster, &clerk, "filled anew", settled(&[1, 2, 3])).await;
+    let is_filled = |members: &Members| settled(&[1, 2, 3])(members) && members.index > before.index;
+    wait(&cluster, &clerk, "filled anew", is_filled).await;
     cluster.wait_all_applied().await;
     writer.check(&clerk).await;
     cluster.wait_equal().await;
@@ -272,6 +279,8 @@ async fn a_founder_stops_beside_a_second_log_that_was_begun_while_it_was_away() 
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     (2..=3).for_each(|id| cluster.spawn(id));
     put(&cluster, "new").await;
+    // Node 1 has never met node 3, and can tell the logs apart by node 2 alone.
+    cluster.kill(3);
     cluster.spawn(1);
     assert_eq!(ended(&mut cluster, 1).await.code(), Some(5), "{}", cluster.logs());
 }

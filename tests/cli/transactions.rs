@@ -60,7 +60,7 @@ async fn several_keys_are_changed_together_or_not_at_all() {
 async fn a_command_runs_while_its_lock_is_held() {
     let cluster = Cluster::start(&[]).await;
     cluster.call(&["put", "short", "x", "--for", "300ms"]).code(0);
-    cluster.call(&["put", "long", "x", "--for", "300ms"]).code(0);
+    cluster.call(&["put", "long", "x", "--for", "1m"]).code(0);
     cluster.call(&["touch", "long", "--for", "1h"]).code(0);
     let reach = cluster.reach();
     let lock = |more: &[&str], script: &str| {
@@ -84,9 +84,13 @@ async fn a_command_runs_while_its_lock_is_held() {
     std::process::Command::new("kill").args(["-TERM", &holder.id().to_string()]).status().unwrap();
     assert!(!holder.wait().unwrap().success());
     lock(&["--try"], "true").code(0);
-    cluster.call(&["get", "short"]).code(1);
+    let begun = Instant::now();
+    while cluster.call(&["get", "short"]).code != Some(1) {
+        assert!(begun.elapsed() < PATIENCE, "a key outlives its time");
+    }
     cluster.call(&["touch", "short", "--for", "1s"]).code(1);
-    cluster.call(&["get", "long"]).code(0);
+    let long = clerk.lives(["long"]).await.unwrap().remove(0).unwrap();
+    assert!(long.left > Some(Duration::from_secs(60)), "{long:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -159,6 +159,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "crate::Clerk",
             "crate::Error",
             "crate::Follower",
+            "crate::Update",
             "crate::Keys",
             "crate::Scan",
             "crate::Versioned",
