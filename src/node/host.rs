@@ -127,7 +127,7 @@ pub struct Arrived {
     pub term: Term,
     /// The published file.
     pub snapshot: SnapshotId,
-    /// Who counts at that point.
+    /// The roster at that point.
     pub roster: Arc<Roster>,
     /// The snapshot's content.
     pub map: StateMachine,
@@ -140,7 +140,7 @@ pub enum Job {
     WriteSnapshot {
         /// What goes in.
         image: Image,
-        /// Who counts at that point.
+        /// The roster at that point.
         roster: Arc<Roster>,
     },
     /// Send the snapshot to a member and answer by [`Input::SnapshotSent`].
@@ -151,7 +151,7 @@ pub enum Job {
         term: Term,
         /// The file.
         snapshot: SnapshotId,
-        /// Who counts at that point.
+        /// The roster at that point.
         roster: Arc<Roster>,
     },
     /// Let go of a map: a large one takes its time.
@@ -168,7 +168,7 @@ pub enum Job {
         asker: Asker,
         /// What to hold.
         image: Image,
-        /// Who counts at that point.
+        /// The roster at that point.
         roster: Arc<Roster>,
     },
     /// Answer with a part of an image that is held.

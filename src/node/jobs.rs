@@ -175,7 +175,7 @@ pub fn roster_bytes(roster: &Roster) -> Result<Bytes, RosterError> {
     if roster.level == FIRST_LEVEL { Ok(Bytes::new()) } else { roster.encode() }
 }
 
-/// Who counted at a snapshot's position.
+/// The roster at a snapshot's position.
 ///
 /// # Errors
 /// The file is sound, and what stands there is no roster of this version.
@@ -204,7 +204,7 @@ pub enum LoadError {
     /// Its content is damaged, or another version wrote it.
     #[error(transparent)]
     Content(#[from] RestoreError),
-    /// It does not say who counted.
+    /// Its roster cannot be read.
     #[error(transparent)]
     Roster(#[from] RosterError),
     /// It belongs to another cluster.
@@ -246,7 +246,7 @@ pub(super) fn as_named(map: StateMachine, reader: &Reader) -> Result<StateMachin
     }
 }
 
-/// Reads a snapshot that was found whole when its directory was opened, or when it was published: who counted there,
+/// Reads a snapshot that was found whole when its directory was opened, or when it was published: the roster there,
 /// and the map.
 ///
 /// # Errors

@@ -281,7 +281,7 @@ pub fn settle<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The map at the log's beginning, and who counts there: from the snapshot, or from the bootstrap entry.
+/// The map at the log's beginning, and the roster there: from the snapshot, or from the bootstrap entry.
 fn restore<F: Fs>(
     fs: &F,
     config: &NodeConfig,

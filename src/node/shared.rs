@@ -35,7 +35,7 @@ pub struct Connected {
     pub speaks: u32,
 }
 
-/// Who counts by this node's log.
+/// The roster by this node's log.
 #[derive(Clone, Debug)]
 pub struct Rosters {
     /// The newest, committed or not.
@@ -61,7 +61,7 @@ impl Shared {
         self.inbox.close();
     }
 
-    /// Who counts, once the log was read.
+    /// The roster, once the log was read.
     pub fn rosters(&self) -> Option<Rosters> {
         lock(&self.rosters).clone()
     }

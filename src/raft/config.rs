@@ -187,7 +187,7 @@ impl Restored {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
-    /// Who counts, from the log's beginning on.
+    /// The roster, from the log's beginning on.
     pub(super) fn rosters(&self) -> Rosters {
         let base = self.base().index;
         let mut rosters = Rosters::new(base, Arc::new(Roster::first(&self.membership.voters)));

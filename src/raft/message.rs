@@ -74,7 +74,7 @@ pub enum Body {
     InstallSnapshot {
         /// The file, published under its name.
         snapshot: SnapshotId,
-        /// Who counts at that point of the log.
+        /// The roster at that point of the log.
         roster: Arc<Roster>,
     },
     /// Campaign at once: your leader hands over to you (thesis 3.10). Members of version 0.1.0 ignore it.

@@ -342,7 +342,7 @@ impl Raft {
         leader.waits_for(&self.core)
     }
 
-    /// Who counts, committed or not: nobody, where the log is empty.
+    /// The roster, committed or not: without members, where the log is empty.
     pub fn roster(&self) -> &Arc<Roster> {
         self.core.rosters.newest().1
     }
@@ -357,7 +357,7 @@ impl Raft {
         self.roster().names(self.core.seat())
     }
 
-    /// Who counted at `index`, for a snapshot of it; `None` before the log's beginning.
+    /// The roster at `index`, for a snapshot of it; `None` before the log's beginning.
     pub fn roster_at(&self, index: Index) -> Option<&Arc<Roster>> {
         self.core.rosters.at(index)
     }

@@ -16,7 +16,7 @@ use crate::raft::{Body, Message, RoleKind, Seat, SoftState};
 pub(super) struct SnapshotState {
     /// The newest one published here; what a member that fell behind gets.
     latest: Option<SnapshotId>,
-    /// The map as it shall be written, once this disk holds everything that is in it, and who counts there.
+    /// The map as it shall be written, once this disk holds everything that is in it, and the roster there.
     taken: Option<(Image, Arc<Roster>)>,
     /// A snapshot is being written.
     writing: bool,
@@ -96,12 +96,12 @@ impl Replica {
         }
     }
 
-    /// The map as it is, and who counts there: of a later roster nobody knows whether it stays.
+    /// The map as it is, and the roster there: of a later roster nobody knows whether it stays.
     pub(super) fn image(&self) -> (Image, Arc<Roster>) {
         (self.map.image(), self.roster_at(self.map.applied().index))
     }
 
-    /// Who counts at an index that this log covers.
+    /// The roster at an index that this log covers.
     fn roster_at(&self, index: Index) -> Arc<Roster> {
         self.raft.roster_at(index).unwrap_or_else(|| self.raft.roster()).clone()
     }

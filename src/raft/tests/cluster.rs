@@ -169,7 +169,7 @@ impl Cluster {
         self.members.get(&seat.id).is_some_and(|member| has_disk(member) && member.disk.holds(position))
     }
 
-    /// Who counts behind these entries, the first among them.
+    /// The roster behind these entries, the first among them.
     pub(super) fn roster_of(&self, content: &[Entry]) -> Arc<Roster> {
         rosters(content).last().map_or_else(|| Arc::new(Roster::first(&self.founders)), |(_, roster)| roster)
     }
@@ -180,7 +180,7 @@ impl Cluster {
         in_log.unwrap_or_else(|| self.snapshot_roster(id))
     }
 
-    /// Who counts where a member's log begins.
+    /// The roster where a member's log begins.
     pub(super) fn snapshot_roster(&self, id: NodeId) -> Arc<Roster> {
         let base = self.members[&id].disk.base();
         self.roster_of(self.files.get(&(base.index, base.term)).map_or(&[][..], Vec::as_slice))

@@ -33,7 +33,7 @@
 //! | `met n1 n2 [speaks=2]`                                 | n2 says hello to n1                           |
 //! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 asks for a seat, as if its log were `empty`, or from elsewhere |
 //! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | somebody else wishes for something            |
-//! | `roster n1`                                            | shows who counts                              |
+//! | `roster n1`                                            | shows the roster                              |
 //! | `status n1`, `log n1`, `queue`                         | shows                                         |
 //!
 //! A transfer can `fail`, arrive without an acknowledgement (`unheard`), or be acknowledged before the host's

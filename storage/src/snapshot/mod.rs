@@ -39,7 +39,7 @@ pub struct Header {
     pub position: Position,
     /// The cluster it belongs to.
     pub cluster: ClusterId,
-    /// Who counted at `position`; at most [`MEMBERS_MAX`] voters, and none where the file has a roster: see
+    /// The voters at `position`; at most [`MEMBERS_MAX`], and none where the file has a roster: see
     /// [`Reader::roster`].
     pub membership: Membership,
 }
@@ -52,7 +52,7 @@ const MAKE: &str = "make a temporary file for";
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The file's bytes are not those of a whole snapshot. It is left untouched.
-    #[error("damaged snapshot {} at byte {offset}: {what}; keep the file and get a sound copy from another member", path.display())]
+    #[error("damaged snapshot {} at byte {offset}: {what}; keep the file and use a sound copy, of another member or backup", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -63,7 +63,7 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// The disk does not give the bytes back: damage too, found by the disk itself.
-    #[error("cannot read snapshot {} at byte {offset}; keep the file and get a sound copy from another member", path.display())]
+    #[error("cannot read snapshot {} at byte {offset}; keep the file and use a sound copy, of another member or backup", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -73,7 +73,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// No file bears the snapshot's name.
-    #[error("no snapshot file {}; get it from another member", path.display())]
+    #[error("no snapshot file {}; check the path, or use another copy", path.display())]
     Missing {
         /// The file that should be there.
         path: PathBuf,

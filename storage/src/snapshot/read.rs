@@ -74,7 +74,7 @@ impl Reader {
         &self.checked.header
     }
 
-    /// Everything about who counted at its position, as whoever wrote it put it into bytes; empty where the header names
+    /// The roster at its position, as whoever wrote it put it into bytes; empty where the header names
     /// the voters instead.
     pub fn roster(&self) -> &Bytes {
         &self.checked.roster
