@@ -163,6 +163,10 @@ impl World {
     fn accept(&mut self, transfer: &Transfer) -> Result<(u64, Arriving<ModelFs>), ()> {
         let node = &self.nodes[transfer.to];
         let life = node.life.as_ref().filter(|life| life.paused.is_none()).ok_or(())?;
+        // An offer travels on a connection, which no later disk of that machine has.
+        if transfer.peer.disk != ANY_DISK && node.seat() != transfer.peer {
+            return Err(());
+        }
         let from = self.nodes[transfer.from].id();
         let length = transfer.raw.len() as u64;
         let (number, arriving) = (node.lives, life.arrivals.accept(from, &transfer.announcement, length));
