@@ -28,7 +28,7 @@ pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Durat
 /// What the node at `server` has counted since it started.
 ///
 /// # Errors
-/// As [`status`]; [`Error::Protocol`] if the node is of version 0.1.0, which has no answer to this.
+/// As [`status`]; [`Error::Unsupported`] if the node is of version 0.1.0, which has no answer to this.
 pub async fn figures(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Figures> {
     match ask(server, options, timeout, Ask::Figures).await? {
         Answer::Figures(figures) => Ok(figures),
