@@ -147,9 +147,13 @@ impl Timing {
 
     /// Heartbeat, least and longest election timeout, in ticks.
     pub(crate) fn ticks(&self) -> (u32, u32, u32) {
-        let ticks = |time: Duration| u32::try_from(time.as_millis() / TICK.as_millis()).unwrap_or(u32::MAX);
         (ticks(self.heartbeat).max(1), ticks(self.election_min), ticks(self.election_max))
     }
+}
+
+/// The whole ticks in a time.
+pub(crate) fn ticks(time: Duration) -> u32 {
+    u32::try_from(time.as_millis() / TICK.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// A setting that does not fit.

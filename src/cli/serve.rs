@@ -84,6 +84,10 @@ pub(crate) struct Args {
     /// Do not start from a damaged directory; otherwise the others fill it anew
     #[arg(long)]
     no_repair: bool,
+    /// At a restart, wait this long for voters that are down: they may know that this disk has lost something.
+    /// Otherwise, and at least, twice --election-max
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    roll_call: Option<Duration>,
     /// Speak protocols up to this one; while one member is told 1, all may go back to the version before, and
     /// members cannot change
     #[arg(long, value_name = "PROTOCOL")]
@@ -181,6 +185,9 @@ impl Args {
         }
         if self.no_repair {
             options = options.repair(Repair::Never);
+        }
+        if let Some(wait) = self.roll_call {
+            options = options.roll_call(wait);
         }
         if let Some(protocol) = self.speak {
             options = options.speak(protocol);

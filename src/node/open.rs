@@ -16,7 +16,7 @@ use super::fault::chain;
 use super::jobs;
 use super::options::NodeOptions;
 use super::replica::{BOOTSTRAP_HARD_STATE, Founding, Replica, ReplicaConfig};
-use crate::config::{NodeConfig, TICK};
+use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{KEY_BYTES_MAX, Limits, StateMachine, VALUE_BYTES_MAX};
 use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
 use crate::raft::roster::{FIRST_LEVEL, LEVEL, ROSTER_BYTES_MAX, Roster};
@@ -393,6 +393,7 @@ fn raft_config(
         addresses: options.members(),
         tick_ms: TICK.as_millis() as u64,
         election_ticks: (election_min, election_max),
+        roll_call_ticks: ticks(options.roll_call),
         heartbeat_ticks,
         append_bytes_max: sizes.append_bytes,
         append_entries_max: sizes.append_entries,

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
@@ -37,6 +38,7 @@ pub struct NodeOptions {
     advertise: Option<Address>,
     pub(crate) seeks: Seeks,
     pub(crate) repair: Repair,
+    pub(crate) roll_call: Duration,
     pub(crate) speaks: u32,
     pub(crate) log_follows_map: bool,
 }
@@ -100,6 +102,7 @@ impl NodeOptions {
             advertise: None,
             seeks: Seeks::Vote { instead_of: None },
             repair: Repair::default(),
+            roll_call: Duration::ZERO,
             speaks: SPOKEN,
             log_follows_map: false,
         }
@@ -155,6 +158,16 @@ impl NodeOptions {
     #[must_use]
     pub fn repair(self, repair: Repair) -> Self {
         Self { repair, ..self }
+    }
+
+    /// How long this node waits at a restart for voters that are down, before it votes and acknowledges without their
+    /// word on what its disk should hold. Two of the longest election timeouts are the default and the least: 1 s.
+    ///
+    /// Set it to more than machines take to boot, and a disk that lost synced writes at a power cut of all of them is
+    /// still outvoted. A restart beside a dead voter then takes that long.
+    #[must_use]
+    pub fn roll_call(self, wait: Duration) -> Self {
+        Self { roll_call: wait, ..self }
     }
 
     /// The newest protocol that this node speaks. While one member of a cluster speaks 1 alone, all may go back

@@ -252,6 +252,7 @@ fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),
+        roll_call_ticks: 0,
         heartbeat_ticks: 5,
         append_bytes_max: 1 << 20,
         append_entries_max: 100,

@@ -33,6 +33,9 @@ pub struct Config {
     pub election_ticks: (u32, u32),
     /// Ticks between two heartbeats; below the shortest election timeout.
     pub heartbeat_ticks: u32,
+    /// Ticks for which a node that starts again waits for the others' greetings, where that is to be longer than two of
+    /// the longest election timeouts.
+    pub roll_call_ticks: u32,
     /// Payload bytes in one append; one entry always fits.
     pub append_bytes_max: usize,
     /// Entries in one append.
@@ -146,7 +149,7 @@ impl Config {
 
     /// Ticks for which a node that starts again waits for the others' greetings: 1 s by default.
     pub(super) fn roll_call(&self) -> u64 {
-        2 * u64::from(self.election_ticks.1)
+        (2 * u64::from(self.election_ticks.1)).max(self.roll_call_ticks.into())
     }
 
     /// Checks each limit alone and against its neighbours.

@@ -304,3 +304,27 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
     };
     assert_eq!([shown(0), shown(1)], [r#""voter" 2 2 1"#, r#""waiting" null 2 1"#]);
 }
+
+/// After a power cut node 2 has lost a write that only node 1 shares, and node 1 is the last to boot.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
+    let mut cluster = Cluster::start(&["--roll-call", "10m"]).await;
+    let clerk = cluster.clerk().with_deadline(PATIENCE);
+    clerk.add("at level 2", 1).await.unwrap();
+    cluster.wait_all_applied().await;
+    cluster.kill_all();
+    let older = cluster.dir.path().join("older");
+    copy_dir(&cluster.node_dir(2), &older);
+    cluster.spawn_all().await;
+    cluster.kill(3);
+    clerk.put("k", "acknowledged").await.unwrap();
+    cluster.kill_all();
+    fs::remove_dir_all(cluster.node_dir(2)).unwrap();
+    fs::rename(older, cluster.node_dir(2)).unwrap();
+
+    (2..=3).for_each(|id| cluster.spawn(id));
+    let early = clerk.with_deadline(Duration::from_secs(4)).get("k").await;
+    assert!(early.is_err(), "{early:?}");
+    cluster.spawn(1);
+    assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "acknowledged");
+}

@@ -82,6 +82,7 @@ pub(super) fn config(id: NodeId) -> Config {
         addresses: (1..=9).map(|id| (NodeId(id), address(NodeId(id)))).collect(),
         tick_ms: 10,
         election_ticks: (10, 20),
+        roll_call_ticks: 0,
         heartbeat_ticks: 3,
         append_bytes_max: 1000,
         append_entries_max: 8,

@@ -59,6 +59,7 @@ fn config(input: &mut Input<'_>) -> Config {
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (10, 20),
+        roll_call_ticks: 0,
         heartbeat_ticks: 3,
         append_bytes_max: 100 << input.below(4),
         append_entries_max: 1 + input.below(8),
