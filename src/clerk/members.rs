@@ -12,7 +12,7 @@ use super::machine::Ending;
 use super::{Clerk, Forget, unexpected};
 use crate::error::{Error, Result};
 use crate::wire::client::{Answer, Ask, Refusal};
-use crate::wire::members::{MemberRole, Members, Wish, WishError};
+use crate::wire::members::{Address, MemberRole, Members, Wish, WishError};
 
 /// Between two questions whether a change is final.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -203,6 +203,11 @@ impl Clerk {
                 Err(error) => return Err(unfinished.map_or_else(|| error.into(), MemberError::from)),
             }
         }
+    }
+
+    /// Asks the member at this address, too, from now on.
+    pub(crate) fn meet(&self, member: &Address) {
+        self.shared.act(|state, _| state.machine.meet(member));
     }
 
     /// Asks whoever leads, once; returns what it lacks to be true.

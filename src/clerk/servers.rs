@@ -307,7 +307,7 @@ impl Servers {
         Some(NO_LEADER_PAUSE)
     }
 
-    fn find_or_add(&mut self, address: &Address) -> Option<usize> {
+    pub(super) fn find_or_add(&mut self, address: &Address) -> Option<usize> {
         let is_forgotten = |server: &Server| !server.given && server.link == Link::Gone;
         let known = self.list.iter().position(|server| server.is_at(address) && !is_forgotten(server));
         known.or_else(|| {

@@ -17,7 +17,7 @@ use super::arrivals::{Gauge, Progress};
 use super::fault::Fault;
 use super::local::LocalClients;
 use super::options::NodeOptions;
-use super::shared::Shared;
+use super::shared::{Shared, lock};
 use crate::clerk::Clerk;
 use crate::raft::Seat;
 use crate::raft::roster::GONE;
@@ -111,6 +111,9 @@ impl Joining {
             let Ok(Answer::Members(here)) = self.here.ask(Ask::Members).await else { continue };
             leaderless = if here.leader.is_some() { 0 } else { leaderless + 1 };
             let standing = self.standing(&here);
+            if standing == Standing::Outside {
+                self.meet_callers();
+            }
             if standing == Standing::Outside && !comes_in {
                 comes_in = self.begins(&mut story).await;
                 if !comes_in {
@@ -138,6 +141,12 @@ impl Joining {
                 (self.settled)();
             }
         }
+    }
+
+    /// Its start line may name nobody, or only members that have left.
+    fn meet_callers(&self) {
+        let callers: Vec<_> = lock(&self.shared.members).values().map(|caller| caller.address).collect();
+        callers.into_iter().for_each(|address| self.clerk.meet(&address.into()));
     }
 
     fn id(&self) -> u64 {

@@ -70,7 +70,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         let seat = Seat { id: NodeId(peer), disk: theirs.disk };
         tracing::debug!(peer, disk = %seat.disk, boot = theirs.boot, "connected");
         self.others.met(&self.ours(), &theirs);
-        let connected = Connected { disk: seat.disk, speaks: theirs.protocol_max };
+        let connected = Connected { disk: seat.disk, speaks: theirs.protocol_max, address };
         lock(&self.shared.members).insert(seat.id, connected);
         let number = |protocol| u16::try_from(protocol).unwrap_or(u16::MAX);
         let (speaks, requires) = (number(theirs.protocol_max), number(theirs.protocol_min));

@@ -201,7 +201,9 @@ fn at_level(options: &NodeOptions, rosters: &[(Index, Arc<Roster>)]) -> NodeOpti
 
 /// Whether an empty log waits for what others say of it. Before protocol 2 founders do not ask.
 fn asks_others(options: &NodeOptions) -> bool {
-    options.founders().is_none_or(|founders| options.speaks > 1 && founders.len() > 1)
+    options
+        .founders()
+        .is_none_or(|founders| options.speaks > 1 && (founders.len() > 1 || options.is_open_to_others()))
 }
 
 /// Where members are called, of those that have numbers.

@@ -233,6 +233,11 @@ impl NodeOptions {
         self.join.is_empty().then(|| self.members().into_keys().collect())
     }
 
+    /// Whether members on other machines could have joined this node.
+    pub(crate) fn is_open_to_others(&self) -> bool {
+        self.config.identity.is_some() && !self.address().socket().is_some_and(raftmap_net::is_loopback)
+    }
+
     /// Where others reach this node.
     pub(crate) fn address(&self) -> Address {
         let own = || self.members().remove(&NodeId(self.config.id));

@@ -1,6 +1,7 @@
 //! What all threads of a node share.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -33,6 +34,8 @@ pub struct Connected {
     pub disk: DiskId,
     /// The newest protocol that it speaks.
     pub speaks: u32,
+    /// Where it is connected.
+    pub address: SocketAddr,
 }
 
 /// The roster by this node's log.

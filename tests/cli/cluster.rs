@@ -158,9 +158,14 @@ impl Cluster {
     }
 
     pub(crate) fn spawn(&mut self, id: u64) {
+        self.spawn_with(id, &[]);
+    }
+
+    /// With arguments of its own.
+    pub(crate) fn spawn_with(&mut self, id: u64, more: &[&str]) {
         let log = self.dir.path().join(format!("node-{id}.log"));
         let log = OpenOptions::new().create(true).append(true).open(log).unwrap();
-        let child = self.serve(id).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        let child = self.serve(id).args(more).stdout(Stdio::null()).stderr(log).spawn().unwrap();
         assert!(self.children.insert(id, child).is_none(), "node {id} runs already");
     }
 

@@ -328,3 +328,25 @@ async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
     cluster.spawn(1);
     assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "acknowledged");
 }
+
+/// Its line names nobody, and a client that knows it alone writes as soon as it is back.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_began_alone_is_filled_by_those_who_joined_it() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.founders = vec![1];
+    let line = ["--advertise", &format!("localhost:{}", cluster.addresses[&1].port())];
+    cluster.spawn_with(1, &line);
+    (2..=3).for_each(|id| cluster.spawn(id));
+    let clerk = cluster.clerk();
+    clerk.append("k", "before").await.unwrap();
+    let before = wait(&cluster, &clerk, "two have joined", settled(&[1, 2, 3])).await;
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.node_dir(1)).unwrap();
+    // Long enough for pauses between dials to have grown, if they did.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    cluster.spawn_with(1, &line);
+    cluster.clerk_of(&[1]).append("k", ", after").await.unwrap();
+    assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "before, after");
+    wait(&cluster, &clerk, "filled", |members| settled(&[1, 2, 3])(members) && members.index > before.index)
+        .await;
+}

@@ -51,6 +51,9 @@ const SEEK_PAUSE: Duration = Duration::from_secs(1);
 /// The pauses of the larger id of two, each spread over its upper half: the smaller one has at least a second to
 /// dial. Handshakes cost both sides much, so those that come on top of its own are few.
 const SECOND: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
+/// So many of the next larger ids keep to the shortest of them: an emptied node that was told of nobody listens for
+/// three seconds, and then begins a log of its own.
+const NEIGHBOURS: usize = 2;
 /// Addresses of one name that are tried.
 const FOUND_MAX: usize = 8;
 
@@ -82,6 +85,10 @@ pub(super) async fn until_connected(
     pauses: &mut Pauses,
 ) -> Established {
     loop {
+        let between = link.peer..shared.node;
+        if !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOURS {
+            pauses.reset();
+        }
         tokio::time::sleep(pauses.next()).await;
         match dial_any(shared, Some(link.peer), addresses).await {
             Ok((_, established)) => return established,

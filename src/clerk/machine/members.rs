@@ -65,6 +65,11 @@ impl Machine {
         }
     }
 
+    /// A member is at this address, whatever the latest list says.
+    pub fn meet(&mut self, member: &Address) {
+        self.servers.find_or_add(member);
+    }
+
     /// A server says who the members are.
     pub(super) fn learn(&mut self, members: &Members) {
         let of = (members.era, members.index);

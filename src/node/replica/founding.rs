@@ -10,21 +10,27 @@
 //! | one knows it by another disk, or has a log whose rosters name disks | joins        |
 //! | all have said hello                                                 | founds       |
 //! | a majority with this node has, for so long as [`PATIENCE`] says     | founds       |
+//! | it was told of none, and none has called within [`ALONE`]           | founds       |
 //!
 //! Whoever was started to join is none of the founders, and is not heard before it has a log. Where a member speaks protocol 1
 //! alone, nobody can be taken in: whoever joins waits until that one is upgraded.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::Met;
+use crate::config::ticks;
 use crate::raft::entry::Bootstrap;
 use crate::wire::hello::DiskMark;
 
 /// Longest election timeouts for which founders wait for one that does not come: 5 s by default. Programs that
 /// start a majority wait 10 s for a leader.
 const PATIENCE: u32 = 10;
+/// How long the only founder listens for members that joined an earlier disk of its id. Two of them dial every 2 s at least;
+/// a first call has 5 s by default.
+const ALONE: Duration = Duration::from_secs(3);
 
 /// See the module's description.
 #[derive(Clone, Debug)]
@@ -54,7 +60,8 @@ impl Founding {
     /// has so many ticks.
     pub fn new(bootstrap: Bootstrap, id: NodeId, disk: DiskId, longest_election: u32) -> Self {
         let others = bootstrap.voters.iter().filter(|voter| **voter != id).map(|voter| (*voter, None));
-        let (others, ticks) = (others.collect(), longest_election.saturating_mul(PATIENCE));
+        let others: BTreeMap<_, _> = others.collect();
+        let ticks = if others.is_empty() { ticks(ALONE) } else { longest_election.saturating_mul(PATIENCE) };
         Self { bootstrap, disk: DiskMark::of(disk), others, ticks }
     }
 
@@ -84,7 +91,8 @@ impl Founding {
         let without: Vec<NodeId> =
             self.others.iter().filter(|(_, said)| said.is_none()).map(|(id, _)| *id).collect();
         let is_majority = 2 * (said().count() + 1) > self.others.len() + 1;
-        if without.is_empty() || self.ticks == 0 && is_majority {
+        let have_all_come = without.is_empty() && !self.others.is_empty();
+        if have_all_come || self.ticks == 0 && is_majority {
             Verdict::Found { without }
         } else {
             Verdict::Wait
@@ -159,6 +167,13 @@ mod tests {
     #[test]
     fn emptied_founders_do_not_begin_anew_beside_members_that_came_later() {
         check(3, &[met(2), Met { requires: 2, begun: true, ..met(5) }], PATIENCE, join(&[]));
+    }
+
+    #[test]
+    fn the_only_founder_listens_first() {
+        check(1, &[], ticks(ALONE) - 1, Verdict::Wait);
+        check(1, &[Met { requires: 2, ..met(2) }], ticks(ALONE), found(&[]));
+        check(1, &[Met { requires: 2, begun: true, ..met(2) }], 0, join(&[]));
     }
 
     /// A second machine under a founder's id does not speak for it.
