@@ -103,7 +103,7 @@ impl Joining {
         }
     }
 
-    async fn tend(self) {
+    async fn tend(mut self) {
         let (mut story, mut leaderless, mut comes_in, mut settled) = (Story::default(), 0, false, false);
         for look in 1_u32.. {
             // Whoever is started to join does not keep anybody waiting.
@@ -173,11 +173,17 @@ impl Joining {
 
     /// Says whose place it takes. False: nobody leads who could tell, or it has founded the cluster with the
     /// others meanwhile.
-    async fn begins(&self, story: &mut Story) -> bool {
+    async fn begins(&mut self, story: &mut Story) -> bool {
         let Ok(members) = self.clerk.with_deadline(PATIENCE).members().await else { return false };
         let Ok(Answer::Members(here)) = self.here.ask(Ask::Members).await else { return false };
         if self.standing(&here) != Standing::Outside {
             return false;
+        }
+        // Its id has had its vote, so that exchange is over: whoever has the other id now came later.
+        if has_vote(&members, self.id())
+            && let Seeks::Vote { instead_of } = &mut self.joiner.seeks
+        {
+            *instead_of = None;
         }
         story.tell(Topic::Begins, format!("node {} {}", self.id(), whose_place(&members, self.id())));
         true
@@ -238,7 +244,19 @@ impl Joining {
             format!("; of {} voters {tolerates} may fail", members.voters())
         });
         story.tell(Topic::Ends, format!("node {} votes{tolerates}", self.id()));
+        if let Seeks::Vote { instead_of: Some(NodeId(other)) } = self.joiner.seeks
+            && other != self.id()
+            && has_vote(&members, other)
+        {
+            tracing::warn!(
+                "node {other} stays, as this node had begun to join before it was to replace that one; if it shall go: raftmap member remove {other}"
+            );
+        }
     }
+}
+
+fn has_vote(members: &Members, id: u64) -> bool {
+    members.get(id).is_some_and(|member| member.role == MemberRole::Voter)
 }
 
 /// What a node with a new disk finds in a cluster that exists.

@@ -350,3 +350,23 @@ async fn a_node_that_began_alone_is_filled_by_those_who_joined_it() {
     wait(&cluster, &clerk, "filled", |members| settled(&[1, 2, 3])(members) && members.index > before.index)
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_living_member_is_exchanged_once_by_a_line_that_stays() {
+    let mut cluster = three().await;
+    let (clerk, writer) = (cluster.clerk(), Writer::start(cluster.clerk()));
+    let line = ["--instead-of", "3"];
+    cluster.spawn_with(4, &line);
+    wait(&cluster, &clerk, "node 3 exchanged", settled(&[1, 2, 4])).await;
+    assert_eq!(ended(&mut cluster, 3).await.code(), Some(5), "{}", cluster.logs());
+
+    fs::remove_dir_all(cluster.node_dir(3)).unwrap();
+    cluster.spawn(3);
+    let before = wait(&cluster, &clerk, "a later node 3", settled(&[1, 2, 3, 4])).await;
+    cluster.kill(4);
+    fs::remove_dir_all(cluster.node_dir(4)).unwrap();
+    cluster.spawn_with(4, &line);
+    let is_filled = |members: &Members| settled(&[1, 2, 3, 4])(members) && members.index > before.index;
+    wait(&cluster, &clerk, "node 3 stays", is_filled).await;
+    writer.check(&clerk).await;
+}
