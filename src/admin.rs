@@ -11,7 +11,7 @@ use crate::clerk::link::{Connector, Handed, Link, Listener};
 use crate::error::{Error, Result};
 use crate::wire::WireError;
 use crate::wire::client::{Answer, Ask, Figures, NodeStatus, Request, Response};
-use crate::wire::members::Members;
+use crate::wire::members::{About, Members};
 
 /// The status of the node at `server`.
 ///
@@ -45,6 +45,17 @@ pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Dura
     match ask(server, options, timeout, Ask::Members).await? {
         Answer::Members(members) => Ok(*members),
         other => Err(Error::Protocol(format!("the members were asked for: {other:?}"))),
+    }
+}
+
+/// What the node at `server` waits for, why it is filled anew, and whom it refuses.
+///
+/// # Errors
+/// As [`figures`].
+pub async fn about(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<About> {
+    match ask(server, options, timeout, Ask::About).await? {
+        Answer::About(about) => Ok(*about),
+        other => Err(Error::Protocol(format!("the node was asked about itself: {other:?}"))),
     }
 }
 

@@ -185,7 +185,7 @@ pub use crate::raft::roster::{Address, AddressError};
 #[cfg(feature = "json")]
 pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedFollower, TypedMap};
 pub use crate::wire::client::{Figures, NodeStatus};
-pub use crate::wire::members::{MemberRole, MemberStatus, Members};
+pub use crate::wire::members::{About, MemberRole, MemberStatus, Members};
 
 /// The manual's examples, compiled and run.
 #[cfg(doctest)]

@@ -240,6 +240,8 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
     let key = said.split(' ').nth(1).expect("key FINGERPRINT is revoked");
     assert!(fingerprint.contains(key), "{said}");
     revoke(key, 0)?;
+    let status = format!("status --json --identity secrets/operator --servers {}", servers.join(","));
+    assert!(cluster.raftmap(&status, 0)?.contains(&format!(r#""revoked":["{key}"]"#)));
     let refused = app.with_deadline(Duration::from_secs(1)).put("connected", "still").await;
     assert!(refused.is_err(), "{refused:?}");
     cluster.client("new-app")?.put("connected", "by another key").await?;

@@ -376,6 +376,7 @@ impl World {
             | Ask::Status
             | Ask::Digest
             | Ask::Figures
+            | Ask::About
             | Ask::Image { .. }
             | Ask::Part { .. }
             | Ask::Members

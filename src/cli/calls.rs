@@ -45,24 +45,23 @@ impl Cluster {
     }
 
     /// Whom to ask.
-    fn servers(&self) -> Result<Vec<Address>, Failure> {
+    pub(crate) fn servers(&self) -> Result<Vec<Address>, Failure> {
         if self.servers.is_empty() {
             return Ok(vec![alone::find(self.timeout)?.into()]);
         }
         Ok(self.servers.clone())
     }
 
-    /// Where each of them is, for questions to all.
+    /// Where those of them are whose names lead somewhere: a dead machine's name may have gone with it.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, Failure> {
-        let mut addresses = Vec::new();
+        let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
         for server in self.servers()? {
-            let found = tokio::net::lookup_host(server.as_str()).await;
-            let found =
-                found.map_err(|error| Failure::not_done(format!("{server} leads nowhere: {error}")))?;
-            // Few nodes listen on the IPv6 address of `localhost`, which comes first.
-            addresses.extend(found.min_by_key(SocketAddr::is_ipv6));
+            match resolve(&server).await {
+                Ok(address) => addresses.push(address),
+                Err(why) => unknown.push(why),
+            }
         }
-        Ok(addresses)
+        if addresses.is_empty() { Err(Failure::not_done(unknown.join("; "))) } else { Ok(addresses) }
     }
 
     /// A clerk whose calls end at this command's timeout.
@@ -71,6 +70,14 @@ impl Cluster {
         // Nothing has been sent yet: what is wrong is what the command was told.
         clerk.map(|clerk| clerk.with_deadline(self.timeout)).map_err(|error| Failure::usage(chain(&error)))
     }
+}
+
+/// Where a server is now, or why that is not known.
+pub(crate) async fn resolve(server: &Address) -> Result<SocketAddr, String> {
+    let found = tokio::net::lookup_host(server.as_str()).await;
+    let found = found.map_err(|error| format!("{server} leads nowhere: {error}"))?;
+    // Few nodes listen on the IPv6 address of `localhost`, which comes first.
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| format!("{server} has no address"))
 }
 
 /// An address as it is typed.

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 
-use raftmap::{Members, NodeStatus};
+use raftmap::net::Fingerprint;
+use raftmap::{About, Address, MemberRole, Members, NodeStatus, admin};
 use serde_json::{Value, json};
 
-use super::calls::Cluster;
+use super::calls::{Cluster, resolve};
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::member::{role, tolerance};
 use super::output::{self, Style};
@@ -32,15 +33,56 @@ pub(crate) struct Args {
 
 /// What one server said, or why it said nothing.
 struct Row {
-    address: SocketAddr,
+    /// As it was named.
+    server: Address,
+    /// Where that name leads; the name itself where it leads nowhere.
+    address: Address,
     answer: Result<NodeStatus, String>,
     /// None from a node of version 0.1.0.
     counters: BTreeMap<String, u64>,
     /// The members, as it knows them; none from such a node.
     members: Members,
+    about: About,
 }
 
 impl Row {
+    fn silent(server: Address, why: String) -> Self {
+        let (counters, members, about) = Default::default();
+        Self { address: server.clone(), server, answer: Err(why), counters, members, about }
+    }
+
+    async fn ask(server: Address, cluster: Cluster) -> Self {
+        let address = match resolve(&server).await {
+            Ok(address) => address,
+            Err(why) => return Self::silent(server, why),
+        };
+        let (options, timeout) = (cluster.options(), cluster.timeout);
+        let (answer, figures, members, about) = tokio::join!(
+            admin::status(address, &options, timeout),
+            admin::figures(address, &options, timeout),
+            admin::members(address, &options, timeout),
+            admin::about(address, &options, timeout),
+        );
+        Self {
+            server,
+            address: address.into(),
+            answer: answer.map_err(|error| why(address, &error)),
+            counters: figures.unwrap_or_default().counters,
+            members: members.unwrap_or_default(),
+            about: about.unwrap_or_default(),
+        }
+    }
+
+    /// The member that the others expect here.
+    fn expected(&self, members: &Members) -> Option<u64> {
+        let is_here = |address: &Address| *address == self.server || *address == self.address;
+        members
+            .members
+            .iter()
+            .find(|member| member.address.as_ref().is_some_and(is_here))
+            .map(|member| member.id)
+    }
+
     /// Bytes that have come of a snapshot that is on its way, and its length.
     fn filled(&self) -> Option<(u64, u64)> {
         let count = |name| self.counters.get(name).copied();
@@ -52,21 +94,8 @@ impl Row {
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     // Without a usable identity nobody is asked, and no server is to blame.
     args.cluster.connect()?;
-    let options = args.cluster.options();
-    let mut asked = Vec::new();
-    for address in args.cluster.addresses().await? {
-        let (options, timeout) = (options.clone(), args.cluster.timeout);
-        asked.push(tokio::spawn(async move {
-            let (answer, figures, members) = tokio::join!(
-                raftmap::admin::status(address, &options, timeout),
-                raftmap::admin::figures(address, &options, timeout),
-                raftmap::admin::members(address, &options, timeout),
-            );
-            let counters = figures.map(|figures| figures.counters).unwrap_or_default();
-            let answer = answer.map_err(|error| why(address, &error));
-            Row { address, answer, counters, members: members.unwrap_or_default() }
-        }));
-    }
+    let ask = |server| tokio::spawn(Row::ask(server, args.cluster.clone()));
+    let asked: Vec<_> = args.cluster.servers()?.into_iter().map(ask).collect();
     let mut rows = Vec::new();
     for row in asked {
         rows.push(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
@@ -130,7 +159,10 @@ fn table(rows: &[Row]) -> String {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => cells(row, node, leader, members),
-            Err(_) => vec!["?".into(), row.address.to_string(), "unreachable".into()],
+            Err(_) => {
+                let id = row.expected(members).map_or("?".into(), |id| id.to_string());
+                vec![id, row.address.to_string(), "unreachable".into()]
+            }
         })
         .collect();
     let mut lines = vec![output::table(&HEADING, &body, 3)];
@@ -140,6 +172,15 @@ fn table(rows: &[Row]) -> String {
         level => lines.push(format!("level {level}; {}", tolerance(members))),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
+    for Row { address, about, .. } in rows {
+        lines.extend(
+            about
+                .forgot
+                .iter()
+                .map(|why| format!("{address}: its last start set its directory aside: {why}")),
+        );
+        lines.extend(about.waits_for.iter().map(|what| format!("{address}: {what}")));
+    }
     lines.join("\n")
 }
 
@@ -194,7 +235,7 @@ fn object(rows: &[Row]) -> Value {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "address": row.address, "reachable": false, "error": error }),
+            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": false, "error": error }),
         })
         .collect();
     json!({
@@ -204,7 +245,18 @@ fn object(rows: &[Row]) -> Value {
         "voters": level.map(|_| members.voters()),
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,
+        "change": change(members),
     })
+}
+
+/// Who is on the way in or out.
+fn change(members: &Members) -> Option<Value> {
+    let waits_for = members.waits_for.as_ref()?;
+    let ids = |role| -> Vec<u64> {
+        members.members.iter().filter(|member| member.role == role).map(|member| member.id).collect()
+    };
+    let (joining, leaving) = (ids(MemberRole::Joining), ids(MemberRole::Leaving));
+    Some(json!({ "joining": joining, "leaving": leaving, "waits_for": waits_for }))
 }
 
 fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
@@ -220,6 +272,10 @@ fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members:
         "era": own.map(|own| own.era),
         "filled_bytes": filled_bytes,
         "fill_bytes": fill_bytes,
+        "waits_for": row.about.waits_for,
+        "forgot": row.about.forgot,
+        "removed": row.about.removed,
+        "revoked": row.about.revoked.iter().map(|key| Fingerprint(*key).to_string()).collect::<Vec<_>>(),
         "address": row.address,
         "reachable": true,
         "id": node.id.0,
@@ -277,7 +333,11 @@ mod tests {
     fn rows() -> Vec<Row> {
         let row = |port: u16, answer, counters: &[(&str, u64)]| {
             let counters = counters.iter().map(|(name, count)| ((*name).into(), *count)).collect();
-            Row { address: ([127, 0, 0, 1], port).into(), answer, counters, members: Members::default() }
+            Row {
+                answer,
+                counters,
+                ..Row::silent(SocketAddr::from(([127, 0, 0, 1], port)).into(), String::new())
+            }
         };
         vec![
             row(7001, Ok(node(1, "leader", 4, 120)), &[("refused", 3)]),
@@ -315,6 +375,17 @@ mod tests {
             .extend([("node_filled_bytes_now".into(), 1 << 20), ("node_fill_bytes_now".into(), 4 << 20)]);
         assert!(table(&rows).contains("filling, 1MiB of 4MiB"), "{}", table(&rows));
         assert_eq!(object(&rows)["nodes"][1]["fill_bytes"], 4 << 20);
+    }
+
+    #[test]
+    fn a_silent_joiner_is_known_by_its_address() {
+        let (mut rows, mut joiner) = (rows(), raftmap::MemberStatus::default());
+        (joiner.id, joiner.role, joiner.address) = (3, MemberRole::Joining, Some(rows[2].server.clone()));
+        rows[0].members.members.push(joiner);
+        assert!(object(&rows)["change"].is_null());
+        rows[0].members.waits_for = Some("it".into());
+        assert_eq!(object(&rows)["change"], json!({ "joining": [3], "leaving": [], "waits_for": "it" }));
+        assert!(table(&rows).contains("3   127.0.0.1:7003  unreachable"), "{}", table(&rows));
     }
 
     #[test]

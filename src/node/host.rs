@@ -15,6 +15,7 @@ use crate::raft::roster::Roster;
 use crate::raft::{BatchNumber, Message, Outbound, ReadError, Seat, SoftState};
 use crate::wire::client::{Request, Response};
 use crate::wire::hello::DiskMark;
+use crate::wire::members::About;
 
 /// A client's connection, numbered by the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -227,6 +228,10 @@ pub trait Host {
     /// The time by the host's monotonic clock, to measure with. Nothing is decided by it.
     fn time(&self) -> Duration {
         Duration::ZERO
+    }
+    /// What the parts around the replica have to tell in words.
+    fn about(&self) -> About {
+        About::default()
     }
     /// What the parts around the replica have counted, by name.
     fn counters(&self) -> Vec<(&'static str, u64)> {

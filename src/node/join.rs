@@ -73,6 +73,8 @@ pub(super) fn joiner(options: &NodeOptions, disk: DiskId) -> Joiner {
 #[derive(Default)]
 struct Story {
     latest: Option<(Topic, String, Instant)>,
+    /// Where `status` finds what stands in the way now, said or not.
+    shared: Arc<Shared>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +106,8 @@ impl Joining {
     }
 
     async fn tend(mut self) {
-        let (mut story, mut leaderless, mut comes_in, mut settled) = (Story::default(), 0, false, false);
+        let mut story = Story { latest: None, shared: self.shared.clone() };
+        let (mut leaderless, mut comes_in, mut settled) = (0, false, false);
         for look in 1_u32.. {
             // Whoever is started to join does not keep anybody waiting.
             tokio::time::sleep(if look == 1 && self.is_new { PAUSE / 10 } else { PAUSE }).await;
@@ -127,6 +130,9 @@ impl Joining {
             let is_due = (here.level <= 1 || standing == Standing::Copy) && look.is_multiple_of(NAMELESS);
             if standing == Standing::Outside || leaderless >= LEADERLESS || self.has_moved(&here) || is_due {
                 self.ask(&here, &mut story).await;
+            }
+            if standing != Standing::Outside {
+                story.show(None);
             }
             match standing {
                 Standing::Outside | Standing::Copy => self.tell_progress(&mut story),
@@ -275,7 +281,12 @@ fn whose_place(members: &Members, id: u64) -> String {
 }
 
 impl Story {
+    fn show(&self, waits_for: Option<String>) {
+        lock(&self.shared.about).waits_for = waits_for;
+    }
+
     fn tell(&mut self, topic: Topic, words: String) {
+        self.show(matches!(topic, Topic::Waits | Topic::Trouble).then(|| words.clone()));
         let now = Instant::now();
         let known = |(said, before, at): &(Topic, String, Instant)| {
             *said == topic && (*before == words || now.duration_since(*at) < AGAIN)

@@ -15,11 +15,12 @@ use super::links::PeerOutput;
 use super::log_threads::WriterHandle;
 use super::replica::{ClientId, Host, Job};
 use super::revocation;
-use super::shared::Shared;
+use super::shared::{Shared, lock};
 use crate::raft::roster::{Address, Roster};
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
 use crate::wire::hello::Hello;
+use crate::wire::members::About;
 
 /// What the replica acts through in a running node.
 pub(super) struct LiveHost<F: Fs> {
@@ -95,6 +96,10 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn time(&self) -> Duration {
         self.started.elapsed()
+    }
+
+    fn about(&self) -> About {
+        lock(&self.shared.about).clone()
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {

@@ -169,15 +169,17 @@ impl Node {
             options.config.listen.set_port(listen.port());
         }
         let cluster = ClusterId(identity.cluster().0);
+        let mut forgot = None;
         let (opened, others) = match open_off_the_runtime(&fs, &options, cluster).await {
             Err(error) if repair::is_wanted(&fs, &error, &options, &identity).await => {
                 repair::set_aside(&fs, &options).await?;
+                forgot = repair::damage(&error).map(ToString::to_string);
                 open_off_the_runtime(&fs, &options, cluster).await?
             }
             opened => opened?,
         };
         let network = Network { port, identity, others: Arc::new(others) };
-        assemble::run(fs, options, network, opened)
+        assemble::run(fs, options, network, opened).inspect(|node| lock(&node.shared.about).forgot = forgot)
     }
 
     /// Waits until there is a leader, this node has applied everything that was committed when it was asked,

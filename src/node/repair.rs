@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftmap_net::{ClientEndpoint, Identity};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
-use raftmap_storage::{DAMAGED, OpenError, disk_of};
+use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of};
 use tokio::runtime::Handle;
 
 use super::StartError;
@@ -24,6 +24,11 @@ use crate::wire::members::Members;
 /// supervises it.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// What is damaged, where that is why a node does not open.
+pub(super) fn damage(error: &StartError) -> Option<&Damage> {
+    if let StartError::Storage(OpenError::Damaged(damage)) = error { Some(damage) } else { None }
+}
+
 /// Whether the others are to fill this node, which does not open for this reason.
 pub(super) async fn is_wanted<F: Fs>(
     fs: &F,
@@ -31,7 +36,7 @@ pub(super) async fn is_wanted<F: Fs>(
     options: &NodeOptions,
     identity: &Identity,
 ) -> bool {
-    let StartError::Storage(OpenError::Damaged(damage)) = error else { return false };
+    let Some(damage) = damage(error) else { return false };
     let (node, dir) = (options.config.id, options.config.dir.display());
     if options.repair == Repair::Never || options.speaks < 2 {
         return false;

@@ -42,6 +42,7 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
         | Ask::Status
         | Ask::Digest
         | Ask::Figures
+        | Ask::About
         | Ask::Members => true,
     }
 }
@@ -127,6 +128,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::Figures(_)
             | Answer::Image { .. }
             | Answer::Members(_)
+            | Answer::About(_)
             | Answer::Granted,
         )
         | Err(_) => false,

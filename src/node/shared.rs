@@ -11,6 +11,7 @@ use super::clients::Clients;
 use super::fault::Fault;
 use super::inbox::Inbox;
 use crate::raft::roster::Roster;
+use crate::wire::members::About;
 
 /// See the module's description.
 #[derive(Debug, Default)]
@@ -23,6 +24,8 @@ pub struct Shared {
     pub members: Mutex<BTreeMap<NodeId, Connected>>,
     /// The node is to end as by a kill: nothing is flushed, nobody is told.
     pub crashed: AtomicBool,
+    /// What keeps this node from its seat, and why it needs a new one.
+    pub about: Mutex<About>,
     fault: Mutex<Option<Fault>>,
     rosters: Mutex<Option<Rosters>>,
 }

@@ -12,7 +12,7 @@ use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position, Ter
 
 use super::WireError;
 use super::hello::PROTOCOL;
-use super::members::Members;
+use super::members::{About, Members};
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Undone;
 use crate::kv::{
@@ -111,6 +111,7 @@ impl Request {
             | Ask::Status
             | Ask::Digest
             | Ask::Figures
+            | Ask::About
             | Ask::Image { .. }
             | Ask::Part { .. }
             | Ask::Members
@@ -166,6 +167,8 @@ pub enum Ask {
         /// The question.
         query: Query,
     },
+    /// What this node waits for, and whom it refuses.
+    About,
 }
 
 /// A question to the map.
@@ -322,6 +325,8 @@ pub enum Answer {
     },
     /// What has changed.
     Followed(Box<Followed>),
+    /// What the node waits for, and whom it refuses.
+    About(Box<About>),
 }
 
 impl Answer {
@@ -343,6 +348,7 @@ impl Answer {
             | Self::Image { .. }
             | Self::Part { .. }
             | Self::Members(_)
+            | Self::About(_)
             | Self::Granted => None,
         }
     }

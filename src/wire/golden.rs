@@ -15,7 +15,7 @@ use super::client::{
     encode_request, encode_response,
 };
 use super::hello::Hello;
-use super::members::{MemberRole, MemberStatus, Members};
+use super::members::{About, MemberRole, MemberStatus, Members};
 use super::peer::{self, Announcement};
 use crate::kv::{
     Changed, Command, Condition, Follow, Followed, Keys, Living, Obstacle, Page, Pair, Reply, Scan, Select,
@@ -277,6 +277,19 @@ fn transactions_and_reads_of_one_state() {
     );
     check_response(Ok(Answer::Selected { index, selected: Selected::Unmet }), "05000e0902");
     check_response(Ok(Answer::Selected { index, selected: Selected::TooLong }), "05000e0903");
+}
+
+#[test]
+fn what_a_node_tells_about_itself() {
+    check_request(Ask::About, "050e");
+    let limits =
+        crate::kv::Limits { key_bytes: 1, value_bytes: 2, sessions: 3, session_ttl_ms: 4, window: 5 };
+    let (waits_for, forgot) = (Some("w".into()), Some("f".into()));
+    let about = About { waits_for, forgot, removed: vec![3], revoked: vec![[7; 32]], limits };
+    check_response(
+        Ok(Answer::About(Box::new(about))),
+        &format!("050010010177010166010301{}0102030405", "07".repeat(32)),
+    );
 }
 
 #[test]

@@ -4,7 +4,8 @@ use raftmap_storage::types::DiskId;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::at_most;
-use crate::raft::roster::SEATS_MAX;
+use crate::kv::Limits;
+use crate::raft::roster::{BARRED_MAX, SEATS_MAX};
 
 pub use crate::raft::roster::Address;
 pub use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
@@ -36,6 +37,26 @@ pub struct Members {
     /// What a change under way waits for, in words; `None`: there is none under way.
     #[serde(deserialize_with = "words")]
     pub waits_for: Option<String>,
+}
+
+/// What one node knows besides its [`NodeStatus`](crate::NodeStatus) and the [`Members`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct About {
+    /// What keeps it from its seat, in the words of its log.
+    #[serde(deserialize_with = "words")]
+    pub waits_for: Option<String>,
+    /// Why this start set its directory aside, to be filled anew.
+    #[serde(deserialize_with = "words")]
+    pub forgot: Option<String>,
+    /// Nodes that were removed by hand, and may not join before they are allowed to.
+    #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
+    pub removed: Vec<u64>,
+    /// Fingerprints of the keys that it refuses.
+    #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
+    pub revoked: Vec<[u8; 32]>,
+    /// Its map's limits: the cluster's, once it has a log.
+    pub limits: Limits,
 }
 
 /// One member.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::SocketAddr;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,6 +59,13 @@ fn operate(cluster: &Cluster, args: &[&str]) -> Ended {
     let mut command = raftmap(args);
     command.args(["--timeout", "60s", "--servers", &servers.join(",")]).arg("--identity").arg(identity);
     Ended::of(command.output().unwrap())
+}
+
+/// What `status` shows of the node at one address.
+fn shown(cluster: &Cluster, address: SocketAddr) -> serde_json::Value {
+    let mut command = raftmap(&["status", "--json", "--timeout", "60s", "--servers", &address.to_string()]);
+    command.arg("--identity").arg(cluster.dir.path().join("client"));
+    Ended::of(command.output().unwrap()).code(0).json()["nodes"][0].take()
 }
 
 /// Waits until the leader says so of the members.
@@ -133,6 +141,9 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
     wait(&cluster, &clerk, "node 2 removed", settled(&[1, 3, 4])).await;
     assert_eq!(ended(&mut cluster, 2).await.code(), Some(5), "{}", cluster.logs());
     assert!(operate(&cluster, &["member", "remove", "2"]).code(0).text().starts_with("node 2 was no member"));
+
+    assert_eq!(shown(&cluster, cluster.addresses[&1])["removed"], serde_json::json!([2]));
+    assert!(shown(&cluster, cluster.addresses[&3])["waits_for"].is_null());
 
     // A busy machine may add an election of its own.
     let is_obeyed = async || {
@@ -240,7 +251,8 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
 
     // On another machine, while node 3 runs: that one goes on as if nothing had happened.
     let log = fs::File::create(cluster.dir.path().join("copy.log")).unwrap();
-    let mut command = cluster.serve_from(3, &copy, free_address());
+    let elsewhere = free_address();
+    let mut command = cluster.serve_from(3, &copy, elsewhere);
     let mut double = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
     let said = || fs::read_to_string(cluster.dir.path().join("copy.log")).unwrap();
     let begun = Instant::now();
@@ -249,6 +261,9 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(said().contains("starts again: the log: it is an older copy"), "{}", said());
+    let status = shown(&cluster, elsewhere);
+    assert!(status["forgot"].to_string().contains("an older copy"), "{status}");
+    assert!(status["waits_for"].to_string().contains("let in"), "{status}");
     double.kill().unwrap();
     double.wait().unwrap();
     let disk = |members: &Members| members.get(3).and_then(|member| member.disk);
@@ -369,4 +384,23 @@ async fn a_living_member_is_exchanged_once_by_a_line_that_stays() {
     let is_filled = |members: &Members| settled(&[1, 2, 3, 4])(members) && members.index > before.index;
     wait(&cluster, &clerk, "node 3 stays", is_filled).await;
     writer.check(&clerk).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.spawn_all().await;
+    // Too long a label for any name server to be asked.
+    let servers = format!("{}.invalid:1,{}", "x".repeat(64), cluster.addresses[&1]);
+    let run = |args: &[&str]| {
+        let mut command = raftmap(args);
+        command.args(["--json", "--timeout", "60s", "--identity", "identity-1", "--servers", &servers]);
+        Ended::of(command.current_dir(&cluster.dir).output().unwrap()).code(0).json()
+    };
+    let status = run(&["status"]);
+    assert!(
+        status["leader"] == 1 && status["nodes"][0]["error"].to_string().contains("leads nowhere"),
+        "{status}"
+    );
+    assert_eq!(run(&["backup", "--out", "map.backup"])["pairs"], 0);
 }

@@ -84,6 +84,10 @@ impl Replica {
                 let body = Ok(Answer::Members(Box::new(self.members())));
                 return host.reply(client, Response { id, body });
             }
+            Ask::About => {
+                let body = Ok(Answer::About(Box::new(self.about(host))));
+                return host.reply(client, Response { id, body });
+            }
             Ask::Wish(wish) => {
                 let body = self.wish(&wish, host);
                 return host.reply(client, Response { id, body });

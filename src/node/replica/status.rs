@@ -3,6 +3,7 @@
 use super::{Host, Replica};
 use crate::raft::RoleKind;
 use crate::wire::client::{Figures, NodeStatus};
+use crate::wire::members::About;
 
 impl Replica {
     /// How this node is.
@@ -28,6 +29,16 @@ impl Replica {
             pairs: self.map.len() as u64,
             sessions: self.map.sessions_len() as u64,
             no_space: self.is_disk_full(),
+        }
+    }
+
+    pub(super) fn about(&self, host: &impl Host) -> About {
+        let roster = self.raft.settled_roster();
+        About {
+            removed: roster.closed.iter().map(|id| id.0).collect(),
+            revoked: roster.revoked.iter().copied().collect(),
+            limits: *self.map.limits(),
+            ..host.about()
         }
     }
 
