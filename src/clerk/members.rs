@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::machine::Ending;
 use super::{Clerk, Forget, unexpected};
 use crate::error::{Error, Result};
+use crate::kv::Limits;
 use crate::wire::client::{Answer, Ask, Refusal};
 use crate::wire::members::{Address, MemberRole, Members, Wish, WishError};
 
@@ -99,6 +100,26 @@ impl Clerk {
                 Answer::Members(_) => tokio::time::sleep(PAUSE).await,
                 other => return Err(unexpected(&other)),
             }
+        }
+    }
+
+    /// The limits that the cluster was made with.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// assert!(map.limits().await?.check_key(&[b'k'; 5_000]).is_err());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`members`](Self::members).
+    pub async fn limits(&self) -> Result<Limits> {
+        // Leads the clerk to a member with a log: an empty one knows only what it was started with.
+        self.read_index().await?;
+        match self.call(|machine, now, deadline| machine.ask(now, deadline, Ask::About)).await? {
+            Answer::About(about) => Ok(about.limits),
+            other => Err(unexpected(&other)),
         }
     }
 

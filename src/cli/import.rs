@@ -23,7 +23,7 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 const HELP: &str = "\
 FILE is what `raftmap export` or `raftmap scan --json-lines` printed, or written by hand: one pair a line, as in
 {\"key\":\"color\",\"value\":\"green\"}. Keys that the map has already are replaced; their versions are new ones. A file is read whole
-before the first pair is put, so one with a mistake changes nothing. A pair above this cluster's own limits shows when it is put.
+before the first pair is put, so one with a mistake, or with a pair above the cluster's limits, changes nothing.
 
 What ends halfway names the line to go on from, for --from-line. To begin again does no harm either.
 
@@ -68,7 +68,12 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let clerk = args.cluster.connect()?;
     // A pipe can be read once.
     if args.file.is_file() && args.file != Path::new("-") {
-        args.check()?;
+        match clerk.limits().await {
+            Ok(limits) => args.check(&limits)?,
+            // Those of version 0.1.0 show when a pair is put.
+            Err(raftmap::Error::Unsupported(_)) => args.check(&unlimited())?,
+            Err(error) => return args.check(&unlimited()).and(Err(error.into())),
+        }
     }
     let mut pairs = args.open()?;
     let mut done = Done::default();
@@ -98,6 +103,10 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
+fn unlimited() -> Limits {
+    Limits { key_bytes: u32::MAX, value_bytes: u32::MAX, ..Limits::default() }
+}
+
 impl Args {
     fn open(&self) -> Result<Pairs<Box<dyn BufRead>>, Failure> {
         files::open(&self.file)
@@ -107,13 +116,14 @@ impl Args {
     }
 
     /// Reads the whole file, so that a mistake in it is found before anything is put.
-    fn check(&self) -> Result<(), Failure> {
+    fn check(&self, limits: &Limits) -> Result<(), Failure> {
         let mut pairs = self.open()?;
-        // This cluster's own limits may be lower, and show when a pair is put.
-        let widest = Limits { key_bytes: 64 << 10, value_bytes: 1 << 20, ..Limits::default() };
         for pair in &mut pairs {
             let Pair { line, key, value } = pair.map_err(|error| self.refused(error))?;
-            let fits = widest.check_key(&key).and(widest.check_value(value.len() as u64));
+            if line < self.from_line {
+                continue;
+            }
+            let fits = limits.check_key(&key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| self.refused(format!("line {line}: {error}")))?;
         }
         if self.from_line > pairs.lines() + 1 {

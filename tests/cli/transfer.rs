@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::cluster::{Cluster, Ended, run};
+use super::cluster::{Cluster, Ended, raftmap, run};
 
 fn import(cluster: &Cluster, file: &Path, more: &[&str]) -> Ended {
     let mut args = vec!["import", file.to_str().unwrap()];
@@ -48,7 +48,13 @@ async fn a_map_goes_from_one_cluster_to_another() {
     // Half of it fits.
     let large = json!({ "key": "m", "value": "x".repeat(2_000) }).to_string();
     fs::write(&file, [&lines.join("\n"), "", &large, &lines[0]].join("\n")).unwrap();
-    let halfway = import(&new, &file, &["--partial"]).code(3);
+    let before = new.call(&["export"]).code(0);
+    let refused = import(&new, &file, &["--partial"]).code(2);
+    assert!(refused.stderr.contains("line 702"), "{refused:?}");
+    assert_eq!(pairs(&new.call(&["export"]).code(0)), pairs(&before));
+    let mut piped = raftmap(&["import", "-", "--partial"]);
+    piped.args(new.reach()).stdin(fs::File::open(&file).unwrap());
+    let halfway = Ended::of(piped.output().unwrap()).code(3);
     assert!(halfway.stderr.contains("go on with --from-line 702"), "{halfway:?}");
     import(&new, &file, &["--partial", "--from-line", "703"]).code(0);
 }
