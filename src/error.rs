@@ -24,7 +24,7 @@ pub enum Error {
     #[error("the session expired while the write was unresolved: read the data to see whether it happened")]
     SessionExpired,
     /// No server answered in time. Try again later, or look at the servers.
-    #[error("no server answered within {deadline:?}: is a majority of the nodes up and reachable?")]
+    #[error("no server answered within {:?}: is a majority of the nodes up and reachable?", rounded(*deadline))]
     NoAnswer {
         /// The call's deadline.
         deadline: Duration,
@@ -204,6 +204,11 @@ impl From<Refusal> for Error {
 pub fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+/// Up to a whole millisecond: a later step of a call has what is left of its deadline.
+fn rounded(time: Duration) -> Duration {
+    Duration::from_millis(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

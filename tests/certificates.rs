@@ -211,6 +211,9 @@ async fn an_authority_is_exchanged_under_writes() -> Outcome {
     app.put("client", "newer").await?;
     let refused = old_app.with_deadline(Duration::from_secs(1)).get("client").await;
     assert!(refused.is_err(), "the dropped authority is still believed: {refused:?}");
+    let said =
+        cluster.raftmap(&format!("status --identity secrets/app --servers {}", cluster.addresses[&1]), 4)?;
+    assert!(said.contains("was dropped there"), "{said}");
 
     stop.store(true, Ordering::Relaxed);
     let writes = writes.await??;

@@ -49,6 +49,14 @@ pub(crate) fn reason(error: &ConnectionError) -> String {
             format!("closed by the other side: {}", text.escape_debug().take(REASON_MAX).collect::<String>())
         }
         ConnectionError::TimedOut => "nothing was heard for too long: is it up, and does UDP pass?".into(),
+        ConnectionError::ConnectionClosed(close)
+            if close.error_code
+                == quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into()) =>
+        {
+            format!(
+                "the authority of this side's certificate was dropped there, or is not in its ca.pem; a new certificate is made by: raftmap cert ({close})"
+            )
+        }
         other => other.to_string(),
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raftmap_net::{ClientConnection, ClientEndpoint, ReplyHandler, SendError};
 
 use super::link::{Handed, Listener};
-use super::servers::Unreached;
+use super::servers::{Cause, Unreached};
 use crate::wire::WireError;
 use crate::wire::client::{ClientHello, Request, Response, ServerHello, decode_response, encode_request};
 
@@ -51,7 +51,8 @@ impl Lines {
             return Ok(place);
         }
         lines.push(Arc::downgrade(&line));
-        line.join(&listener).ok_or_else(|| Unreached { why: format!("{address} hung up"), lasting: false })
+        line.join(&listener)
+            .ok_or_else(|| Unreached { why: format!("{address} hung up"), cause: Cause::Refusal })
     }
 
     fn join(&self, address: SocketAddr, listener: &Arc<dyn Listener>) -> Option<Place> {
@@ -82,14 +83,18 @@ impl Line {
         address: SocketAddr,
         timeout: Duration,
     ) -> Result<Self, Unreached> {
-        let malformed = |error: WireError| Unreached { why: error.to_string(), lasting: false };
+        let malformed = |error: WireError| Unreached { why: error.to_string(), cause: Cause::Refusal };
         let hello = ClientHello::OURS.encode().map_err(malformed)?;
         let clerks = Arc::new(Mutex::new(Clerks::default()));
         let replies = Replies(clerks.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await;
         let connection = connection.map_err(|error| Unreached {
             why: crate::error::chain(&error),
-            lasting: error.is_about_identity(),
+            cause: match error {
+                _ if error.is_about_identity() => Cause::Stranger,
+                raftmap_net::ConnectError::Refused { .. } => Cause::Refusal,
+                _ => Cause::Silence,
+            },
         })?;
         ServerHello::decode(connection.hello()).map_err(malformed)?;
         Ok(Self { connection, clerks })

@@ -8,7 +8,7 @@ use raftmap_net::{ClientEndpoint, Identity, Limits, TlsError};
 use tokio::runtime::{self, Handle};
 
 use super::line::{Lines, Place};
-use super::servers::Unreached;
+use super::servers::{Cause, Unreached};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
@@ -102,7 +102,8 @@ impl Connector {
         listener: impl Listener + Clone,
     ) -> Result<(Link, SocketAddr), Unreached> {
         let found = tokio::time::timeout(timeout, tokio::net::lookup_host(name.as_str())).await;
-        let unknown = |why: &str| Unreached { why: format!("{name} leads nowhere: {why}"), lasting: false };
+        let unknown =
+            |why: &str| Unreached { why: format!("{name} leads nowhere: {why}"), cause: Cause::Silence };
         let found = found.map_err(|_| unknown("no answer from the name service"))?;
         let found: Vec<SocketAddr> =
             found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_MAX).collect();

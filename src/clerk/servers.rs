@@ -46,13 +46,24 @@ pub enum ServerAddress {
 pub struct Unreached {
     /// In words.
     pub why: String,
+    /// How much that says.
+    pub cause: Cause,
+}
+
+/// Of several servers' failures the caller is told the one that comes last here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// Nobody answers.
+    Silence,
+    /// The server answers, and may take this client later.
+    Refusal,
     /// Asking again cannot help: who answers is no server of this client's cluster.
-    pub lasting: bool,
+    Stranger,
 }
 
 impl From<&str> for Unreached {
     fn from(why: &str) -> Self {
-        Self { why: why.into(), lasting: false }
+        Self { why: why.into(), cause: Cause::Silence }
     }
 }
 
@@ -353,7 +364,7 @@ impl Servers {
     /// Why no server is connected: the latest failure; one that lasts goes before all others.
     pub fn unreached(&self) -> Option<&Unreached> {
         let failures = self.list.iter().filter_map(|server| server.unreached.as_ref());
-        let latest = failures.max_by_key(|(at, failure)| (failure.lasting, *at));
+        let latest = failures.max_by_key(|(at, failure)| (failure.cause, *at));
         latest.map(|(_, failure)| failure).filter(|_| !self.any_is_up())
     }
 
@@ -368,7 +379,9 @@ impl Servers {
         let is_hopeless = |server: &Server| match server.link {
             Link::Up | Link::Connecting { .. } => false,
             Link::Gone => true,
-            Link::Down { .. } => server.unreached.as_ref().is_some_and(|(_, failure)| failure.lasting),
+            Link::Down { .. } => {
+                server.unreached.as_ref().is_some_and(|(_, failure)| failure.cause == Cause::Stranger)
+            }
         };
         self.list.iter().all(is_hopeless) && !self.all_gone()
     }

@@ -15,7 +15,7 @@ use raftmap_storage::types::{Index, NodeId, Position};
 use super::Reads;
 use super::driver::{Connection, State};
 use super::link::{Handed, Link, LocalServer};
-use super::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, Unreached, Unsent};
+use super::machine::{CallId, Cause, Ending, Machine, Output, ServerAddress, ServerId, Unreached, Unsent};
 use crate::error::{Error, Limit};
 use crate::kv::{Command, LimitError, Reply, SessionId, Transaction, Write};
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
@@ -675,10 +675,21 @@ fn who_could_not_connect_is_told_why() {
     assert_eq!(ended(&mut machine, call), Ending::Unreached("unknown authority".into()));
 }
 
+#[test]
+fn a_refusal_says_more_than_a_later_silence() {
+    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
+    machine.connect_failed(ms(5), A, Unreached { why: "revoked".into(), cause: Cause::Refusal });
+    machine.connect_failed(ms(9), B, "no answer".into());
+    machine.outputs();
+    machine.tick(ms(100));
+    assert_eq!(ended(&mut machine, call), Ending::Unreached("revoked".into()));
+}
+
 /// Another user's nodes, say: waiting would not help.
 #[test]
 fn who_is_a_stranger_to_all_servers_is_told_at_once() {
-    let stranger = || Unreached { why: "it belongs to another cluster".into(), lasting: true };
+    let stranger = || Unreached { why: "it belongs to another cluster".into(), cause: Cause::Stranger };
     let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
     for round in 0..2 {
         let at = round * 1_000;

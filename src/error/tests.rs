@@ -71,3 +71,9 @@ async fn no_message_holds_its_cause() {
     struct Planted(#[source] io::Error);
     assert!(holds_its_cause(&Planted(io::Error::other("said twice"))));
 }
+
+#[test]
+fn a_deadline_is_told_as_it_was_given() {
+    let words = Error::NoAnswer { deadline: Duration::from_nanos(4_999_999_730) }.to_string();
+    assert!(words.contains("within 5s:"), "{words}");
+}

@@ -200,9 +200,17 @@ impl<F: Fs> Found<F> {
         let identity = Identity { cluster: left.cluster, node };
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
-        let (mut wal, recovered, _) = raftmap_storage::open_keeping(fs.clone(), dir, identity, log, ROSTER)?;
+        let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
+        if left.sources.iter().any(|source| source.path == *dir) {
+            return Err(not_empty());
+        }
+        let (mut wal, recovered, _) =
+            match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, ROSTER) {
+                Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
+                opened => opened?,
+            };
         if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
-            return Err(RestoreError::NotEmpty { dir: dir.clone() });
+            return Err(not_empty());
         }
         let Left { mut map, roster, term, .. } = left;
         let (index, term) = (Index(map.applied().index.0.saturating_add(GAP)), term.next());

@@ -80,6 +80,12 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
     assert_eq!([1, 2].map(|id| files(&cluster.node_dir(id))), before, "the sources are as they were");
     let again = restore(&["--accept-lost-writes"]).code(5);
     assert!(again.stderr.contains("has a log already"), "{again:?}");
+    // Its own source, another member's, and its own damaged one.
+    for (from, dir) in [(1, 1), (1, 2), (2, 1)] {
+        let args = ["restore", "--from", &path(from), "--dir", &path(dir), "--id", "1", "--listen", &listen];
+        let used = run(&[&args[..], &["--accept-lost-writes"]].concat()).code(5);
+        assert!(used.stderr.contains("has a log already"), "{used:?}");
+    }
 
     fs::remove_dir_all(cluster.node_dir(1)).unwrap();
     fs::rename(&new, cluster.node_dir(1)).unwrap();
