@@ -372,7 +372,7 @@ fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
 const SEGMENTS: u16 = 10;
 const MTU_LOCAL: u16 = 65_000 / SEGMENTS;
 const MTU_REMOTE: u16 = 1452;
-const STREAM_WINDOW: u32 = 1024 * 1024;
+pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The send window of every connection, and the receive window of the side that dials, until it is known to be a peer's.
 const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
 /// The receive window of a node until a connection is known to be a peer's. The reader may hold as much again of a request

@@ -63,6 +63,8 @@ pub(crate) struct Link {
     current: Mutex<Option<(Connection, Rival)>>,
     pub(super) accepted: mpsc::Sender<Established>,
     pub(super) sending_snapshot: AtomicBool,
+    /// On which connection the latest snapshot was delivered, and when.
+    pub(super) delivered: Mutex<Option<(usize, std::time::Instant)>>,
     /// Why there was no connection, since the last one that lasted.
     troubles: Mutex<Vec<String>>,
     /// Connections in a row that ended soon.
@@ -80,6 +82,7 @@ impl Link {
             current: Mutex::new(None),
             accepted,
             sending_snapshot: AtomicBool::new(false),
+            delivered: Mutex::default(),
             troubles: Mutex::default(),
             brief: AtomicU32::new(0),
         };

@@ -29,6 +29,7 @@ mod handler;
 mod link;
 mod links;
 mod rivals;
+mod share;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream};
@@ -21,8 +21,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
 use super::link::Link;
+use super::share::Share;
 use crate::frame::{Frame, FrameError, SNAPSHOT_ACCEPT, SNAPSHOT_DONE, SNAPSHOT_OFFER, SNAPSHOT_REFUSE};
 use crate::stream::{FrameReader, StreamError, write_frame};
+use crate::supervise::lock;
 
 const PRIORITY: i32 = -1;
 /// Bytes handed to the stream at a time: few enough that progress shows, enough to be cheap.
@@ -35,6 +37,8 @@ const RECEIVE_CHUNK: usize = 256 * 1024;
 const CHUNKS_WAITING: usize = 4;
 /// Largest announcement or reason, in bytes.
 const WORDS_MAX: usize = 64 * 1024;
+/// A snapshot so soon after one that the same connection delivered goes at full speed: the log has outrun the first.
+const OUTRUN: Duration = Duration::from_secs(60);
 
 /// A snapshot that a peer would like to send.
 #[derive(Clone, Debug)]
@@ -148,8 +152,12 @@ pub(super) fn send(
     }
     let (shared, link) = (shared.clone(), link.clone());
     shared.clone().tasks.spawn("snapshot sender", async move {
-        let sent = offer(&shared, &connection, announcement, body, &mut report).await;
+        let is_outrun = lock(&link.delivered)
+            .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < OUTRUN);
+        let share = (!is_outrun).then(Share::new);
+        let sent = offer(&shared, &connection, announcement, body, share, &mut report).await;
         if sent.is_ok() {
+            *lock(&link.delivered) = Some((connection.stable_id(), Instant::now()));
             shared.counters.snapshots_sent.add_one();
         }
         // Free before the report, so that its receiver may start the next one.
@@ -164,6 +172,7 @@ async fn offer(
     connection: &Connection,
     announcement: Bytes,
     body: Arc<dyn SnapshotBody>,
+    share: Option<Share>,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
     let stall = shared.limits.snapshot_stall;
@@ -179,7 +188,7 @@ async fn offer(
     timed(stall, write_frame(&mut send, SNAPSHOT_OFFER, words.freeze())).await??;
     let answer = timed(shared.limits.snapshot_verdict, answers.next()).await??;
     let offset = accepted_offset(answer, body.length())?;
-    send_body(stall, &mut send, &mut answers, body, offset, report).await?;
+    send_body(stall, &mut send, &mut answers, body, offset, share, report).await?;
     match timed(shared.limits.snapshot_verdict, answers.next()).await?? {
         Frame { kind: SNAPSHOT_DONE, .. } => Ok(()),
         other => Err(refusal(&other)),
@@ -203,6 +212,7 @@ async fn send_body(
     answers: &mut FrameReader,
     body: Arc<dyn SnapshotBody>,
     offset: u64,
+    mut share: Option<Share>,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
     let (mut sent, mut piece) = (offset, Bytes::new());
@@ -211,7 +221,8 @@ async fn send_body(
             piece = read(&body, sent).await?;
         }
         let chunk = piece.split_to(piece.len().min(SEND_CHUNK));
-        sent += chunk.len() as u64;
+        let length = chunk.len() as u64;
+        sent += length;
         tokio::select! {
             biased;
             // Before the end of the body any answer is a refusal: the rest need not be sent.
@@ -219,6 +230,10 @@ async fn send_body(
             written = timed(stall, send.write_chunk(chunk)) => written?.map_err(StreamError::from)?,
         }
         report(SnapshotReport::Progress { sent });
+        let pause = share.as_mut().map_or(Duration::ZERO, |share| share.sent(Instant::now(), length));
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
     }
     send.finish().map_err(|error| SnapshotError::Lost(error.to_string()))
 }
