@@ -89,8 +89,15 @@ fn assemble<F: Fs>(
         progress: progress.clone(),
         settled: repair::settled(&fs, &options),
     };
-    let input =
-        PeerInput { shared: shared.clone(), hello: hello.clone(), others, arrivals, guard: guard.clone() };
+    let was_empty = hello.boot == 1 || !replica.raft().has_begun();
+    let input = PeerInput {
+        was_empty,
+        shared: shared.clone(),
+        hello: hello.clone(),
+        others,
+        arrivals,
+        guard: guard.clone(),
+    };
     let forgets = repair::forgets(&fs, &options);
 
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };

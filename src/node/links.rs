@@ -33,6 +33,8 @@ pub struct PeerInput<F: Fs> {
     pub shared: Arc<Shared>,
     /// What this node says first, without what its log says.
     pub hello: Hello,
+    /// Its log was empty at this start.
+    pub was_empty: bool,
     /// What it remembers of the other members' directories.
     pub others: Arc<Others<F>>,
     /// Where snapshots come in.

@@ -13,9 +13,9 @@ use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
 
 use super::StartError;
 use super::fault::chain;
-use super::jobs;
 use super::options::NodeOptions;
 use super::replica::{BOOTSTRAP_HARD_STATE, Founding, Replica, ReplicaConfig};
+use super::{jobs, others};
 use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{KEY_BYTES_MAX, Limits, StateMachine, VALUE_BYTES_MAX};
 use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
@@ -176,6 +176,8 @@ pub fn open_sized<F: Fs>(
         hello.protocol_min = LEVEL.into();
     }
     let bound = config.max_raft_state.unwrap_or(0);
+    // Alone it has no majority to ask: that members have called it once has to be remembered.
+    let may_found = |founders: BTreeSet<NodeId>| founders.len() > 1 || !others::were_met(fs, &config.dir);
     let replica_config = ReplicaConfig {
         max_raft_state: config.max_raft_state,
         log_follows_map: options.log_follows_map,
@@ -183,7 +185,7 @@ pub fn open_sized<F: Fs>(
         addresses: addresses(options),
         waiting_max: sizes.waiting,
         history_bytes: sizes.history_bytes,
-        founding: (waits && options.founders().is_some())
+        founding: (waits && options.founders().is_some_and(may_found))
             .then(|| Founding::new(bootstrap, identity.node, wal.disk_id(), config.timing.ticks().2)),
     };
     let limits = if waits { &LARGEST } else { map.limits() };

@@ -175,6 +175,11 @@ impl<F: Fs> Others<F> {
     }
 }
 
+/// Whether a member with a log was ever connected to the node in this directory.
+pub(super) fn were_met(fs: &impl Fs, dir: &Path) -> bool {
+    fs.open(&dir.join(FILE_NAME), false).is_ok()
+}
+
 /// Why the two are no members of one cluster, if that shows.
 fn two_histories(before: Option<Life>, ours: &Hello, theirs: &Hello) -> Option<String> {
     let (before, knows) = (before?.disk, theirs.knows()?);

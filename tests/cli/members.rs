@@ -357,11 +357,17 @@ async fn a_node_that_began_alone_is_filled_by_those_who_joined_it() {
     let before = wait(&cluster, &clerk, "two have joined", settled(&[1, 2, 3])).await;
     cluster.kill(1);
     fs::remove_dir_all(cluster.node_dir(1)).unwrap();
-    // Long enough for pauses between dials to have grown, if they did.
-    tokio::time::sleep(Duration::from_secs(10)).await;
+
     cluster.spawn_with(1, &line);
     cluster.clerk_of(&[1]).append("k", ", after").await.unwrap();
     assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "before, after");
+    // Once called, it begins no log at a later start either, when all are silent.
+    cluster.terminate(1).await;
+    (2..=3).for_each(|id| cluster.signal(id, "STOP"));
+    cluster.spawn_with(1, &line);
+    let alone = cluster.clerk_of(&[1]).with_deadline(Duration::from_secs(5)).get("k").await;
+    assert!(alone.is_err(), "{alone:?}");
+    (2..=3).for_each(|id| cluster.signal(id, "CONT"));
     wait(&cluster, &clerk, "filled", |members| settled(&[1, 2, 3])(members) && members.index > before.index)
         .await;
 }

@@ -51,7 +51,7 @@ const SEEK_PAUSE: Duration = Duration::from_secs(1);
 /// The pauses of the larger id of two, each spread over its upper half: the smaller one has at least a second to
 /// dial. Handshakes cost both sides much, so those that come on top of its own are few.
 const SECOND: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
-/// So many of the next larger ids keep to the shortest of them: an emptied node that was told of nobody listens for
+/// So many of the next larger ids repeat a dial after [`SEEK_PAUSE`]: an emptied node that was told of nobody listens for
 /// three seconds, and then begins a log of its own.
 const NEIGHBOURS: usize = 2;
 /// Addresses of one name that are tried.
@@ -84,12 +84,9 @@ pub(super) async fn until_connected(
     addresses: &[Arc<str>],
     pauses: &mut Pauses,
 ) -> Established {
+    let mut longest = Duration::MAX;
     loop {
-        let between = link.peer..shared.node;
-        if !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOURS {
-            pauses.reset();
-        }
-        tokio::time::sleep(pauses.next()).await;
+        tokio::time::sleep(pauses.next().min(longest)).await;
         match dial_any(shared, Some(link.peer), addresses).await {
             Ok((_, established)) => return established,
             // Whoever waits for this hears of that, too.
@@ -99,6 +96,9 @@ pub(super) async fn until_connected(
                 link.note_trouble(trouble);
             }
         }
+        let between = link.peer..shared.node;
+        let is_neighbour = !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOURS;
+        longest = if is_neighbour { SEEK_PAUSE } else { Duration::MAX };
     }
 }
 

@@ -81,7 +81,7 @@ impl<F: Fs> PeerInput<F> {
     fn began_in_vain(&self, theirs: &Hello) -> bool {
         let is_alone = self.shared.rosters().is_some_and(|rosters| rosters.newest.members.len() == 1);
         let knows_another = theirs.knows().is_some_and(|disk| disk != DiskMark::of(self.hello.disk));
-        self.hello.boot == 1
+        self.was_empty
             && is_alone
             && !self.is_restored()
             && knows_another

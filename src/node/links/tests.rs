@@ -60,7 +60,7 @@ fn peer_input(fs: &ModelFs) -> PeerInput<ModelFs> {
     };
     let others = Arc::new(Others::load(fs.clone(), &dir, wal.guard()));
     let arrivals = Arrivals::new(fs.clone(), dir, CLUSTER);
-    PeerInput { shared: Arc::default(), hello, others, arrivals, guard: wal.guard() }
+    PeerInput { shared: Arc::default(), hello, was_empty: true, others, arrivals, guard: wal.guard() }
 }
 
 fn receive(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &Bytes) -> Result<(), String> {
