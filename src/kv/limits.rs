@@ -57,6 +57,11 @@ impl Default for Limits {
 }
 
 impl Limits {
+    /// The longest keys and values that any cluster may allow.
+    pub fn widest() -> Self {
+        Self { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Self::default() }
+    }
+
     /// Whether every limit is in its range.
     ///
     /// # Errors

@@ -106,6 +106,7 @@ impl Joining {
     }
 
     async fn tend(mut self) {
+        let asked = self.joiner.seeks;
         let mut story = Story { latest: None, shared: self.shared.clone() };
         let (mut leaderless, mut comes_in, mut settled) = (0, false, false);
         for look in 1_u32.. {
@@ -138,7 +139,7 @@ impl Joining {
                 Standing::Outside | Standing::Copy => self.tell_progress(&mut story),
                 Standing::Votes => {
                     if std::mem::take(&mut comes_in) {
-                        self.tell_end(&mut story).await;
+                        self.tell_end(asked, &mut story).await;
                     }
                 }
             }
@@ -244,19 +245,17 @@ impl Joining {
         }
     }
 
-    async fn tell_end(&self, story: &mut Story) {
+    async fn tell_end(&self, asked: Seeks, story: &mut Story) {
         let members = self.clerk.with_deadline(PATIENCE).members().await.unwrap_or_default();
         let tolerates = members.tolerates.map_or_else(String::new, |tolerates| {
             format!("; of {} voters {tolerates} may fail", members.voters())
         });
         story.tell(Topic::Ends, format!("node {} votes{tolerates}", self.id()));
-        if let Seeks::Vote { instead_of: Some(NodeId(other)) } = self.joiner.seeks
+        if let Seeks::Vote { instead_of: Some(NodeId(other)) } = asked
             && other != self.id()
             && has_vote(&members, other)
         {
-            tracing::warn!(
-                "node {other} stays, as this node had begun to join before it was to replace that one; if it shall go: raftmap member remove {other}"
-            );
+            tracing::info!("node {other} stays: --instead-of counts only where a node comes in as one more");
         }
     }
 }

@@ -106,6 +106,11 @@ impl Raft {
         }
     }
 
+    /// Whether this start still waits for voters' greetings.
+    pub fn is_in_roll_call(&self) -> bool {
+        self.core.is_in_roll_call()
+    }
+
     /// Who runs from this disk since `start` calls.
     pub(super) fn greet(&mut self, from: Seat, start: Start) {
         self.remember_followers();

@@ -201,7 +201,8 @@ impl<F: Fs> Found<F> {
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
-        if left.sources.iter().any(|source| source.path == *dir) {
+        let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
+        if left.sources.iter().any(|source| resolved(&source.path) == resolved(dir)) {
             return Err(not_empty());
         }
         let (mut wal, recovered, _) =

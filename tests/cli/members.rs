@@ -81,6 +81,15 @@ async fn wait(cluster: &Cluster, clerk: &Clerk, what: &str, holds: impl Fn(&Memb
     }
 }
 
+/// Waits until a node has logged these words.
+async fn says(cluster: &Cluster, words: &str) {
+    let begun = Instant::now();
+    while !cluster.logs().contains(words) {
+        assert!(begun.elapsed() < PATIENCE, "nobody says `{words}`\n{}", cluster.logs());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// Just these vote, by their disks, nothing is under way, and all are heard.
 fn settled(ids: &[u64]) -> impl Fn(&Members) -> bool {
     let ids: BTreeSet<u64> = ids.iter().copied().collect();
@@ -340,6 +349,7 @@ async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
     (2..=3).for_each(|id| cluster.spawn(id));
     let early = clerk.with_deadline(Duration::from_secs(4)).get("k").await;
     assert!(early.is_err(), "{early:?}");
+    assert!(shown(&cluster, cluster.addresses[&2])["waits_for"].to_string().contains("--roll-call"));
     cluster.spawn(1);
     assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "acknowledged");
 }
@@ -389,6 +399,7 @@ async fn a_living_member_is_exchanged_once_by_a_line_that_stays() {
     cluster.spawn_with(4, &line);
     let is_filled = |members: &Members| settled(&[1, 2, 3, 4])(members) && members.index > before.index;
     wait(&cluster, &clerk, "node 3 stays", is_filled).await;
+    says(&cluster, "node 3 stays: --instead-of").await;
     writer.check(&clerk).await;
 }
 

@@ -33,12 +33,19 @@ impl Replica {
     }
 
     pub(super) fn about(&self, host: &impl Host) -> About {
-        let roster = self.raft.settled_roster();
+        let (roster, told) = (self.raft.settled_roster(), host.about());
+        let roll_call = || {
+            format!(
+                "node {} takes no part before all voters have greeted it, or --roll-call is over",
+                self.raft.status().id
+            )
+        };
         About {
+            waits_for: self.raft.is_in_roll_call().then(roll_call).or(told.waits_for),
             removed: roster.closed.iter().map(|id| id.0).collect(),
             revoked: roster.revoked.iter().copied().collect(),
             limits: *self.map.limits(),
-            ..host.about()
+            ..told
         }
     }
 
