@@ -141,6 +141,9 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
     let disk = |members: &Members, id| members.get(id).and_then(|member| member.disk);
     let replaced = |members: &Members| settled(&[1, 2, 3])(members) && disk(members, 3) != disk(&before, 3);
     wait(&cluster, &clerk, "node 3 replaced", replaced).await;
+    says(&cluster, "node 3 has an empty directory and its cluster has a log: it takes the place of disk")
+        .await;
+    says(&cluster, "node 3 votes").await;
 
     cluster.spawn(4);
     wait(&cluster, &clerk, "node 4 joined", settled(&[1, 2, 3, 4])).await;
@@ -163,6 +166,18 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
         has_moved && clerk.members().await.unwrap().leader == before
     };
     assert!(is_obeyed().await || is_obeyed().await);
+
+    // It stays out until a person lets it in, here as a copy for reads.
+    fs::remove_dir_all(cluster.node_dir(2)).unwrap();
+    cluster.spawn(2);
+    assert_eq!(ended(&mut cluster, 2).await.code(), Some(5), "{}", cluster.logs());
+    operate(&cluster, &["member", "allow", "2"]).code(0);
+    cluster.spawn_with(2, &["--learner", "--join", &cluster.addresses[&1].to_string()]);
+    wait(&cluster, &clerk, "node 2 is back", |members| members.get(2).is_some_and(|two| two.matched > 0))
+        .await;
+    let list = operate(&cluster, &["member", "list"]).code(0);
+    assert!(list.text().contains("\n2   learner") && list.text().contains("of 3 voters"), "{list:?}");
+    operate(&cluster, &["member", "lead", "2"]).code(1);
 
     writer.check(&clerk).await;
     cluster.wait_equal().await;
@@ -420,4 +435,5 @@ async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
         "{status}"
     );
     assert_eq!(run(&["backup", "--out", "map.backup"])["pairs"], 0);
+    assert!(operate(&cluster, &["member", "remove", "1"]).code(1).stderr.contains("the last voter"));
 }

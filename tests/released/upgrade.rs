@@ -39,6 +39,36 @@ async fn members_are_upgraded_and_taken_back_under_load() {
     upgrade.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
+    let Some(place) = released() else {
+        println!("skipped: tests/released/build has not made the released programs");
+        return;
+    };
+    let (old, new) = (Program::at(place.join("raftmap")), Program::new());
+    let folder = directories::unpack();
+    let mut upgrade = Upgrade::begin(folder.path(), &old, &place.join("client")).await;
+    let cluster = &mut upgrade.cluster;
+    for id in 1..=3 {
+        cluster.stop(id);
+        cluster.start(id, &new);
+        cluster.settle().await;
+    }
+    cluster.kill(3);
+    std::fs::remove_dir_all(cluster.directory(3)).unwrap();
+    cluster.start(3, &new);
+    cluster.settle().await;
+    assert_eq!(cluster.clerk().members().await.unwrap().level, 2);
+    upgrade.all_go_on(&old).await;
+    let filled = upgrade.cluster.directory(3).display().to_string();
+    upgrade.end().await;
+    let refused = old.command().args(["log", "verify", "--dir", &filled]).output().unwrap();
+    assert!(
+        !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("version"),
+        "{refused:?}"
+    );
+}
+
 fn released() -> Option<PathBuf> {
     let place = Path::new(env!("CARGO_BIN_EXE_raftmap")).ancestors().nth(2)?.join("released/bin");
     place.join("made-of").exists().then_some(place)
