@@ -317,3 +317,17 @@ fn contradictory_limits_and_foreign_roles_do_not_start() {
     config.listen = taken.local_addr().unwrap();
     assert!(matches!(start(config), Err(StartError::Bind { .. })));
 }
+
+#[test]
+fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
+    let runtime = runtime();
+    let (one, two) = pair(&runtime, |_, plan| plan.limits.socket_buffer = 16 << 10);
+    let frames = || (0..=255).map(|number| Bytes::from(vec![number; 16 << 10]));
+    frames().for_each(|frame| assert!(one.peers.send(2, Class::Log, KIND, &[frame])));
+    frames().for_each(|frame| assert!(two.frame().3 == frame));
+    let sockets = std::fs::read_to_string("/proc/net/udp").unwrap_or_default();
+    let port = format!(":{:04X} ", two.addr.port());
+    let drops =
+        sockets.lines().find(|line| line.contains(&port)).and_then(|line| line.split_whitespace().last());
+    assert_ne!(drops, Some("0"), "the buffer never ran over");
+}

@@ -1,5 +1,6 @@
 //! How a replica ends: everybody who waits is answered.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::*;
@@ -58,4 +59,26 @@ async fn a_dead_network_ends_the_task_too_and_is_why() {
     let fault = shared.fault().expect("it has a reason");
     assert!(matches!(&fault, Fault::Network(why) if why == "a task panicked"), "{fault}");
     assert_eq!(shared.inbox.push(Lane::Own, Input::Tick), Err(Refused::Closed));
+}
+
+/// An entry's answer is given where it is applied, and this client panics there.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
+    struct Panics;
+    impl crate::node::clients::ReplyTo for Panics {
+        fn reply(&self, response: crate::wire::client::Response) {
+            panic!("on order: {response:?}");
+        }
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = crate::local_cluster(1, dir.path()).await.expect("it starts").remove(0);
+    node.append("k", "once").await.expect("it serves");
+    let (client, request) = (node.shared.clients.add(Arc::new(Panics)), Request { id: 1, body: Ask::Open });
+    node.shared.inbox.push(Lane::Own, Input::Client { client, owner: OWNER, request }).expect("open");
+    assert!(node.put("behind", "it").await.is_err());
+    let fault = node.stopped().await;
+    assert!(matches!(&fault, Some(Fault::Thread(name)) if &**name == "the replica"), "{fault:?}");
+    drop(node);
+    let node = crate::local_cluster(1, dir.path()).await.expect("it starts again").remove(0);
+    assert_eq!(node.get("k").await.expect("it serves").expect("it is there").value, "once");
 }

@@ -1,12 +1,13 @@
-//! One member's machine is unkind: too little memory, or a wall clock that leaps by years. The others go on,
+//! One member's machine is unkind: too little memory, files that it may not open, or a wall clock that leaps by years. The others go on,
 //! and nothing acknowledged is lost.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::error::{Result, Scenery, Stop};
-use crate::process::{Ended, Members};
+use crate::process::{Ended, Members, STORAGE};
 use crate::tools;
 use crate::work::Work;
 
@@ -22,6 +23,8 @@ pub(crate) enum Trouble {
     Memory,
     /// The wall clock leaps a year ahead, then to a year ago
     Clock,
+    /// Each file of a member in turn is somebody else's, as after a copy by root
+    Forbidden,
 }
 
 pub(crate) fn run(trouble: Trouble) -> Result<()> {
@@ -33,6 +36,7 @@ pub(crate) fn run(trouble: Trouble) -> Result<()> {
         match trouble {
             Trouble::Memory => memory(place.path()).await,
             Trouble::Clock => clock(place.path()).await,
+            Trouble::Forbidden => forbidden(place.path()).await,
         }
     })
 }
@@ -117,6 +121,40 @@ async fn memory(place: &Path) -> Result<()> {
     work.survives(&members).await?;
     println!("memory: {} and {grown} acknowledged, none lost", work.acked);
     Ok(())
+}
+
+async fn forbidden(place: &Path) -> Result<()> {
+    tools::need(&[tools::SETPRIV])?;
+    let members = Members::below(place, 1)?;
+    // Root without its privileges is held to modes as anybody is.
+    let prefix = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"].map(String::from);
+    let (clerk, mut work, dir) = (members.clerk(CALL)?, Work::default(), &members.dirs[&1]);
+    if !work.write_some(&clerk, 40, &mut members.start(1, &prefix)?, PATIENCE).await {
+        return Err(Stop::Broken("the member does not serve before".into()));
+    }
+    let mode = |path: &Path, mode| {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).or_broken("setting a mode")
+    };
+    for kind in ["LOCK", "NODE", "seg-", "snap-", ""] {
+        let files = fs::read_dir(dir).or_broken("listing its files")?.flatten();
+        let files =
+            files.filter(|file| file.file_name().to_string_lossy().starts_with(kind)).map(|file| file.path());
+        let paths: Vec<_> = if kind.is_empty() { vec![dir.clone()] } else { files.collect() };
+        paths.iter().try_for_each(|path| mode(path, 0))?;
+        let mut refused = members.start(1, &prefix)?;
+        let (ended, said) = (refused.wait(PATIENCE), refused.said()?);
+        let is_named = said.contains(&*dir.join(kind).to_string_lossy()) || kind.is_empty();
+        if ended != Some(Ended::Code(STORAGE))
+            || !is_named
+            || !said.contains("ermission denied")
+            || said.contains("damaged")
+        {
+            return Err(Stop::Red(format!("without {paths:?} it ends with {ended:?}: {said}")));
+        }
+        print!("{said}");
+        paths.iter().try_for_each(|path| mode(path, 0o700))?;
+    }
+    work.survives(&members).await
 }
 
 async fn clock(place: &Path) -> Result<()> {

@@ -19,6 +19,7 @@ mod power_cut;
 mod process;
 mod random;
 mod restart;
+mod strain;
 mod sweep;
 mod tools;
 mod witness;
@@ -74,6 +75,11 @@ enum Script {
         #[arg(value_enum)]
         trouble: host::Trouble,
     },
+    /// More is asked of three members than they can give; for a release build
+    Strain {
+        #[arg(value_enum)]
+        strain: strain::Strain,
+    },
 }
 
 /// Set in the process that has mounts of its own.
@@ -104,6 +110,7 @@ fn run(script: &Script) -> Result<()> {
         Script::Place { oddity } => place::run(*oddity),
         Script::Older { reading } => older::run(*reading),
         Script::Host { trouble } => host::run(*trouble),
+        Script::Strain { strain } => strain::run(*strain),
     }
 }
 

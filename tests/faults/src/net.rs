@@ -19,6 +19,8 @@ const CALL: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Writes that must go through while the fault lasts: in each scenario a majority can hear each other.
 const THROUGH_MIN: u64 = 5;
+/// After a fault of any length all members are abreast within this.
+const BACK: Duration = Duration::from_secs(5);
 
 /// A fault of the network. The commands are run in the namespaces of members: `L` the leader, `A` and `B` the
 /// others.
@@ -223,6 +225,7 @@ async fn one(
     // A busy machine gets more time, as far as it has nothing to show.
     while begin.elapsed() < time || work.acked < before + THROUGH_MIN && begin.elapsed() < PATIENCE {
         let _counted = work.write(&clerk).await;
+        tokio::time::sleep(time / 2_000).await;
     }
     let (through, lasted) = (work.acked - before, begin.elapsed().as_secs_f64());
     let hit = heal()?;
@@ -233,12 +236,17 @@ async fn one(
     if through < THROUGH_MIN {
         return Err(Stop::Red(format!("{}: {through} writes went through in {PATIENCE:?}", scenario.name)));
     }
+    same_map(members).await?;
+    let equal = healed.elapsed();
+    if equal > BACK {
+        return Err(Stop::Red(format!("{}: the maps were equal {equal:.1?} after its end", scenario.name)));
+    }
     if !write_until(work, &clerk, 20, processes).await? {
         return Err(Stop::Red(format!("{}: not served within {PATIENCE:?} of its end", scenario.name)));
     }
     work.reads_back(&clerk).await?;
     println!(
-        "{:<10} {:<4} {hit:>6} packets hit, {through:>5} writes in its {lasted:.1} s, 20 more {:.1} s after",
+        "{:<10} {:<4} {hit:>6} packets hit, {through:>5} writes in its {lasted:.1} s, maps equal {equal:.1?} and 20 more {:.1} s after",
         scenario.name,
         scenario.case,
         healed.elapsed().as_secs_f64()

@@ -192,6 +192,20 @@ impl Process {
         let _ended = self.child.kill().and_then(|()| self.child.wait());
     }
 
+    pub(crate) fn signal(&self, name: &str) -> Result<()> {
+        crate::tools::run("kill", &["-s", name, &self.pid().to_string()])
+    }
+
+    /// MiB that are resident and no file's.
+    pub(crate) fn memory(&self) -> Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
+            .or_broken("reading a member's memory")?;
+        let kib = status
+            .lines()
+            .find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse::<u64>().ok());
+        kib.map(|kib| kib >> 10).ok_or(Stop::Red("a member has ended".into()))
+    }
+
     /// The thread of that name.
     pub(crate) fn thread(&self, name: &str) -> Option<u32> {
         let tasks = std::fs::read_dir(format!("/proc/{}/task", self.pid())).ok()?;

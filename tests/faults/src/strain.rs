@@ -1,0 +1,261 @@
+//! Three sound members, and more asked of them than they can give: nothing grows without a bound, and afterwards all
+//! is as before.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use raftmap::{Clerk, Error, NodeStatus, admin};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::error::{Result, Scenery, Stop};
+use crate::process::{Members, Process};
+use crate::tools;
+use crate::work::Work;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const SECOND: Duration = Duration::from_secs(1);
+static VALUE: [u8; 8_000] = [b'x'; 8_000];
+
+/// What is too much.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Strain {
+    /// All members share one processor with 50 threads that never wait
+    Starved,
+    /// A thousand restarts, of one member after the other
+    Restarts,
+    /// 10,000 writers of large values
+    Overload,
+    /// 4,000 clerks lose their leader at once
+    Herd,
+    /// A follower runs for a hundredth of the time, and needs a large snapshot afterwards
+    Laggard,
+}
+
+struct Cluster {
+    members: Members,
+    processes: BTreeMap<u64, Process>,
+    clerk: Clerk,
+    work: Work,
+}
+
+pub(crate) fn run(strain: Strain) -> Result<()> {
+    tools::need(&[("taskset", "util-linux"), ("kill", "procps")])?;
+    let runtime = tokio::runtime::Runtime::new().or_broken("starting a runtime")?;
+    let place = tempfile::tempdir().or_broken("making a place")?;
+    let mut members = Members::below(place.path(), 3)?;
+    if strain != Strain::Restarts {
+        members.log_bytes = raftmap::MAX_RAFT_STATE_DEFAULT;
+    }
+    runtime.block_on(async {
+        let (processes, clerk) = (members.start_all()?, members.clerk(PATIENCE)?);
+        let mut cluster = Cluster { members, processes, clerk, work: Work::default() };
+        cluster.write(20).await?;
+        match strain {
+            Strain::Starved => starved(&mut cluster).await,
+            Strain::Restarts => restarts(&mut cluster).await,
+            Strain::Overload => overload(&cluster).await,
+            Strain::Herd => herd(&mut cluster).await,
+            Strain::Laggard => laggard(&cluster).await,
+        }?;
+        cluster.work.reads_back(&cluster.clerk).await
+    })
+}
+
+async fn starved(cluster: &mut Cluster) -> Result<()> {
+    static BUSY: AtomicBool = AtomicBool::new(true);
+    for pid in cluster.processes.values().map(Process::pid).chain([std::process::id()]) {
+        tools::run("taskset", &["--all-tasks", "--cpu-list", "--pid", "0", &pid.to_string()])?;
+    }
+    let (before, begun) = (cluster.status(1).await?.term.0, Instant::now());
+    for _ in 0..50 {
+        std::thread::spawn(|| {
+            while BUSY.load(Ordering::Relaxed) {
+                std::hint::spin_loop();
+            }
+        });
+    }
+    while begun.elapsed() < 20 * SECOND {
+        cluster.write(1).await?;
+    }
+    BUSY.store(false, Ordering::Relaxed);
+    let (terms, writes) = (cluster.status(1).await?.term.0 - before, cluster.work.acked - 20);
+    holds(terms <= 10 && writes >= 10, format!("{writes} writes and {terms} new terms in 20 s"))
+}
+
+async fn restarts(cluster: &mut Cluster) -> Result<()> {
+    cluster.clerk = cluster.clerk.with_deadline(raftmap::DEFAULT_DEADLINE);
+    for id in (1..=3).cycle().take(1_000) {
+        let mut process = cluster.processes.remove(&id).ok_or(Stop::Broken("no such member".into()))?;
+        process.signal("TERM")?;
+        cluster.write(3).await?;
+        process.wait(PATIENCE).ok_or(Stop::Red(format!("member {id} does not stop")))?;
+        cluster.processes.insert(id, cluster.members.start(id, &[])?);
+        cluster.write(3).await?;
+        cluster.caught_up(id).await?;
+    }
+    println!("1000 restarts, {} writes, none failed", cluster.work.acked);
+    Ok(())
+}
+
+async fn overload(cluster: &Cluster) -> Result<()> {
+    let (clerks, leader) = (cluster.clerks(100, raftmap::DEFAULT_DEADLINE)?, cluster.members.leader().await?);
+    let (before, _) = flood(&clerks, 200, 5 * SECOND).await?;
+    let ((during, told), memory) = cluster.peak(leader, flood(&clerks, 10_000, 15 * SECOND)).await?;
+    let (after, failed) = flood(&clerks, 200, 5 * SECOND).await?;
+    holds(
+        memory < 600,
+        format!("the leader took {memory} MiB; {told} calls were told that it has no room or no time"),
+    )?;
+    holds(
+        during > before / 2.0 && after > before / 2.0 && failed == 0,
+        format!(
+            "puts a second: {before:.0} before, {during:.0} meanwhile, {after:.0} afterwards with {failed} errors"
+        ),
+    )
+}
+
+async fn herd(cluster: &mut Cluster) -> Result<()> {
+    let clerks = cluster.clerks(4_000, PATIENCE)?;
+    let all = async || {
+        let add = |clerk: Clerk| async move { clerk.add("herd", 1).await };
+        let added = clerks.iter().cloned().map(add).collect::<JoinSet<_>>().join_all().await;
+        added.into_iter().try_fold(0, |most, sum| Ok(sum.map_err(red)?.max(most)))
+    };
+    all().await?;
+    let leader = cluster.members.leader().await?;
+    let (before, begun) = (cluster.status(leader).await?.term.0, Instant::now());
+    cluster.processes.remove(&leader);
+    let (sum, took) = (all().await?, begun.elapsed());
+    let terms = cluster.status(leader % 3 + 1).await?.term.0 - before;
+    holds(
+        sum == 8_000 && terms <= 5 && took < 15 * SECOND,
+        format!("{sum} of 8000 counted, {took:.1?} after the kill, in {terms} new terms"),
+    )
+}
+
+async fn laggard(cluster: &Cluster) -> Result<()> {
+    let leader = cluster.members.leader().await?;
+    let slow = leader % 3 + 1;
+    let limp = async || -> Result<()> {
+        loop {
+            // Too short for its connection to end: what is sent to it has to wait somewhere.
+            cluster.processes[&slow].signal("STOP")?;
+            sleep(SECOND).await;
+            cluster.processes[&slow].signal("CONT")?;
+            sleep(SECOND / 100).await;
+        }
+    };
+    let meanwhile = async |puts, keys| tokio::select! { ended = limp() => ended, put = put(&cluster.clerk, puts, keys) => put };
+    let ((), memory) = cluster.peak(leader, meanwhile(64_000, 100)).await?;
+    holds(
+        memory < 150,
+        format!("the leader took {memory} MiB while 488 MiB were written past a slow follower"),
+    )?;
+
+    meanwhile(48_000, 32_000).await?;
+    cluster.processes[&slow].signal("CONT")?;
+    let before = cluster.processes[&leader].memory()?;
+    let (((), receiver), sender) = cluster.peak(leader, cluster.peak(slow, cluster.caught_up(slow))).await?;
+    let figures =
+        admin::figures(cluster.members.addresses[&slow], &cluster.members.options(), PATIENCE).await;
+    let (snapshots, sender) =
+        (figures.map_err(red)?.counters["net_snapshots_received"], sender.saturating_sub(before));
+    holds(
+        snapshots > 0 && sender < 64 && receiver < 2 * 244 + 64,
+        format!(
+            "{snapshots} snapshots of up to 244 MiB cost their sender {sender} MiB; their receiver took {receiver} in all"
+        ),
+    )
+}
+
+/// So many large values under so many keys.
+async fn put(clerk: &Clerk, puts: usize, keys: usize) -> Result<()> {
+    for first in (0..puts).step_by(100) {
+        let put = |number: usize| {
+            let clerk = clerk.clone();
+            async move { clerk.put((number % keys).to_string(), VALUE).await }
+        };
+        let ended = (first..first + 100).map(put).collect::<JoinSet<_>>().join_all().await;
+        ended.into_iter().try_for_each(|put| put.map(drop).map_err(red))?;
+    }
+    Ok(())
+}
+
+/// Puts a second of so many writers, and the calls that failed as they may under load.
+async fn flood(clerks: &[Clerk], writers: usize, time: Duration) -> Result<(f64, u32)> {
+    let begun = Instant::now();
+    let write = |clerk: Clerk| async move {
+        let (mut done, mut told) = (0, 0);
+        while begun.elapsed() < time {
+            match clerk.put("flood", &VALUE[..]).await {
+                Ok(_) => done += 1,
+                Err(Error::Busy { .. } | Error::Unknown(_) | Error::NoAnswer { .. } | Error::NoLeader) => {
+                    told += 1
+                }
+                Err(error) => return Err(red(error)),
+            }
+        }
+        Ok((done, told))
+    };
+    let (mut done, mut told) = (0, 0);
+    for writer in
+        clerks.iter().cycle().take(writers).cloned().map(write).collect::<JoinSet<_>>().join_all().await
+    {
+        let counts: (u32, u32) = writer?;
+        (done, told) = (done + counts.0, told + counts.1);
+    }
+    Ok((f64::from(done) / begun.elapsed().as_secs_f64(), told))
+}
+
+impl Cluster {
+    fn clerks(&self, count: usize, deadline: Duration) -> Result<Vec<Clerk>> {
+        (0..count).map(|_| self.members.clerk(deadline)).collect()
+    }
+
+    async fn write(&mut self, count: u64) -> Result<()> {
+        for _ in 0..count {
+            self.work.write(&self.clerk).await.map_err(red)?;
+        }
+        Ok(())
+    }
+
+    async fn status(&self, id: u64) -> Result<NodeStatus> {
+        admin::status(self.members.addresses[&id], &self.members.options(), PATIENCE).await.map_err(red)
+    }
+
+    async fn caught_up(&self, id: u64) -> Result<()> {
+        let (wanted, begun) = (self.clerk.put("mark", "").await.map_err(red)?, Instant::now());
+        while !self.status(id).await.is_ok_and(|status| status.applied.0 >= wanted) {
+            if begun.elapsed() > PATIENCE {
+                return Err(Stop::Red(format!("member {id} does not catch up")));
+            }
+            sleep(SECOND / 20).await;
+        }
+        Ok(())
+    }
+
+    /// What `work` gives, and the most MiB that a member has meanwhile.
+    async fn peak<T>(&self, id: u64, work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
+        let (mut work, mut most) = (std::pin::pin!(work), 0);
+        loop {
+            most = most.max(self.processes[&id].memory()?);
+            if let Ok(done) = tokio::time::timeout(SECOND / 50, &mut work).await {
+                return Ok((done?, most));
+            }
+        }
+    }
+}
+
+fn red(error: Error) -> Stop {
+    Stop::Red(format!("a call fails: {error}"))
+}
+
+fn holds(is_so: bool, found: String) -> Result<()> {
+    if !is_so {
+        return Err(Stop::Red(found));
+    }
+    println!("{found}");
+    Ok(())
+}
