@@ -80,24 +80,12 @@ pub use self::members::MemberError;
 pub use self::register::Registration;
 pub use self::watch::Watch;
 use crate::error::{Error, Result};
-use crate::kv::{
-    Command, KEY_BYTES_MAX, LimitError, Limits, Prefixed, Reply, Transacted, VALUE_BYTES_MAX, WINDOW_MIN,
-};
+use crate::kv::{Command, LimitError, Limits, Prefixed, Reply, Transacted, WINDOW_MIN};
 use crate::wire::client::Answer;
 use crate::wire::members::Address;
 
 /// How long a call may take where nothing else is said.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
-
-/// Keys and values over these are refused before they are sent: the request would not fit into a frame, and
-/// would be tried until the deadline.
-const WIDEST: Limits = Limits {
-    key_bytes: KEY_BYTES_MAX,
-    value_bytes: VALUE_BYTES_MAX,
-    sessions: 1,
-    session_ttl_ms: 1,
-    window: 1,
-};
 
 /// Writes of one clerk that may be unresolved at once; more wait for their turn. The map's own window is at
 /// least as large.
@@ -380,7 +368,8 @@ impl Clerk {
         if !command.key().is_empty() {
             command.put_behind(&self.prefix);
         }
-        command.check(&WIDEST).map_err(|error| too_large(&error))?;
+        // What fits into no frame would be tried until the deadline.
+        command.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
         let id = self.begin(|machine, now, deadline| machine.write(now, deadline, command));
         self.finish_write(id).await.and_then(written)
     }

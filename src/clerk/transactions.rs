@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Clerk, Pending, WIDEST, unexpected};
+use super::{Clerk, Pending, unexpected};
 use crate::error::{Error, Result};
 use crate::kv::{
-    PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned, Wanted,
-    WantedKey,
+    Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
+    Wanted, WantedKey,
 };
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
@@ -36,9 +36,9 @@ impl Clerk {
     /// As [`put`](Self::put); a condition that is not met is none. [`Error::Undone`]: a step could not be done.
     /// [`Error::Unsupported`]: some members are too old.
     pub async fn commit(&self, mut transaction: Transaction) -> Result<Transacted> {
-        transaction.check_parts(&WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
+        transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
         transaction.put_behind(&self.prefix);
-        transaction.check(&WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
+        transaction.check(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
         let begun = self.begin(|machine, now, deadline| machine.transact(now, deadline, transaction));
         self.finish_write(begun).await.and_then(transacted)
     }

@@ -71,8 +71,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         match clerk.limits().await {
             Ok(limits) => args.check(&limits)?,
             // Those of version 0.1.0 show when a pair is put.
-            Err(raftmap::Error::Unsupported(_)) => args.check(&Limits::widest())?,
-            Err(error) => return args.check(&Limits::widest()).and(Err(error.into())),
+            Err(raftmap::Error::Unsupported(_)) => args.check(&Limits::WIDEST)?,
+            Err(error) => return args.check(&Limits::WIDEST).and(Err(error.into())),
         }
     }
     let mut pairs = args.open()?;

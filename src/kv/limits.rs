@@ -46,21 +46,21 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self {
-            key_bytes: 4 * 1024,
-            value_bytes: 1024 * 1024,
-            sessions: 131_072,
-            session_ttl_ms: 3_600_000,
-            window: 1_024,
-        }
+        Self::DEFAULT
     }
 }
 
 impl Limits {
-    /// The longest keys and values that any cluster may allow.
-    pub fn widest() -> Self {
-        Self { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Self::default() }
-    }
+    const DEFAULT: Self = Self {
+        key_bytes: 4 * 1024,
+        value_bytes: 1024 * 1024,
+        sessions: 131_072,
+        session_ttl_ms: 3_600_000,
+        window: 1_024,
+    };
+
+    /// The longest keys and values that any cluster may allow. A clerk refuses longer ones before it sends them.
+    pub const WIDEST: Self = Self { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Self::DEFAULT };
 
     /// Whether every limit is in its range.
     ///

@@ -17,7 +17,7 @@ use super::options::NodeOptions;
 use super::replica::{BOOTSTRAP_HARD_STATE, Founding, Replica, ReplicaConfig};
 use super::{jobs, others};
 use crate::config::{NodeConfig, TICK, ticks};
-use crate::kv::{KEY_BYTES_MAX, Limits, StateMachine, VALUE_BYTES_MAX};
+use crate::kv::{Limits, StateMachine};
 use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
 use crate::raft::roster::{FIRST_LEVEL, LEVEL, ROSTER_BYTES_MAX, Roster};
 use crate::raft::{Config, Raft, Restored, Start};
@@ -73,15 +73,6 @@ const TAIL_BYTES: usize = 8 << 20;
 
 /// Room for a bootstrap entry of as many members as there may be.
 const BOOTSTRAP_BYTES: usize = 8 * VOTERS_MAX + LIMITS_BYTES_MAX + 64;
-
-/// An empty log may be filled by a cluster with any limits.
-const LARGEST: Limits = Limits {
-    key_bytes: KEY_BYTES_MAX,
-    value_bytes: VALUE_BYTES_MAX,
-    sessions: 0,
-    session_ttl_ms: 0,
-    window: 0,
-};
 
 /// Segments that the frames on disk may fill beyond twice the log's bound before a snapshot is due for their
 /// sake: what a purge leaves because only whole segments go.
@@ -188,7 +179,8 @@ pub fn open_sized<F: Fs>(
         founding: (waits && options.founders().is_some_and(may_found))
             .then(|| Founding::new(bootstrap, identity.node, wal.disk_id(), config.timing.ticks().2)),
     };
-    let limits = if waits { &LARGEST } else { map.limits() };
+    // An empty log may be filled by a cluster with any limits.
+    let limits = if waits { &Limits::WIDEST } else { map.limits() };
     let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
     let replica = replica(raft_config, recovered, (membership, rosters), map, replica_config)?;
     Ok(Opened { wal, replica, hello })
