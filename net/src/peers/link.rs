@@ -64,7 +64,7 @@ pub(crate) struct Link {
     pub(super) accepted: mpsc::Sender<Established>,
     pub(super) sending_snapshot: AtomicBool,
     /// On which connection the latest snapshot was delivered, and when.
-    pub(super) delivered: Mutex<Option<(usize, std::time::Instant)>>,
+    pub(super) delivered: Mutex<Option<(usize, Instant)>>,
     /// Why there was no connection, since the last one that lasted.
     troubles: Mutex<Vec<String>>,
     /// Connections in a row that ended soon.
