@@ -320,14 +320,29 @@ fn contradictory_limits_and_foreign_roles_do_not_start() {
 
 #[test]
 fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
-    let runtime = runtime();
-    let (one, two) = pair(&runtime, |_, plan| plan.limits.socket_buffer = 16 << 10);
+    let (authority, home, first, second) = (Authority::new().unwrap(), runtime(), free_addr(), free_addr());
+    let drowsy = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let mut plan = Plan::new(node(&authority, 2), second, &[(1, first)]);
+    plan.limits.socket_buffer = 16 << 10;
+    let (two, one) =
+        (plan.start(&drowsy), Plan::new(node(&authority, 1), first, &[(2, second)]).start(&home));
+    one.connected();
+    two.connected();
+    drowsy.spawn(async {
+        loop {
+            std::thread::sleep(Duration::from_millis(5));
+            tokio::task::yield_now().await;
+        }
+    });
     let frames = || (0..=255).map(|number| Bytes::from(vec![number; 16 << 10]));
     frames().for_each(|frame| assert!(one.peers.send(2, Class::Log, KIND, &[frame])));
-    frames().for_each(|frame| assert!(two.frame().3 == frame));
+    for frame in frames() {
+        assert!(two.frame().3 == frame);
+    }
     let sockets = std::fs::read_to_string("/proc/net/udp").unwrap_or_default();
-    let port = format!(":{:04X} ", two.addr.port());
+    let std::net::IpAddr::V4(ip) = second.ip() else { unreachable!() };
+    let own = format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), second.port());
     let drops =
-        sockets.lines().find(|line| line.contains(&port)).and_then(|line| line.split_whitespace().last());
+        sockets.lines().find(|line| line.contains(&own)).and_then(|line| line.split_whitespace().last());
     assert_ne!(drops, Some("0"), "the buffer never ran over");
 }

@@ -143,7 +143,7 @@ async fn forbidden(place: &Path) -> Result<()> {
         paths.iter().try_for_each(|path| mode(path, 0))?;
         let mut refused = members.start(1, &prefix)?;
         let (ended, said) = (refused.wait(PATIENCE), refused.said()?);
-        let is_named = said.contains(&*dir.join(kind).to_string_lossy()) || kind.is_empty();
+        let is_named = said.contains(&*dir.to_string_lossy()) && (kind == "LOCK" || said.contains(kind));
         if ended != Some(Ended::Code(STORAGE))
             || !is_named
             || !said.contains("ermission denied")

@@ -117,13 +117,21 @@ async fn overload(cluster: &Cluster) -> Result<()> {
 }
 
 async fn herd(cluster: &mut Cluster) -> Result<()> {
-    let clerks = cluster.clerks(4_000, PATIENCE)?;
+    // Clerks of one runtime share a socket and connections: one large application, and 250 small ones.
+    let mut clerks = cluster.clerks(2_000, PATIENCE)?;
+    for _ in 0..250 {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let _within = Box::leak(Box::new(runtime.or_broken("starting a runtime")?)).enter();
+        clerks.extend(cluster.clerks(8, PATIENCE)?);
+    }
     let all = async || {
         let add = |clerk: Clerk| async move { clerk.add("herd", 1).await };
         let added = clerks.iter().cloned().map(add).collect::<JoinSet<_>>().join_all().await;
         added.into_iter().try_fold(0, |most, sum| Ok(sum.map_err(red)?.max(most)))
     };
+    let begun = Instant::now();
     all().await?;
+    println!("all were served {:.1?} after their start", begun.elapsed());
     let leader = cluster.members.leader().await?;
     let (before, begun) = (cluster.status(leader).await?.term.0, Instant::now());
     cluster.processes.remove(&leader);
