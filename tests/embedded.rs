@@ -435,3 +435,19 @@ fn what_no_network_could_work_with_is_refused_in_words() -> Result<(), Box<dyn E
     assert!(!dir.path().join("1").exists(), "the directory was touched");
     Ok(())
 }
+
+#[tokio::test]
+async fn clerks_that_start_at_once_share_their_handshakes() -> Result<(), Box<dyn std::error::Error>> {
+    let (dir, address) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
+    let node = Node::start(NodeConfig::new(1, dir.path(), address)).await?;
+    let mut calls = tokio::task::JoinSet::new();
+    for _ in 0..16 {
+        let clerk = Clerk::connect(&[address], &Default::default())?.with_deadline(Duration::from_secs(60));
+        calls.spawn(async move { clerk.get("k").await.map(|_| clerk) });
+    }
+    assert!(calls.join_all().await.iter().all(Result::is_ok));
+    // Two, unless a stalled machine lets some fail.
+    let connections = node.figures().await?.counters["net_client_connections"];
+    assert!(connections <= 8, "{connections}");
+    Ok(())
+}

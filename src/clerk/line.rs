@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap_net::{ClientConnection, ClientEndpoint, ReplyHandler, SendError};
+use raftmap_net::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
 
 use super::link::{Handed, Listener};
 use super::servers::{Cause, Unreached};
@@ -24,9 +24,17 @@ const PLACES_MAX: u64 = 1 << 16;
 /// In a request's id, the place stands above the clerk's own number.
 const PLACE_SHIFT: u32 = 48;
 
+/// As many clerks as one line takes, of which one dials at a time: with a handshake for each of thousands, none
+/// would end in time.
+type Party = tokio::sync::Mutex<()>;
+
 /// The lines that stand, by where they lead.
 #[derive(Debug, Default)]
-pub(super) struct Lines(Mutex<BTreeMap<SocketAddr, Vec<Weak<Line>>>>);
+pub(super) struct Lines {
+    standing: Mutex<BTreeMap<SocketAddr, Vec<Weak<Line>>>>,
+    /// The latest party that waits for a line there.
+    parties: Mutex<BTreeMap<SocketAddr, Weak<Party>>>,
+}
 
 impl Lines {
     /// A place on a line to `address`: on one that stands and has room, or else on a new one. What comes for it
@@ -39,30 +47,49 @@ impl Lines {
         listener: impl Listener,
     ) -> Result<Place, Unreached> {
         let listener: Arc<dyn Listener> = Arc::new(listener);
-        let standing = self.join(address, &listener);
-        if let Some(place) = standing {
+        if let Some(place) = self.join(address, &listener) {
             return Ok(place);
         }
+        let party = self.party(address);
+        let turn = tokio::time::timeout(timeout, party.lock()).await;
+        if let Some(place) = self.join(address, &listener) {
+            return Ok(place);
+        }
+        let _turn = turn.map_err(|_| ConnectError::Timeout { addr: address, timeout })?;
         let line = Arc::new(Line::dial(endpoint, address, timeout).await?);
-        // Whoever dialled at the same time and was quicker shares its line, and this one ends.
-        let mut all = lock(&self.0);
-        let lines = all.entry(address).or_default();
-        if let Some(place) = join_one(lines, &listener) {
-            return Ok(place);
-        }
-        lines.push(Arc::downgrade(&line));
-        line.join(&listener)
-            .ok_or_else(|| Unreached { why: format!("{address} hung up"), cause: Cause::Refusal })
+        // Before others can take all places.
+        let place = line.join(&listener);
+        lock(&self.standing).entry(address).or_default().push(Arc::downgrade(&line));
+        place.ok_or_else(|| Unreached { why: format!("{address} hung up"), cause: Cause::Refusal })
+    }
+
+    fn party(&self, address: SocketAddr) -> Arc<Party> {
+        let mut parties = lock(&self.parties);
+        parties.retain(|_, party| (1..CLERKS_MAX).contains(&party.strong_count()));
+        let party = parties.get(&address).and_then(Weak::upgrade).unwrap_or_default();
+        parties.insert(address, Arc::downgrade(&party));
+        party
     }
 
     fn join(&self, address: SocketAddr, listener: &Arc<dyn Listener>) -> Option<Place> {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.standing);
         let lines = all.get_mut(&address)?;
         let place = join_one(lines, listener);
         if lines.is_empty() {
             all.remove(&address);
         }
         place
+    }
+}
+
+impl From<ConnectError> for Unreached {
+    fn from(error: ConnectError) -> Self {
+        let cause = match error {
+            _ if error.is_about_identity() => Cause::Stranger,
+            ConnectError::Refused { .. } => Cause::Refusal,
+            _ => Cause::Silence,
+        };
+        Self { why: crate::error::chain(&error), cause }
     }
 }
 
@@ -87,15 +114,7 @@ impl Line {
         let hello = ClientHello::OURS.encode().map_err(malformed)?;
         let clerks = Arc::new(Mutex::new(Clerks::default()));
         let replies = Replies(clerks.clone());
-        let connection = endpoint.connect(address, hello, replies, timeout).await;
-        let connection = connection.map_err(|error| Unreached {
-            why: crate::error::chain(&error),
-            cause: match error {
-                _ if error.is_about_identity() => Cause::Stranger,
-                raftmap_net::ConnectError::Refused { .. } => Cause::Refusal,
-                _ => Cause::Silence,
-            },
-        })?;
+        let connection = endpoint.connect(address, hello, replies, timeout).await?;
         ServerHello::decode(connection.hello()).map_err(malformed)?;
         Ok(Self { connection, clerks })
     }

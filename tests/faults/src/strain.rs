@@ -27,7 +27,7 @@ pub(crate) enum Strain {
     Restarts,
     /// 10,000 writers of large values
     Overload,
-    /// 4,000 clerks lose their leader at once
+    /// 4,000 clerks lose all their connections at once
     Herd,
     /// A follower runs for a hundredth of the time, and needs a large snapshot afterwards
     Laggard,
@@ -65,9 +65,7 @@ pub(crate) fn run(strain: Strain) -> Result<()> {
 
 async fn starved(cluster: &mut Cluster) -> Result<()> {
     static BUSY: AtomicBool = AtomicBool::new(true);
-    for pid in cluster.processes.values().map(Process::pid).chain([std::process::id()]) {
-        tools::run("taskset", &["--all-tasks", "--cpu-list", "--pid", "0", &pid.to_string()])?;
-    }
+    cluster.pin("0")?;
     let (before, begun) = (cluster.status(1).await?.term.0, Instant::now());
     for _ in 0..50 {
         std::thread::spawn(|| {
@@ -117,6 +115,7 @@ async fn overload(cluster: &Cluster) -> Result<()> {
 }
 
 async fn herd(cluster: &mut Cluster) -> Result<()> {
+    cluster.pin("1")?;
     // Clerks of one runtime share a socket and connections: one large application, and 250 small ones.
     let mut clerks = cluster.clerks(2_000, PATIENCE)?;
     for _ in 0..250 {
@@ -132,13 +131,14 @@ async fn herd(cluster: &mut Cluster) -> Result<()> {
     let begun = Instant::now();
     all().await?;
     println!("all were served {:.1?} after their start", begun.elapsed());
-    let leader = cluster.members.leader().await?;
-    let (before, begun) = (cluster.status(leader).await?.term.0, Instant::now());
-    cluster.processes.remove(&leader);
+    let (before, begun) = (cluster.status(1).await?.term.0, Instant::now());
+    cluster.processes.clear();
+    cluster.processes = cluster.members.start_all()?;
+    cluster.pin("1")?;
     let (sum, took) = (all().await?, begun.elapsed());
-    let terms = cluster.status(leader % 3 + 1).await?.term.0 - before;
+    let terms = cluster.status(1).await?.term.0 - before;
     holds(
-        sum == 8_000 && terms <= 5 && took < 15 * SECOND,
+        sum == 8_000 && terms <= 5 && took < 30 * SECOND,
         format!("{sum} of 8000 counted, {took:.1?} after the kill, in {terms} new terms"),
     )
 }
@@ -218,6 +218,15 @@ async fn flood(clerks: &[Clerk], writers: usize, time: Duration) -> Result<(f64,
 }
 
 impl Cluster {
+    /// The members get the first processor, and this process the one that is named.
+    fn pin(&self, own: &str) -> Result<()> {
+        let pin = |processor, pid: u32| {
+            tools::run("taskset", &["--all-tasks", "--cpu-list", "--pid", processor, &pid.to_string()])
+        };
+        self.processes.values().try_for_each(|member| pin("0", member.pid()))?;
+        pin(own, std::process::id())
+    }
+
     fn clerks(&self, count: usize, deadline: Duration) -> Result<Vec<Clerk>> {
         (0..count).map(|_| self.members.clerk(deadline)).collect()
     }
