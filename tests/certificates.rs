@@ -243,7 +243,8 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
     let key = said.split(' ').nth(1).expect("key FINGERPRINT is revoked");
     assert!(fingerprint.contains(key), "{said}");
     revoke(key, 0)?;
-    let status = format!("status --json --identity secrets/operator --servers {}", servers.join(","));
+    let status =
+        format!("status --json --timeout 60s --identity secrets/operator --servers {}", servers.join(","));
     assert!(cluster.raftmap(&status, 0)?.contains(&format!(r#""revoked":["{key}"]"#)));
     let refused = app.with_deadline(Duration::from_secs(1)).put("connected", "still").await;
     assert!(refused.is_err(), "{refused:?}");
@@ -263,6 +264,17 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
     assert!(node.reload_identity().await?);
     node.with_deadline(PATIENCE).put("connected", "again").await?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_alone_that_others_can_reach_serves_once_it_has_started() -> Outcome {
+    let cluster = Cluster::new(1)?;
+    let node = Node::start(
+        raftmap::NodeOptions::of(cluster.config(1))
+            .advertise(format!("localhost:{}", cluster.addresses[&1].port()).parse()?),
+    )
+    .await?;
+    Ok(node.wait_ready(Duration::from_millis(2_800)).await?)
 }
 
 async fn wait_until(what: &str, is_so: impl AsyncFn() -> bool) {

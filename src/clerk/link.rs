@@ -118,7 +118,8 @@ impl Connector {
         Err(failed)
     }
 
-    /// Connects to `address` within `timeout`. What comes on the connection goes to `listener`.
+    /// Connects to `address` within `timeout`, after at most as long for a dial that it can share.
+    /// What comes on the connection goes to `listener`.
     pub(crate) async fn connect(
         &self,
         address: SocketAddr,

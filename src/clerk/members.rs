@@ -115,9 +115,11 @@ impl Clerk {
     /// # Errors
     /// As [`members`](Self::members).
     pub async fn limits(&self) -> Result<Limits> {
+        let end = Instant::now() + self.deadline;
         // Leads the clerk to a member with a log: an empty one knows only what it was started with.
         self.read_index().await?;
-        match self.call(|machine, now, deadline| machine.ask(now, deadline, Ask::About)).await? {
+        let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
+        match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::About)).await? {
             Answer::About(about) => Ok(about.limits),
             other => Err(unexpected(&other)),
         }

@@ -42,7 +42,7 @@ struct Row {
     counters: BTreeMap<String, u64>,
     /// The members, as it knows them; none from such a node.
     members: Members,
-    about: About,
+    about: Option<About>,
 }
 
 impl Row {
@@ -69,7 +69,7 @@ impl Row {
             answer: answer.map_err(|error| why(address, &error)),
             counters: figures.unwrap_or_default().counters,
             members: members.unwrap_or_default(),
-            about: about.unwrap_or_default(),
+            about: about.ok(),
         }
     }
 
@@ -173,6 +173,7 @@ fn table(rows: &[Row]) -> String {
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     for Row { address, about, .. } in rows {
+        let Some(about) = about else { continue };
         lines.extend(
             about
                 .forgot
@@ -263,6 +264,9 @@ fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members:
     let own = Some(&row.members).filter(|own| !own.members.is_empty());
     let disk = own.and(members.get(node.id.0)).and_then(|member| member.disk);
     let (filled_bytes, fill_bytes) = row.filled().unzip();
+    let about = row.about.as_ref();
+    let revoked =
+        |about: &About| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
     json!({
         "seat": seat(row, node, members),
         "disk": disk.map(|disk| disk.to_string()),
@@ -272,10 +276,10 @@ fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members:
         "era": own.map(|own| own.era),
         "filled_bytes": filled_bytes,
         "fill_bytes": fill_bytes,
-        "waits_for": row.about.waits_for,
-        "forgot": row.about.forgot,
-        "removed": row.about.removed,
-        "revoked": row.about.revoked.iter().map(|key| Fingerprint(*key).to_string()).collect::<Vec<_>>(),
+        "waits_for": about.map(|about| &about.waits_for),
+        "forgot": about.map(|about| &about.forgot),
+        "removed": about.map(|about| &about.removed),
+        "revoked": about.map(revoked),
         "address": row.address,
         "reachable": true,
         "id": node.id.0,

@@ -134,7 +134,8 @@ impl Node {
     /// node runs, also while others still fill it; whether it can already serve,
     /// [`wait_ready`](Self::wait_ready) tells. Takes a [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] where
     /// more is to be said. Its network has a runtime of its own; calls wait on the one around them. An address or a
-    /// directory that is still in use is waited for, ten seconds each.
+    /// directory that is still in use is waited for, ten seconds each. A node alone that other machines can reach
+    /// listens for three seconds before it begins a log: its directory may have been emptied.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -179,7 +180,14 @@ impl Node {
             opened => opened?,
         };
         let network = Network { port, identity, others: Arc::new(others) };
-        assemble::run(fs, options, network, opened).inspect(|node| lock(&node.shared.about).forgot = forgot)
+        let listens_alone = !opened.replica.raft().has_begun()
+            && options.founders().is_some_and(|founders| founders.len() == 1);
+        let node = assemble::run(fs, options, network, opened)?;
+        lock(&node.shared.about).forgot = forgot;
+        if listens_alone {
+            start::lead_alone(node.soft.clone()).await;
+        }
+        Ok(node)
     }
 
     /// Waits until there is a leader, this node has applied everything that was committed when it was asked,

@@ -163,8 +163,8 @@ impl<F: Fs> Others<F> {
         }
     }
 
-    /// Without a sync of the directory: nothing depends on the name, and a sync that fails says so only once.
-    /// The log must hear of it, whose names do count.
+    /// Without a sync of the directory: one that fails says so only once, and the log must hear of it. A power cut may
+    /// lose the name; an empty node then listens for members as at its first start.
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
         let temp = self.fs.temp(&self.dir)?;
         write_all_at(&temp, bytes, 0)?;
@@ -177,7 +177,7 @@ impl<F: Fs> Others<F> {
 
 /// Whether a member with a log was ever connected to the node in this directory.
 pub(super) fn were_met(fs: &impl Fs, dir: &Path) -> bool {
-    fs.open(&dir.join(FILE_NAME), false).is_ok()
+    !fs.open(&dir.join(FILE_NAME), false).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Why the two are no members of one cluster, if that shows.

@@ -9,10 +9,12 @@ use raftmap_net::{Identity, Port, Role, dev_identity_beside, is_loopback};
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
+use tokio::sync::watch;
 
 use super::StartError;
 use super::options::NodeOptions;
 use crate::config::NodeConfig;
+use crate::raft::SoftState;
 use crate::raft::roster::Address;
 
 /// How long a node of this process that has just stopped may still hold its address.
@@ -20,6 +22,8 @@ const ENDING_HERE: Duration = Duration::from_millis(250);
 /// How long a process that was killed may hold it: it gives back its memory first, which takes a second for 4
 /// GiB.
 const ENDING: Duration = Duration::from_secs(10);
+/// The three seconds for which a node alone listens, and an election.
+const LISTENING: Duration = Duration::from_secs(5);
 
 /// An address beyond this machine, if there is one among those that the node listens on or dials: one is
 /// enough to ask for a real identity.
@@ -55,6 +59,12 @@ pub(super) async fn hold_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Port
         Err(error) => Err(holder(fs, config).await.map_or(error.into(), StartError::Storage)),
         Ok(port) => Ok(port),
     }
+}
+
+/// Waits while the only founder listens for members: callers expect a node alone to serve once it has started.
+pub(super) async fn lead_alone(mut soft: watch::Receiver<SoftState>) {
+    let _is_filled_instead =
+        tokio::time::timeout(LISTENING, soft.wait_for(|soft| soft.leader.is_some())).await;
 }
 
 /// Who has the node's directory, if anybody does.

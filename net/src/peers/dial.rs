@@ -51,8 +51,8 @@ const SEEK_PAUSE: Duration = Duration::from_secs(1);
 /// The pauses of the larger id of two, each spread over its upper half: the smaller one has at least a second to
 /// dial. Handshakes cost both sides much, so those that come on top of its own are few.
 const SECOND: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
-/// So many of the next larger ids repeat a dial after [`SEEK_PAUSE`]: an emptied node that was told of nobody listens for
-/// three seconds, and then begins a log of its own.
+/// So many of the next larger ids dial after that second, and then as often as smaller ones: an emptied node that was
+/// told of nobody listens for three seconds, and then begins a log of its own.
 const NEIGHBOURS: usize = 2;
 /// Addresses of one name that are tried.
 const FOUND_MAX: usize = 8;
@@ -84,8 +84,15 @@ pub(super) async fn until_connected(
     addresses: &[Arc<str>],
     pauses: &mut Pauses,
 ) -> Established {
-    let mut longest = Duration::MAX;
+    let mut has_failed = false;
     loop {
+        let between = link.peer..shared.node;
+        let is_neighbour = !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOURS;
+        let longest = match (is_neighbour, has_failed) {
+            (false, _) => Duration::MAX,
+            (true, false) => *SECOND.start() / 2,
+            (true, true) => shared.limits.backoff_max,
+        };
         tokio::time::sleep(pauses.next().min(longest)).await;
         match dial_any(shared, Some(link.peer), addresses).await {
             Ok((_, established)) => return established,
@@ -96,9 +103,7 @@ pub(super) async fn until_connected(
                 link.note_trouble(trouble);
             }
         }
-        let between = link.peer..shared.node;
-        let is_neighbour = !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOURS;
-        longest = if is_neighbour { SEEK_PAUSE } else { Duration::MAX };
+        has_failed = true;
     }
 }
 

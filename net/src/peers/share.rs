@@ -14,7 +14,7 @@ const SHARE: f64 = 0.75;
 const BUFFERED: u64 = 2 * STREAM_WINDOW as u64;
 /// A probe measures for so long, and over so many bytes, at least.
 const PROBE: (Duration, u64) = (Duration::from_millis(60), BUFFERED);
-/// Between two probes, and so the longest pause: well below what a receiver takes for a stall.
+/// Between two probes, and so the longest pause.
 const PACED: Duration = Duration::from_secs(2);
 /// Lost time that is made up for: timers are late by as much.
 const SLACK: Duration = Duration::from_millis(4);

@@ -232,7 +232,7 @@ async fn send_body(
         report(SnapshotReport::Progress { sent });
         let pause = share.as_mut().map_or(Duration::ZERO, |share| share.sent(Instant::now(), length));
         if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(pause.min(stall / 4)).await;
         }
     }
     send.finish().map_err(|error| SnapshotError::Lost(error.to_string()))

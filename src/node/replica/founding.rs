@@ -28,7 +28,7 @@ use crate::wire::hello::DiskMark;
 /// Longest election timeouts for which founders wait for one that does not come: 5 s by default. Programs that
 /// start a majority wait 10 s for a leader.
 const PATIENCE: u32 = 10;
-/// How long the only founder listens for members that joined an earlier disk of its id. Two of them dial every 1.5 s;
+/// How long the only founder listens for members that joined an earlier disk of its id. Two of them dial every second;
 /// a first call has 5 s by default.
 const ALONE: Duration = Duration::from_secs(3);
 

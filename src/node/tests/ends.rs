@@ -71,7 +71,10 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
         }
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let node = crate::local_cluster(1, dir.path()).await.expect("it starts").remove(0);
+    let start = || {
+        crate::node::Node::start(crate::config::NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into()))
+    };
+    let node = start().await.expect("it starts");
     node.append("k", "once").await.expect("it serves");
     let (client, request) = (node.shared.clients.add(Arc::new(Panics)), Request { id: 1, body: Ask::Open });
     node.shared.inbox.push(Lane::Own, Input::Client { client, owner: OWNER, request }).expect("open");
@@ -79,6 +82,6 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     let fault = node.stopped().await;
     assert!(matches!(&fault, Some(Fault::Thread(name)) if &**name == "the replica"), "{fault:?}");
     drop(node);
-    let node = crate::local_cluster(1, dir.path()).await.expect("it starts again").remove(0);
+    let node = start().await.expect("it starts again");
     assert_eq!(node.get("k").await.expect("it serves").expect("it is there").value, "once");
 }
