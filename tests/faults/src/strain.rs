@@ -101,11 +101,16 @@ async fn overload(cluster: &Cluster) -> Result<()> {
     let (clerks, leader) = (cluster.clerks(100, raftmap::DEFAULT_DEADLINE)?, cluster.members.leader().await?);
     let (before, _) = flood(&clerks, 200, 5 * SECOND).await?;
     let ((during, told), memory) = cluster.peak(leader, flood(&clerks, 10_000, 15 * SECOND)).await?;
-    let (after, failed) = flood(&clerks, 200, 5 * SECOND).await?;
+    let ((after, failed), kept) = cluster.peak(leader, flood(&clerks, 200, 5 * SECOND)).await?;
     holds(
-        memory < 600,
-        format!("the leader took {memory} MiB; {told} calls were told that it has no room or no time"),
+        memory.max(kept) < 200,
+        format!("the leader took {memory} MiB, and {kept} afterwards; {told} calls failed"),
     )?;
+    let hasty = clerks[0].with_deadline(SECOND / 10);
+    let put = |clerk: Clerk| async move { clerk.put("flood", &VALUE[..]).await };
+    let ended = vec![hasty; 10_000].into_iter().map(put).collect::<JoinSet<_>>().join_all().await;
+    let busy = ended.iter().filter(|put| matches!(put, Err(Error::Busy { .. }))).count();
+    holds(busy > 0, format!("{busy} of 10000 calls at once were told that there is no room"))?;
     holds(
         during > before / 2.0 && after > before / 2.0 && failed == 0,
         format!(
@@ -162,19 +167,17 @@ async fn laggard(cluster: &Cluster) -> Result<()> {
         format!("the leader took {memory} MiB while 488 MiB were written past a slow follower"),
     )?;
 
-    meanwhile(48_000, 32_000).await?;
+    cluster.processes[&slow].signal("STOP")?;
+    put(&cluster.clerk, 48_000, 32_000).await?;
+    // Its connection ends, and any transfer with it.
+    sleep(3 * SECOND).await;
+    let (before, latest) = (cluster.processes[&leader].memory()?, cluster.status(leader).await?.snapshot);
     cluster.processes[&slow].signal("CONT")?;
-    let before = cluster.processes[&leader].memory()?;
     let (((), receiver), sender) = cluster.peak(leader, cluster.peak(slow, cluster.caught_up(slow))).await?;
-    let figures =
-        admin::figures(cluster.members.addresses[&slow], &cluster.members.options(), PATIENCE).await;
-    let (snapshots, sender) =
-        (figures.map_err(red)?.counters["net_snapshots_received"], sender.saturating_sub(before));
+    let (taken, sender) = (cluster.status(slow).await?.snapshot, sender.saturating_sub(before));
     holds(
-        snapshots > 0 && sender < 64 && receiver < 2 * 244 + 64,
-        format!(
-            "{snapshots} snapshots of up to 244 MiB cost their sender {sender} MiB; their receiver took {receiver} in all"
-        ),
+        taken == latest && sender < 64 && receiver < 244 * 3 / 2,
+        format!("snapshot {taken} of 244 MiB cost its sender {sender} MiB, and its receiver took {receiver}"),
     )
 }
 
