@@ -1,6 +1,7 @@
 //! `raftmap backup`: a copy of a running cluster's map in one file, and whether such a file is sound.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftmap::backup::{self, Backup, BackupError};
 use serde_json::json;
@@ -8,7 +9,6 @@ use serde_json::json;
 use super::calls::Cluster;
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::output::Style;
-use super::stderr::Live;
 use super::{progress, size};
 
 const HELP: &str = "\
@@ -44,13 +44,14 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let backup = match (args.out, args.check) {
         (Some(out), _) => {
-            let (live, cluster) = (Live::new(), args.cluster);
-            let progress = |bytes| live.show(&size::show(bytes));
-            let options = cluster.options();
-            let made =
-                backup::create(&cluster.addresses().await?, &options, cluster.timeout, &out, progress).await;
-            live.clear();
-            made
+            let (here, cluster) = (AtomicU64::new(0), args.cluster);
+            let (servers, options) = (cluster.addresses().await?, cluster.options());
+            let has_come = |bytes| here.store(bytes, Ordering::Relaxed);
+            let doing = async || match here.load(Ordering::Relaxed) {
+                0 => "waiting for a member to give its map".into(),
+                bytes => format!("{} have come", size::show(bytes)),
+            };
+            progress::during(backup::create(&servers, &options, cluster.timeout, &out, has_come), doing).await
         }
         (None, Some(file)) => {
             let bytes = file.metadata().map_or(0, |file| file.len());

@@ -1,7 +1,6 @@
 //! `raftmap export`: every pair as a JSON line, of a running cluster or of a backup.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use raftmap::backup::Contents;
 use raftmap::lines::pairs;
@@ -11,11 +10,9 @@ use super::backup;
 use super::calls::{Cluster, cut_short};
 use super::exit::{Exit, Outcome};
 use super::output::{List, ListStyle};
+use super::progress::{self, Progress};
 use super::size;
 use super::stderr::Live;
-
-/// How often the number of pairs is shown.
-const REFRESH: Duration = Duration::from_millis(200);
 
 const HELP: &str = "\
 One line a pair, keys in order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Where bytes are not UTF-8, key_base64 or
@@ -68,20 +65,22 @@ impl Source {
 
 /// Reads page by page and prints.
 pub(crate) async fn run(args: Args) -> Outcome {
-    let source = match &args.from {
-        Some(file) => Source::Backup(Contents::open(file).map_err(backup::refused)?),
+    let source = match args.from {
+        Some(file) => {
+            let contents = progress::blocking("reading the backup", move || Contents::open(&file)).await;
+            Source::Backup(contents.map_err(backup::refused)?)
+        }
         None => Source::Cluster(args.cluster.connect()?),
     };
     let mut list = List::new(ListStyle::JsonLines, "pairs");
     let mut scan = Scan::prefix("");
     let index = source.index().await?;
-    let (live, mut shown) = (Live::unless_printing(), Instant::now());
+    let mut progress = Progress::new(Live::unless_printing());
     let (mut count, mut bytes) = (0, 0);
     loop {
         let page = match source.scan(&scan).await {
             Ok(page) => page,
             Err(error) => {
-                live.clear();
                 list.break_off();
                 return Err(cut_short(error, scan.after.as_deref()));
             }
@@ -90,16 +89,12 @@ pub(crate) async fn run(args: Args) -> Outcome {
             list.push(String::new, || pairs::pair(&pair.key, &pair.value, pair.version))?;
             (count, bytes) = (count + 1, bytes + (pair.key.len() + pair.value.len()) as u64);
         }
-        if shown.elapsed() > REFRESH {
-            shown = Instant::now();
-            live.show(&format!("{count} pairs, {}", size::show(bytes)));
-        }
+        progress.tell(|| format!("{count} pairs, {}", size::show(bytes)));
         match scan.next(&page) {
             Some(next) => scan = next,
             None => break,
         }
     }
-    live.clear();
     list.push(String::new, || pairs::end(count, index))?;
     list.end(&[])?;
     Ok(Exit::Done)

@@ -13,6 +13,7 @@ use super::calls::Cluster;
 use super::exit::{Exit, Failure, Outcome};
 use super::files;
 use super::output::Style;
+use super::progress::Progress;
 use super::stderr::Live;
 
 /// Pairs that are put at once.
@@ -77,20 +78,19 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     }
     let mut pairs = args.open()?;
     let mut done = Done::default();
-    let live = Live::new();
+    let mut progress = Progress::new(Live::new());
     loop {
         let batch = args.next_batch(&mut pairs).map_err(|failure| halfway(failure, &done, None))?;
         if batch.is_empty() {
             break;
         }
         if let Err((line, error)) = put_all(&clerk, batch, args.if_absent, &mut done).await {
-            live.clear();
             let failure = Failure::from(error).and(&format!("that is line {line}"));
             return Err(halfway(failure, &done, Some(line)));
         }
-        live.show(&format!("{} pairs", done.put + done.kept));
+        progress.tell(|| format!("{} pairs", done.put + done.kept));
     }
-    live.clear();
+    drop(progress);
     args.check_end(&pairs).map_err(|failure| halfway(failure, &done, None))?;
     // A session that is not given back expires.
     let _expires = clerk.close_session().await;
@@ -113,9 +113,10 @@ impl Args {
 
     /// Reads the whole file, so that a mistake in it is found before anything is put.
     fn check(&self, limits: &Limits) -> Result<(), Failure> {
-        let mut pairs = self.open()?;
+        let (mut pairs, mut progress) = (self.open()?, Progress::new(Live::new()));
         for pair in &mut pairs {
             let Pair { line, key, value } = pair.map_err(|error| self.refused(error))?;
+            progress.tell(|| format!("checking line {line}"));
             if line < self.from_line {
                 continue;
             }

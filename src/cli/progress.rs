@@ -6,19 +6,52 @@ use std::time::{Duration, Instant};
 use super::output;
 use super::stderr::Live;
 
+/// Until the first sign, and between two at a terminal.
 const LOOK: Duration = Duration::from_secs(1);
-/// Looks from one line to the next, where lines stay.
-const LOOKS_APART: u64 = 10;
+/// From one line to the next, where lines stay.
+const LINES_APART: Duration = Duration::from_secs(10);
+
+/// For work that tells by itself how far it is. Dropped, it takes its line away.
+pub(super) struct Progress {
+    live: Live,
+    begun: Instant,
+    due: Duration,
+}
+
+impl Progress {
+    pub(super) fn new(live: Live) -> Self {
+        Self { live, begun: Instant::now(), due: LOOK }
+    }
+
+    /// Says what it is at, if that is due.
+    pub(super) fn tell(&mut self, doing: impl FnOnce() -> String) {
+        let lasted = self.begun.elapsed();
+        if lasted < self.due {
+            return;
+        }
+        let words = format!("raftmap: {} ({} s)", doing(), lasted.as_secs());
+        if self.live.is_seen() {
+            self.live.show(&words);
+            self.due = lasted + LOOK;
+        } else {
+            output::note(&words);
+            self.due = lasted + LINES_APART;
+        }
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.live.clear();
+    }
+}
 
 /// Waits for `work`. From its first second on, `doing` says what it is at.
 pub(super) async fn during<T>(work: impl Future<Output = T>, doing: impl AsyncFn() -> String) -> T {
-    let live = Live::new();
-    let done = tokio::select! {
+    tokio::select! {
         done = work => done,
-        never = tell(live, doing) => match never {},
-    };
-    live.clear();
-    done
+        never = tell(doing) => match never {},
+    }
 }
 
 /// The same for work that blocks its thread.
@@ -27,16 +60,11 @@ pub(super) async fn blocking<T: Send + 'static>(doing: &str, work: impl FnOnce()
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-async fn tell(live: Live, doing: impl AsyncFn() -> String) -> Infallible {
-    let (begun, mut looks) = (Instant::now(), 0_u64);
+async fn tell(doing: impl AsyncFn() -> String) -> Infallible {
+    let mut progress = Progress::new(Live::new());
     loop {
         tokio::time::sleep(LOOK).await;
-        let words = format!("raftmap: {} ({} s)", doing().await, begun.elapsed().as_secs());
-        if live.is_seen() {
-            live.show(&words);
-        } else if looks.is_multiple_of(LOOKS_APART) {
-            output::note(&words);
-        }
-        looks += 1;
+        let words = doing().await;
+        progress.tell(|| words);
     }
 }

@@ -2,7 +2,9 @@
 //! damaged ones.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
+use std::process::{Child, Stdio};
 
 use serde_json::json;
 
@@ -130,4 +132,38 @@ fn a_backup_looks_at_its_file_first() {
         let file = file.to_str().unwrap();
         run(&["backup", "--out", file, "--servers", &servers, "--timeout", "300ms"]).code(5);
     }
+}
+
+/// Standard error is no terminal here, as under a process manager.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_takes_long_says_how_far_it_is() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.spawn_all().await;
+    let slowly = |args: &[&str]| {
+        let mut command = raftmap(args);
+        command.args(["--timeout", "60s", "--identity", "identity-1", "--servers"]);
+        command.arg(cluster.addresses[&1].to_string()).current_dir(&cluster.dir);
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let first_line = |child: &mut Child| BufReader::new(child.stderr.take().unwrap()).lines().next();
+
+    let mut import = slowly(&["import", "-", "--partial"]);
+    let mut input = import.stdin.take().unwrap();
+    let feeding = std::thread::spawn(move || {
+        for number in 0..1_000_000 {
+            if writeln!(input, "{}", json!({ "key": number.to_string(), "value": "" })).is_err() {
+                break;
+            }
+        }
+    });
+    let said = first_line(&mut import).unwrap().unwrap();
+    assert!(said.contains(" pairs (") && said.ends_with(" s)"), "{said}");
+    import.kill().and_then(|()| import.wait()).unwrap();
+    feeding.join().unwrap();
+
+    cluster.signal(1, "STOP");
+    let mut backup = slowly(&["backup", "--out", "map.backup"]);
+    let said = first_line(&mut backup).unwrap().unwrap();
+    assert!(said.contains("waiting for a member"), "{said}");
+    backup.kill().and_then(|()| backup.wait()).unwrap();
 }
