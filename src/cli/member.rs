@@ -80,7 +80,10 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
         Command::Remove(One { id, cluster }) => {
             let clerk = cluster.connect()?;
             let remove = async {
-                let state = if clerk.members().await?.get(id).is_some() { "is out" } else { "was no member" };
+                let state = match clerk.members().await?.get(id) {
+                    Some(_) => "is out".into(),
+                    None => format!("was no member, and stays out until: raftmap member allow {id}"),
+                };
                 Ok::<_, Failure>((state, clerk.remove_member(id).await.map_err(refused)?))
             };
             let (state, members) = progress::during(remove, async || waits_for(&clerk).await).await?;
@@ -110,7 +113,9 @@ async fn waits_for(clerk: &Clerk) -> String {
 async fn hand_over(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
     progress::during(clerk.hand_over(to), async || waits_for(clerk).await).await.map_err(
         |error| match error {
-            error @ MemberError::Unfinished { .. } => refused(error).with_exit(Exit::NotDone),
+            MemberError::Unfinished { waits_for } => {
+                Failure::not_done(format!("nobody took over: waiting for {waits_for}"))
+            }
             error => refused(error),
         },
     )
@@ -216,6 +221,15 @@ fn object(members: &Members) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_change_that_has_begun_is_not_called_refused() {
+        let exit = |error| refused(error).print(Style::Human) as u8;
+        assert_eq!(
+            [MemberError::Unfinished { waits_for: "it".into() }, MemberError::LastVoter].map(exit),
+            [3, 1]
+        );
+    }
 
     fn members(tolerates: Option<u32>, roles: &[MemberRole]) -> Members {
         let mut members = Members::default();

@@ -72,6 +72,10 @@ impl Leader {
         match to {
             Some(id) if id == core.id() && !self.hands_over() => Ok(()),
             Some(id) if !core.is_voter(id) => Err(WishError::Refused(format!("node {id} has no vote"))),
+            // Each try would keep all writes waiting.
+            Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.heard_lately()) => {
+                Err(WishError::UnderWay { waits_for: format!("node {id} to answer") })
+            }
             to if self.hand_over(core, to) => Err(self.under_way(core)),
             _ => Err(WishError::Refused("there is no other node to lead".into())),
         }
