@@ -266,15 +266,37 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
     Ok(())
 }
 
+/// No leader tells it that the entry with the revocation is committed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revoked_key_stays_out_after_a_restart() -> Outcome {
+    let cluster = Cluster::new(2)?;
+    let nodes = [cluster.start(1).await?, cluster.start(2).await?];
+    cluster.client("app")?.put("connected", "app").await?;
+    let leaked = raftmap::net::identity::show(&cluster.secret("app"))?;
+    nodes[0].with_deadline(PATIENCE).revoke_key(leaked.fingerprint.0).await?;
+    nodes.into_iter().for_each(Node::crash);
+
+    let _alone = cluster.start(1).await?;
+    let status = async |name| {
+        let options = ConnectOptions { identity: Some(cluster.secret(name)) };
+        raftmap::admin::status(cluster.addresses[&1], &options, Duration::from_secs(2)).await
+    };
+    wait_until("others are let in", async || status("node-2").await.is_ok()).await;
+    let refused = status("app").await;
+    assert!(refused.is_err(), "{refused:?}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_alone_that_others_can_reach_serves_once_it_has_started() -> Outcome {
-    let cluster = Cluster::new(1)?;
+    let (cluster, begun) = (Cluster::new(1)?, std::time::Instant::now());
     let node = Node::start(
         raftmap::NodeOptions::of(cluster.config(1))
             .advertise(format!("localhost:{}", cluster.addresses[&1].port()).parse()?),
     )
     .await?;
-    Ok(node.wait_ready(Duration::from_millis(2_800)).await?)
+    assert!(begun.elapsed() > Duration::from_secs(2), "its first call would have to wait");
+    Ok(node.wait_ready(PATIENCE).await?)
 }
 
 async fn wait_until(what: &str, is_so: impl AsyncFn() -> bool) {

@@ -116,12 +116,17 @@ impl Clerk {
     /// As [`members`](Self::members).
     pub async fn limits(&self) -> Result<Limits> {
         let end = Instant::now() + self.deadline;
-        // Leads the clerk to a member with a log: an empty one knows only what it was started with.
-        self.read_index().await?;
-        let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
-        match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::About)).await? {
-            Answer::About(about) => Ok(about.limits),
-            other => Err(unexpected(&other)),
+        let left = || self.with_deadline(end.saturating_duration_since(Instant::now()));
+        loop {
+            // Leads the clerk to a member with a log: an empty one does not know them.
+            left().read_index().await?;
+            match left().call(|machine, now, deadline| machine.ask(now, deadline, Ask::About)).await? {
+                Answer::About(about) => match about.limits {
+                    Some(limits) => return Ok(limits),
+                    None => tokio::time::sleep(PAUSE).await,
+                },
+                other => return Err(unexpected(&other)),
+            }
         }
     }
 

@@ -220,13 +220,18 @@ fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Me
     ]
 }
 
-/// What a node is there for; `out`: it is no member. `None`: nobody can tell.
+/// What a node is there for; `out`: it is no member; `retired`: another disk has its seat. `None`: nobody can tell.
 fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static str> {
     // Whatever seat its id has is another disk's, or of no use yet.
     if row.members.level > 0 && row.members.members.is_empty() {
         return Some(if row.filled().is_some() { "filling" } else { "waiting" });
     }
-    (!members.members.is_empty()).then(|| members.get(node.id.0).map_or("out", role))
+    let is_anothers = |disk| row.about.as_ref().is_some_and(|about| about.disk != disk);
+    (!members.members.is_empty()).then(|| match members.get(node.id.0) {
+        None => "out",
+        Some(member) if member.disk.is_some_and(is_anothers) => "retired",
+        Some(member) => role(member),
+    })
 }
 
 fn object(rows: &[Row]) -> Value {
@@ -262,14 +267,13 @@ fn change(members: &Members) -> Option<Value> {
 
 fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
     let own = Some(&row.members).filter(|own| !own.members.is_empty());
-    let disk = own.and(members.get(node.id.0)).and_then(|member| member.disk);
     let (filled_bytes, fill_bytes) = row.filled().unzip();
     let about = row.about.as_ref();
     let revoked =
         |about: &About| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
     json!({
         "seat": seat(row, node, members),
-        "disk": disk.map(|disk| disk.to_string()),
+        "disk": about.map(|about| about.disk.to_string()),
         "boot": row.counters.get("node_boot"),
         "speaks": row.counters.get("node_speaks"),
         "level": own.map(|own| own.level),
@@ -307,7 +311,7 @@ fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members:
 
 #[cfg(test)]
 mod tests {
-    use raftmap::storage::types::{Index, NodeId, Term};
+    use raftmap::storage::types::{DiskId, Index, NodeId, Term};
 
     use super::*;
 
@@ -390,6 +394,19 @@ mod tests {
         rows[0].members.waits_for = Some("it".into());
         assert_eq!(object(&rows)["change"], json!({ "joining": [3], "leaving": [], "waits_for": "it" }));
         assert!(table(&rows).contains("3   127.0.0.1:7003  unreachable"), "{}", table(&rows));
+    }
+
+    #[test]
+    fn a_node_whose_seat_another_disk_has_is_no_voter() {
+        let (mut rows, mut seated, mut about) = (rows(), raftmap::MemberStatus::default(), About::default());
+        (seated.id, seated.role, seated.disk) = (2, MemberRole::Voter, Some(DiskId([1; 16])));
+        rows[0].members.members.push(seated);
+        for (disk, seat) in [(1, "voter"), (2, "retired")] {
+            about.disk = DiskId([disk; 16]);
+            rows[1].about = Some(about.clone());
+            let shown = object(&rows)["nodes"][1].take();
+            assert_eq!([&shown["seat"], &shown["disk"]], [seat, &about.disk.to_string()]);
+        }
     }
 
     #[test]

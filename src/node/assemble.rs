@@ -103,6 +103,8 @@ fn assemble<F: Fs>(
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
     let runtime = OwnRuntime::start().map_err(no_thread)?;
     let peers = start_network(port, &options, identity, input, runtime.handle())?;
+    // By the newest roster: which one is committed, a node does not know after its start.
+    peers.revoke(&replica.raft().roster().revoked);
 
     let (writer, writer_threads) = log_threads::start(wal, shared.clone()).map_err(no_thread)?;
     let jobs =
@@ -115,7 +117,6 @@ fn assemble<F: Fs>(
     if !options.join.is_empty() {
         peers.seek(options.join.iter().map(|address| address.as_str().into()).collect());
     }
-    peers.revoke(&replica.raft().settled_roster().revoked);
     let host = LiveHost {
         peers: peer_output,
         writer,

@@ -42,6 +42,7 @@ pub(super) struct LiveHost<F: Fs> {
 
 impl<F: Fs> Host for LiveHost<F> {
     fn roster(&mut self, roster: &Arc<Roster>) {
+        self.peers.peers.revoke(&roster.revoked);
         self.shared.set_newest(roster);
         self.peers.peers.set(whom_to_call(&self.told, roster));
     }
@@ -62,7 +63,6 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn settled(&mut self, roster: &Arc<Roster>) {
         self.shared.set_settled(roster);
-        self.peers.peers.revoke(&roster.revoked);
     }
 
     fn send(&mut self, outbound: Outbound) {
@@ -99,7 +99,7 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 
     fn about(&self) -> About {
-        lock(&self.shared.about).clone()
+        About { disk: self.hello.disk, ..lock(&self.shared.about).clone() }
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {

@@ -285,10 +285,17 @@ fn what_a_node_tells_about_itself() {
     let limits =
         crate::kv::Limits { key_bytes: 1, value_bytes: 2, sessions: 3, session_ttl_ms: 4, window: 5 };
     let (waits_for, forgot) = (Some("w".into()), Some("f".into()));
-    let about = About { waits_for, forgot, removed: vec![3], revoked: vec![[7; 32]], limits };
+    let about = About {
+        waits_for,
+        forgot,
+        removed: vec![3],
+        revoked: vec![[7; 32]],
+        limits: Some(limits),
+        disk: DiskId([0xd3; 16]),
+    };
     check_response(
         Ok(Answer::About(Box::new(about))),
-        &format!("050010010177010166010301{}0102030405", "07".repeat(32)),
+        &format!("050010010177010166010301{}010102030405{}", "07".repeat(32), "d3".repeat(16)),
     );
 }
 

@@ -55,8 +55,10 @@ pub struct About {
     /// Fingerprints of the keys that it refuses.
     #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
     pub revoked: Vec<[u8; 32]>,
-    /// Its map's limits: the cluster's, once it has a log.
-    pub limits: Limits,
+    /// The cluster's limits, once it has a log.
+    pub limits: Option<Limits>,
+    /// The disk that it runs on, whichever the seat of its id belongs to.
+    pub disk: DiskId,
 }
 
 /// One member.

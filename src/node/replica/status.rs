@@ -33,7 +33,7 @@ impl Replica {
     }
 
     pub(super) fn about(&self, host: &impl Host) -> About {
-        let (roster, told) = (self.raft.settled_roster(), host.about());
+        let (roster, told) = (self.raft.roster(), host.about());
         let roll_call = || {
             format!(
                 "node {} takes no part before all voters have greeted it, or --roll-call is over",
@@ -44,7 +44,7 @@ impl Replica {
             waits_for: self.raft.is_in_roll_call().then(roll_call).or(told.waits_for),
             removed: roster.closed.iter().map(|id| id.0).collect(),
             revoked: roster.revoked.iter().copied().collect(),
-            limits: *self.map.limits(),
+            limits: self.raft.has_begun().then(|| *self.map.limits()),
             ..told
         }
     }
