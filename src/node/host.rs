@@ -93,6 +93,8 @@ pub struct Met {
     pub begun: bool,
     /// By which disk it knows this node, if they have met.
     pub knows: Option<DiskMark>,
+    /// If they had met, it would know.
+    pub remembers: bool,
     /// Where it is connected.
     pub address: SocketAddr,
 }

@@ -210,13 +210,17 @@ impl Joining {
                 return story
                     .tell(Topic::Waits, format!("node {id} is not let in yet: waiting for {waits_for}"));
             }
+            // Such a log does not say whose it is.
+            WishError::Retired { .. } if here.level <= 1 => format!(
+                "this directory is another cluster's, or was replaced: to have node {id} filled, give it an empty one in place of {dir}"
+            ),
             WishError::Retired { disk } => format!(
-                "disk {} of node {id} was replaced, and what is on it counts no more; to use this machine again, empty {dir} and \
-                 start it",
+                "disk {} of node {id} was replaced, and what is on it counts no more; to use this machine again, start it with {dir} \
+                 empty, and with --join",
                 DiskMark::of(*disk)
             ),
             WishError::Closed { .. } => format!(
-                "node {id} was removed by hand; if it shall come back: raftmap member allow {id}, then start it with {dir} empty"
+                "node {id} was removed by hand; if it shall come back: raftmap member allow {id}, then start it with {dir} empty, and with --join"
             ),
             WishError::Foreign => format!(
                 "{dir} belongs to another cluster than the nodes at the addresses that this one was given, and nothing was touched: one of the \

@@ -76,8 +76,8 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         lock(&self.shared.members).insert(seat.id, connected);
         let number = |protocol| u16::try_from(protocol).unwrap_or(u16::MAX);
         let (speaks, requires) = (number(theirs.protocol_max), number(theirs.protocol_min));
-        let (begun, knows) = (theirs.has_begun(), theirs.knows());
-        let met = Met { seat, speaks, requires, begun, knows, address };
+        let (begun, knows, remembers) = (theirs.has_begun(), theirs.knows(), theirs.remembers());
+        let met = Met { seat, speaks, requires, begun, knows, remembers, address };
         let _stopping = self.shared.inbox.push(Lane::Own, Input::Met(met));
     }
 

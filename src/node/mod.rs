@@ -172,12 +172,16 @@ impl Node {
         let cluster = ClusterId(identity.cluster().0);
         let mut forgot = None;
         let (opened, others) = match open_off_the_runtime(&fs, &options, cluster).await {
-            Err(error) if repair::is_wanted(&fs, &error, &options, &identity).await => {
+            Ok(opened) => opened,
+            Err(error) => {
+                let Some(members) = repair::who_fills(&fs, &error, &options, &identity).await else {
+                    return Err(error);
+                };
                 repair::set_aside(&fs, &options).await?;
                 forgot = repair::damage(&error).map(ToString::to_string);
+                options = options.join(members);
                 open_off_the_runtime(&fs, &options, cluster).await?
             }
-            opened => opened?,
         };
         let network = Network { port, identity, others: Arc::new(others) };
         let listens_alone = !opened.replica.raft().has_begun()
@@ -442,6 +446,7 @@ async fn open_off_the_runtime<F: Fs>(
     let open = move || {
         let opened = open::open(&fs, &options, cluster)?;
         let others = Others::load(fs, &options.config.dir, opened.wal.guard());
+        others.inherit(opened.nameless_founders());
         Ok((opened, others))
     };
     tokio::task::spawn_blocking(open).await.map_err(not_opened)?

@@ -9,7 +9,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, Index, Membership, NodeId, Position, SnapshotId,
 };
-use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
+use raftmap_storage::{DAMAGED, Identity, OpenError, Options, Recovered, Wal, boots};
 
 use super::StartError;
 use super::fault::chain;
@@ -86,6 +86,15 @@ pub struct Opened<F: Fs> {
     pub replica: Replica,
     /// What this node says first to others.
     pub hello: Hello,
+}
+
+impl<F: Fs> Opened<F> {
+    /// The other voters of a log that has had a leader, and whose rosters name no disks.
+    pub(super) fn nameless_founders(&self) -> impl Iterator<Item = NodeId> {
+        let (raft, id) = (self.replica.raft(), self.hello.node);
+        let is_nameless = raft.roster().level == FIRST_LEVEL && raft.status().last.index > Index(1);
+        raft.roster().members.keys().copied().filter(move |founder| is_nameless && *founder != id)
+    }
 }
 
 /// Opens or makes a node's directory, where its certificate is of `cluster`. Blocks on the disk.
@@ -168,7 +177,8 @@ pub fn open_sized<F: Fs>(
     }
     let bound = config.max_raft_state.unwrap_or(0);
     // Alone it has no majority to ask: that members have called it once has to be remembered.
-    let may_found = |founders: BTreeSet<NodeId>| founders.len() > 1 || !others::were_met(fs, &config.dir);
+    let was_called = || others::were_met(fs, &config.dir) || others::were_met(fs, &config.dir.join(DAMAGED));
+    let may_found = |founders: BTreeSet<NodeId>| founders.len() > 1 || !was_called();
     let replica_config = ReplicaConfig {
         max_raft_state: config.max_raft_state,
         log_follows_map: options.log_follows_map,

@@ -7,8 +7,11 @@
 //! and never return, so the new one has met this side as it is, or nobody yet. Where neither knows the
 //! other's, a directory came back that belongs to another history.
 //!
-//! `PEERS`, replaced as a whole. Nothing acknowledged depends on it, and without it everybody is met for the
-//! first time:
+//! Version 0.1.0 kept no such memory. Beside a log of its making each founder counts as met on the disk
+//! [`GONE`] until it is met again, so that an emptied one does not take itself for one that comes late.
+//!
+//! `PEERS`, replaced as a whole. Once rosters name disks, the log says the same. That it is there also keeps an emptied
+//! node that was told of nobody from beginning a log:
 //!
 //! | bytes       | field                                                        |
 //! |-------------|--------------------------------------------------------------|
@@ -32,6 +35,7 @@ use raftmap_storage::types::{DiskId, NodeId};
 
 use super::shared::lock;
 use crate::raft::entry::VOTERS_MAX;
+use crate::raft::roster::GONE;
 use crate::wire::hello::{DiskMark, Hello, PROTOCOL};
 
 /// The file's name.
@@ -83,6 +87,19 @@ impl<F: Fs> Others<F> {
         Self { fs, dir: dir.into(), guard, lives, file, waiting: AtomicBool::new(false), said }
     }
 
+    /// These founders share a log that is in use. Where nobody is remembered, they were met before anybody was.
+    pub fn inherit(&self, founders: impl Iterator<Item = NodeId>) {
+        let mut lives = lock(&self.lives);
+        if lives.is_empty() {
+            lives.extend(founders.map(|founder| (founder, Life { disk: GONE, boot: 0 })));
+        }
+    }
+
+    /// The directory from which `peer` ran last, if that is known.
+    fn before(&self, peer: NodeId) -> Option<Life> {
+        lock(&self.lives).get(&peer).copied().filter(|life| life.disk != GONE)
+    }
+
     /// `hello` as it is said to `peer`.
     pub fn greet(&self, hello: &Hello, peer: NodeId) -> Hello {
         hello.clone().knowing(lock(&self.lives).get(&peer).map(|life| life.disk))
@@ -93,8 +110,7 @@ impl<F: Fs> Others<F> {
     /// # Errors
     /// Each knows the other by another directory.
     pub fn check(&self, ours: &Hello, theirs: &Hello) -> Result<(), String> {
-        let before = lock(&self.lives).get(&theirs.node).copied();
-        let Some(words) = two_histories(before, ours, theirs) else { return Ok(()) };
+        let Some(words) = two_histories(self.before(theirs.node), ours, theirs) else { return Ok(()) };
         self.say(theirs, &words);
         Err(words)
     }
@@ -104,7 +120,7 @@ impl<F: Fs> Others<F> {
     pub fn has_begun_anew(&self, ours: &Hello, theirs: &Hello) -> bool {
         let is_nameless =
             |hello: &Hello| hello.protocol_max > PROTOCOL && hello.has_begun() && hello.origin().is_none();
-        let has_moved = lock(&self.lives).get(&theirs.node).is_some_and(|before| before.disk != theirs.disk);
+        let has_moved = self.before(theirs.node).is_some_and(|before| before.disk != theirs.disk);
         is_nameless(ours) && is_nameless(theirs) && theirs.knows().is_none() && has_moved
     }
 
@@ -125,7 +141,7 @@ impl<F: Fs> Others<F> {
             return;
         }
         let life = Life { disk: theirs.disk, boot: theirs.boot };
-        let before = lock(&self.lives).insert(theirs.node, life);
+        let before = lock(&self.lives).insert(theirs.node, life).filter(|before| before.disk != GONE);
         if before == Some(life) {
             return;
         }
@@ -182,7 +198,7 @@ pub(super) fn were_met(fs: &impl Fs, dir: &Path) -> bool {
 
 /// Why the two are no members of one cluster, if that shows.
 fn two_histories(before: Option<Life>, ours: &Hello, theirs: &Hello) -> Option<String> {
-    let (before, knows) = (before?.disk, theirs.knows()?);
+    let (before, knows) = (before?.disk, theirs.knows().filter(|disk| *disk != DiskMark::of(GONE))?);
     let (here, there) = (DiskMark::of(ours.disk), DiskMark::of(theirs.disk));
     (before != theirs.disk && knows != here).then(|| {
         format!(
@@ -423,6 +439,23 @@ mod tests {
         assert_eq!(again.greet(&ours, NodeId(3)).knows(), Some(DiskMark::of(disk(3))));
         assert!(again.check(&ours, &hello(3, 7, 5).knowing(Some(disk(8)))).is_err());
         assert!(again.check(&ours, &hello(3, 7, 5)).is_ok());
+    }
+
+    #[tokio::test]
+    async fn founders_of_an_inherited_log_were_met_before() {
+        let fs = ModelFs::new(1);
+        let wal = open(&fs);
+        let (others, ours) = (load(&fs, &wal), hello(1, 1, 9));
+        others.inherit([NodeId(2), NodeId(3)].into_iter());
+        let upgraded = hello(2, 2, 4).knowing(Some(GONE));
+        assert_eq!(others.check(&ours, &upgraded), Ok(()));
+        others.met(&ours, &upgraded);
+        assert!(said(&others).is_empty());
+        saved(&others).await;
+        let again = load(&fs.kill(), &wal);
+        again.inherit([NodeId(2), NodeId(3)].into_iter());
+        let knows = |peer| again.greet(&ours, NodeId(peer)).knows();
+        assert_eq!([knows(2), knows(3)], [disk(2), GONE].map(|disk| Some(DiskMark::of(disk))));
     }
 
     #[tokio::test]

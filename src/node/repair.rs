@@ -4,20 +4,26 @@
 //! Nothing is touched before the others have shown that they can: a leader that a majority has just confirmed,
 //! without this node, members that may change, and a seat for this very disk.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity};
 use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::Reader;
 use raftmap_storage::types::NodeId;
-use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of};
+use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, salvage};
 use tokio::runtime::Handle;
 
 use super::StartError;
 use super::fault::chain;
+use super::jobs;
 use super::options::{NodeOptions, Repair};
 use crate::clerk::Clerk;
 use crate::clerk::link::Connector;
 use crate::clerk::servers::ServerAddress;
+use crate::raft::entry::ROSTER;
+use crate::raft::roster::{Address, Roster};
 use crate::wire::members::Members;
 
 /// How long the others have to answer. A start that fails for their silence is tried again by whoever
@@ -29,24 +35,27 @@ pub(super) fn damage(error: &StartError) -> Option<&Damage> {
     if let StartError::Storage(OpenError::Damaged(damage)) = error { Some(damage) } else { None }
 }
 
-/// Whether the others are to fill this node, which does not open for this reason.
-pub(super) async fn is_wanted<F: Fs>(
+/// Where the other members are, if they are to fill this node, which does not open for this reason.
+pub(super) async fn who_fills<F: Fs>(
     fs: &F,
     error: &StartError,
     options: &NodeOptions,
     identity: &Identity,
-) -> bool {
-    let Some(damage) = damage(error) else { return false };
+) -> Option<Vec<Address>> {
+    let damage = damage(error)?;
     let (node, dir) = (options.config.id, options.config.dir.display());
     if options.repair == Repair::Never || options.speaks < 2 {
-        return false;
+        return None;
     }
-    let Some(members) = ask_others(options, identity).await.filter(|members| members.level > 1) else {
+    let others = whom_to_ask(fs, options).await;
+    let Some(members) = ask(&others, identity).await.filter(|members| members.level > 1) else {
+        let asked = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
         tracing::warn!(
-            node, %dir, %damage,
-            "the others cannot fill this node: they have no leader, or their members cannot change yet; nothing was touched"
+            node, %dir, %damage, asked,
+            "the others cannot fill this node: they have no leader, or their members cannot change yet; nothing was touched; \
+             where its members are elsewhere, name one with --join"
         );
-        return false;
+        return None;
     };
     let seat = members.get(node).and_then(|member| member.disk);
     if disk_of(fs, &options.config.dir).is_some_and(|disk| Some(disk) != seat) {
@@ -54,22 +63,44 @@ pub(super) async fn is_wanted<F: Fs>(
             node, %dir, %damage,
             "this directory is another cluster's, or was replaced; nothing was touched: to have this node filled, give it an empty one"
         );
-        return false;
+        return None;
     }
     tracing::warn!(node, %dir, %damage, "the others fill this node anew; its files go to `damaged` until it votes again");
-    true
+    let listed = members.members.into_iter().filter(|member| member.id != node);
+    Some(once_each(listed.filter_map(|member| member.address).chain(options.join.iter().cloned())))
 }
 
-async fn ask_others(options: &NodeOptions, identity: &Identity) -> Option<Members> {
-    let mut others = options.members();
-    others.remove(&NodeId(options.config.id));
-    let others: Vec<_> = others.into_values().chain(options.join.iter().cloned()).collect();
+/// Those whom the start line names, and then those whom the log does: the first may all have left.
+async fn whom_to_ask<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
+    let (fs, dir, id) = (fs.clone(), options.config.dir.clone(), NodeId(options.config.id));
+    let rosters = tokio::task::spawn_blocking(move || rosters_left(&fs, &dir)).await.unwrap_or_default();
+    let logged = rosters.into_iter().flat_map(|roster| roster.members);
+    let logged = logged.filter_map(|(id, member)| Some((id, member.address?)));
+    let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
+    once_each(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
+}
+
+/// The last roster that can be read in a damaged log, and that of its newest sound snapshot.
+fn rosters_left<F: Fs>(fs: &F, dir: &Path) -> Vec<Roster> {
+    let Ok(log) = salvage(fs.clone(), dir, ROSTER) else { return Vec::new() };
+    let of_entry = log.kept().last().and_then(|entry| Roster::decode(&entry.payload).ok());
+    let snapshots = log.snapshots().unwrap_or_default();
+    let of_snapshot =
+        snapshots.iter().find_map(|file| jobs::roster_of(&Reader::open_file(fs, file).ok()?).ok());
+    of_entry.into_iter().chain(of_snapshot).collect()
+}
+
+fn once_each(addresses: impl Iterator<Item = Address>) -> Vec<Address> {
+    let mut seen = BTreeSet::new();
+    addresses.filter(|address| seen.insert(address.clone())).collect()
+}
+
+async fn ask(others: &[Address], identity: &Identity) -> Option<Members> {
     if others.is_empty() {
         return None;
     }
     let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current());
-
-    let servers = others.into_iter().map(ServerAddress::Remote).collect();
+    let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
     let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(PATIENCE);
     clerk.members().await.ok()
 }

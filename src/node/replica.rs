@@ -307,7 +307,8 @@ impl Replica {
                 }
             }
             Verdict::Join { older } if !older.is_empty() => tracing::warn!(
-                "the log is empty, and the cluster has one: this node is filled once node {} is upgraded",
+                "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; \
+                 to begin a new cluster beside version 0.1.0, start it with --speak 1",
                 listed(&older)
             ),
             Verdict::Join { .. } | Verdict::Wait => {

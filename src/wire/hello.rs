@@ -34,8 +34,9 @@ pub struct Hello {
     pub protocol_min: u32,
     /// The newest protocol it understands.
     pub protocol_max: u32,
-    /// Where protocol 2 is spoken, bit 0: the sender's log has begun; bits 1 to 19: a part of its
-    /// roster's origin, or 0; bits 20 to 31: drawn at each start. In the upper half the [`DiskMark`] by which the sender knows the receiver, or 0.
+    /// Bit 0: the sender's log has begun. Where protocol 2 is spoken, bits 1 to 19: a part of its roster's origin, or 0;
+    /// bits 20 to 31: drawn at each start. In the upper half the [`DiskMark`] by which the sender knows the receiver, or 0.
+    /// Version 0.1.0 sets none.
     pub features: u64,
     /// Its log's cluster.
     pub cluster: ClusterId,
@@ -85,12 +86,9 @@ impl Hello {
     }
 
     /// The same, of a log whose `newest` roster counts, committed or not, and whose `settled` one cannot be taken
-    /// back. Protocol 1 says nothing of either.
+    /// back.
     pub fn of_log(self, newest: &Roster, settled: &Roster) -> Self {
         let (level, is_first) = (u32::from(settled.level), settled.level <= FIRST_LEVEL);
-        if self.protocol_max == PROTOCOL && is_first {
-            return self;
-        }
         let begun = if newest.members.is_empty() { 0 } else { BEGUN };
         let origin = if is_first { 0 } else { mark_of(settled) };
         Self {
@@ -116,6 +114,11 @@ impl Hello {
     /// Whether its sender's log has an entry. Who speaks protocol 1 alone writes the first one before it speaks.
     pub fn has_begun(&self) -> bool {
         self.protocol_max == PROTOCOL || self.features & BEGUN != 0
+    }
+
+    /// Whether its sender would say so if it had met the receiver. Version 0.1.0 remembers nobody.
+    pub fn remembers(&self) -> bool {
+        self.protocol_max > PROTOCOL || self.features & BEGUN != 0
     }
 
     /// What stands for the origin of its sender's log, if that has one.
@@ -243,8 +246,10 @@ mod tests {
     fn protocol_2_says_whether_the_log_has_begun_and_where() {
         let (none, first) = (Roster::first(&[].into()), Roster::first(&[NodeId(1)].into()));
         let old = Hello { protocol_max: 1, ..hello() };
-        assert_eq!(old.clone().of_log(&first, &first), old, "as version 0.1 says it");
-        assert!(old.has_begun());
+        assert!(old.has_begun() && !old.remembers());
+        let held_back = old.clone().of_log(&first, &first);
+        assert_eq!(held_back, Hello { features: 1, ..old.clone() });
+        assert!(held_back.remembers());
         let empty = hello().of_log(&none, &none);
         assert_eq!((empty.features, empty.has_begun(), empty.origin()), (0, false, None));
         let begun = hello().knowing(Some(DiskId([0xAB; 16]))).of_log(&first, &first);

@@ -145,7 +145,7 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
     wait(&cluster, &clerk, "node 3 replaced", replaced).await;
     says(&cluster, "node 3 has an empty directory and its cluster has a log: it takes the place of disk")
         .await;
-    says(&cluster, "node 3 votes").await;
+    says(&cluster, "node 3 votes; of 3 voters").await;
 
     cluster.spawn(4);
     wait(&cluster, &clerk, "node 4 joined", settled(&[1, 2, 3, 4])).await;
@@ -207,6 +207,54 @@ async fn a_damaged_directory_is_filled_anew() {
         assert!(begun.elapsed() < PATIENCE, "{} stays", aside.display());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+}
+
+/// Node 1 began alone and has left; the lines of the others name nobody else.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_member_is_filled_though_its_line_names_only_one_that_has_left() {
+    let mut cluster = Cluster::prepare(4, &[]);
+    cluster.founders = vec![1];
+    cluster.spawn(1);
+    let clerk = cluster.clerk();
+    clerk.put("k", "kept").await.unwrap();
+    (2..=4).for_each(|id| cluster.spawn(id));
+    wait(&cluster, &clerk, "three have joined", settled(&[1, 2, 3, 4])).await;
+    operate(&cluster, &["member", "remove", "1"]).code(0);
+    let before = wait(&cluster, &clerk, "node 1 has left", settled(&[2, 3, 4])).await;
+    ended(&mut cluster, 1).await;
+    says(&cluster, "empty, and with --join").await;
+    cluster.wait_all_applied().await;
+
+    cluster.terminate(4).await;
+    fs::write(cluster.node_dir(4).join("FORGOT"), "it is an older copy").unwrap();
+    cluster.spawn(4);
+    wait(&cluster, &clerk, "filled", |members| settled(&[2, 3, 4])(members) && members.index > before.index)
+        .await;
+    assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "kept");
+}
+
+/// Nothing can be ended beside a voter that stands still, and nothing is held up for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_say_what_a_silent_voter_keeps_them_from() {
+    let mut cluster = three().await;
+    let clerk = cluster.clerk();
+    wait(&cluster, &clerk, "a new cluster", settled(&[1, 2, 3])).await;
+    cluster.kill(3);
+    wait(&cluster, &clerk, "node 3 is silent", |members| members.tolerates == Some(0)).await;
+    let briefly = |args: &[&str]| {
+        let servers = format!("{},{}", cluster.addresses[&1], cluster.addresses[&2]);
+        let mut command = raftmap(args);
+        command.args(["--timeout", "4s", "--identity", "identity-1", "--servers", &servers]);
+        Ended::of(command.current_dir(&cluster.dir).output().unwrap())
+    };
+    let said = briefly(&["member", "lead", "3"]).code(4).stderr;
+    assert!(said.contains("nobody took over: waiting for node 3 to answer"), "{said}");
+    let said = operate(&cluster, &["member", "remove", "2"]).code(1).stderr;
+    assert!(said.contains("nothing was changed: no majority"), "{said}");
+    let status = briefly(&["status", "--json"]).code(0).json();
+    assert_eq!([&status["voters"], &status["tolerates"]], [3, 0], "{status}");
+    let said = operate(&cluster, &["member", "remove", "7"]).code(0);
+    assert!(said.text().contains("stays out until: raftmap member allow 7"), "{said:?}");
 }
 
 /// The identity stays readable; what the log holds does not.

@@ -69,6 +69,39 @@ async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
     );
 }
 
+/// Nobody there remembers its disk: neither the released version, nor this one beside a log of that.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_is_emptied_during_an_upgrade_has_no_vote_before_it_is_filled() {
+    let Some(place) = released() else {
+        println!("skipped: tests/released/build has not made the released programs");
+        return;
+    };
+    let (old, new) = (Program::at(place.join("raftmap")), Program::new());
+    let folder = directories::unpack();
+    let mut cluster = Cluster::new(folder.path(), KINDS[2]);
+    cluster.start_all(&old);
+    cluster.settle().await;
+    let pairs = cluster.pairs().await;
+    cluster.kill(3);
+    std::fs::remove_dir_all(cluster.directory(3)).unwrap();
+    for upgraded in 1..=2 {
+        cluster.start(3, &new);
+        let begun = Instant::now();
+        while cluster.logs().matches("this node is filled once node").count() < upgraded {
+            assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        cluster.kill(3);
+        cluster.stop(upgraded as u64);
+        cluster.start(upgraded as u64, &new);
+        cluster.settle().await;
+    }
+    cluster.start(3, &new);
+    cluster.settle().await;
+    assert_eq!(cluster.clerk().members().await.unwrap().level, 2, "it has voted as a founder");
+    assert_eq!(cluster.pairs().await, pairs);
+}
+
 fn released() -> Option<PathBuf> {
     let place = Path::new(env!("CARGO_BIN_EXE_raftmap")).ancestors().nth(2)?.join("released/bin");
     place.join("made-of").exists().then_some(place)

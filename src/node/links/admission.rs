@@ -8,7 +8,7 @@ use super::PeerInput;
 use crate::node::fault::Fault;
 use crate::node::shared::Rosters;
 use crate::raft::Seat;
-use crate::raft::roster::{ANY_DISK, FIRST_LEVEL};
+use crate::raft::roster::{ANY_DISK, FIRST_LEVEL, Roster};
 use crate::wire::hello::{DiskMark, Hello, PROTOCOL};
 
 impl<F: Fs> PeerInput<F> {
@@ -79,7 +79,9 @@ impl<F: Fs> PeerInput<F> {
     /// who is told of no others asks nobody. Neither a directory that has been in use nor a restored one is given up
     /// for a stranger's word.
     fn began_in_vain(&self, theirs: &Hello) -> bool {
-        let is_alone = self.shared.rosters().is_some_and(|rosters| rosters.newest.members.len() == 1);
+        // One that was filled, and left alone since, has the origin of those who were there.
+        let is_apart = |roster: &Roster| roster.members.len() == 1 && !theirs.is_of(roster);
+        let is_alone = self.shared.rosters().is_some_and(|rosters| is_apart(&rosters.newest));
         let knows_another = theirs.knows().is_some_and(|disk| disk != DiskMark::of(self.hello.disk));
         self.was_empty
             && is_alone

@@ -89,7 +89,7 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
         let knows = Some(DiskMark::of(input.hello.disk));
         seats.push(format!(
             "{:?}",
-            Input::Met(Met { seat, speaks: 1, requires: 1, begun: true, knows, address })
+            Input::Met(Met { seat, speaks: 1, requires: 1, begun: true, knows, remembers: false, address })
         ));
         seats.push(format!("{:?}", Input::Peer { from: seat, message }));
     }
@@ -135,6 +135,20 @@ fn a_cluster_that_began_anew_is_kept_away_from_a_log_that_names_disks() {
     for log in [&first, &named(4, 8)] {
         let words = check(4, log).unwrap_err();
         assert!(words.contains("began another one") && words.len() <= 300, "{} bytes: {words}", words.len());
+    }
+}
+
+#[test]
+fn the_last_member_is_not_given_up_for_one_that_was_removed() {
+    for (origin, is_given_up) in [(7, false), (8, true)] {
+        let fs = ModelFs::new(11);
+        let input = peer_input(&fs);
+        let ours = Arc::new(Roster { level: 2, origin: [7; 32], ..Roster::first(&[NodeId(1)].into()) });
+        input.shared.set_rosters(Rosters { newest: ours.clone(), settled: ours.clone() });
+        let log = Roster { origin: [origin; 32], ..Roster::clone(&ours) };
+        let hello = Hello { node: NodeId(2), ..input.hello.clone() }.knowing(Some(DiskId([3; 16])));
+        let _either = input.check_hello(2, &hello.of_log(&log, &log).encode().unwrap());
+        assert_eq!(fs.peek(Path::new("/ours/FORGOT")).is_some(), is_given_up, "origin {origin}");
     }
 }
 

@@ -10,6 +10,7 @@
 //! | one knows it by another disk, or has a log whose rosters name disks | joins        |
 //! | all have said hello                                                 | founds       |
 //! | a majority with this node has, for so long as [`PATIENCE`] says     | founds       |
+//! | either, but they all run 0.1.0, which remembers no disks            | joins        |
 //! | it was told of none, and none has called within [`ALONE`]           | founds       |
 //!
 //! Whoever was started to join is none of the founders, and is not heard before it has a log. Where a member speaks protocol 1
@@ -84,18 +85,20 @@ impl Founding {
     pub(super) fn verdict(&self) -> Verdict {
         let said = || self.others.values().flatten();
         let is_replaced = |met: &Met| met.requires > 1 || met.knows.is_some_and(|disk| disk != self.disk);
+        let older = || said().filter(|met| met.speaks <= 1).map(|met| met.seat.id).collect();
         if said().any(is_replaced) {
-            let older = said().filter(|met| met.speaks <= 1).map(|met| met.seat.id).collect();
-            return Verdict::Join { older };
+            return Verdict::Join { older: older() };
         }
         let without: Vec<NodeId> =
             self.others.iter().filter(|(_, said)| said.is_none()).map(|(id, _)| *id).collect();
         let is_majority = 2 * (said().count() + 1) > self.others.len() + 1;
         let have_all_come = without.is_empty() && !self.others.is_empty();
-        if have_all_come || self.ticks == 0 && is_majority {
+        if !(have_all_come || self.ticks == 0 && is_majority) {
+            Verdict::Wait
+        } else if self.others.is_empty() || said().any(|met| met.remembers) {
             Verdict::Found { without }
         } else {
-            Verdict::Wait
+            Verdict::Join { older: older() }
         }
     }
 }
@@ -113,7 +116,7 @@ mod tests {
     fn met(id: u64) -> Met {
         let seat = Seat { id: NodeId(id), disk: DiskId([id as u8; 16]) };
         let address = ([127, 0, 0, 1], 7000).into();
-        Met { seat, speaks: 2, requires: 1, begun: false, knows: None, address }
+        Met { seat, speaks: 2, requires: 1, begun: false, knows: None, remembers: true, address }
     }
 
     #[track_caller]
@@ -180,6 +183,15 @@ mod tests {
     #[test]
     fn who_only_joins_is_not_heard() {
         check(3, &[met(2), Met { requires: 2, ..met(3) }], 0, Verdict::Wait);
+    }
+
+    #[test]
+    fn members_that_remember_no_disks_do_not_say_that_the_cluster_is_new() {
+        let released = |id| Met { speaks: 1, begun: true, remembers: false, ..met(id) };
+        check(3, &[released(2), released(3)], 0, join(&[2, 3]));
+        check(3, &[released(2)], PATIENCE - 1, Verdict::Wait);
+        check(3, &[released(2)], PATIENCE, join(&[2]));
+        check(3, &[released(2), met(3)], 0, found(&[]));
     }
 
     /// Whoever says hello first may be the one who knows least.

@@ -39,7 +39,15 @@ impl World {
                 let (seat, raft) = (world.seat(from), world.nodes[from].0.raft());
                 let requires = raft.roster().level;
                 let address = address(seat.id);
-                Input::Met(Met { seat, speaks: LEVEL, requires, begun: raft.has_begun(), knows, address })
+                Input::Met(Met {
+                    seat,
+                    speaks: LEVEL,
+                    requires,
+                    begun: raft.has_begun(),
+                    knows,
+                    remembers: true,
+                    address,
+                })
             };
             let (theirs, ours) = (met(self, other, known.map(DiskMark::of)), met(self, at, None));
             self.step(at, theirs);

@@ -143,6 +143,14 @@ impl World {
         let named = raft.and_then(|raft| raft.roster().disk_of(other.id())).filter(|disk| *disk != ANY_DISK);
         let knows = named.or_else(|| node.known.get(&other.id()).copied()).map(DiskMark::of);
         let address = node.config.listen;
-        Met { seat: node.seat(), speaks: node.speaks as u16, requires, begun, knows, address }
+        Met {
+            seat: node.seat(),
+            speaks: node.speaks as u16,
+            requires,
+            begun,
+            knows,
+            remembers: true,
+            address,
+        }
     }
 }
