@@ -27,7 +27,7 @@ used.
 Examples:
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 --accept-lost-writes
-  raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001";
+  raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1";
 
 const LOST: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
 
