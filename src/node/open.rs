@@ -9,7 +9,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, Index, Membership, NodeId, Position, SnapshotId,
 };
-use raftmap_storage::{DAMAGED, Identity, OpenError, Options, Recovered, Wal, boots};
+use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
 
 use super::StartError;
 use super::fault::chain;
@@ -149,7 +149,10 @@ pub fn open_sized<F: Fs>(
     let unknown = if recovered.fresh { 1 } else { boots::LOST };
     let boot = boots::count_from(fs, &config.dir, unknown).map_err(io)?;
     let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();
-    let waits = is_empty && asks_others(options);
+    // Alone it has no majority to ask: that members have called it once has to be remembered.
+    let is_alone = options.speaks > 1 && options.founders().is_some_and(|founders| founders.len() == 1);
+    let has_had_members = is_empty && is_alone && others::were_met(fs, &config.dir).map_err(io)?;
+    let waits = has_had_members || is_empty && asks_others(options);
     if is_empty && !waits {
         write_bootstrap(&mut wal, &mut recovered, first.clone())?;
     }
@@ -176,9 +179,6 @@ pub fn open_sized<F: Fs>(
         hello.protocol_min = LEVEL.into();
     }
     let bound = config.max_raft_state.unwrap_or(0);
-    // Alone it has no majority to ask: that members have called it once has to be remembered.
-    let was_called = || others::were_met(fs, &config.dir) || others::were_met(fs, &config.dir.join(DAMAGED));
-    let may_found = |founders: BTreeSet<NodeId>| founders.len() > 1 || !was_called();
     let replica_config = ReplicaConfig {
         max_raft_state: config.max_raft_state,
         log_follows_map: options.log_follows_map,
@@ -186,7 +186,7 @@ pub fn open_sized<F: Fs>(
         addresses: addresses(options),
         waiting_max: sizes.waiting,
         history_bytes: sizes.history_bytes,
-        founding: (waits && options.founders().is_some_and(may_found))
+        founding: (waits && options.founders().is_some() && !has_had_members)
             .then(|| Founding::new(bootstrap, identity.node, wal.disk_id(), config.timing.ticks().2)),
     };
     // An empty log may be filled by a cluster with any limits.

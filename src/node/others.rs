@@ -29,9 +29,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use raftmap_storage::DirGuard;
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
 use raftmap_storage::types::{DiskId, NodeId};
+use raftmap_storage::{DAMAGED, DirGuard};
 
 use super::shared::lock;
 use crate::raft::entry::VOTERS_MAX;
@@ -191,9 +191,13 @@ impl<F: Fs> Others<F> {
     }
 }
 
-/// Whether a member with a log was ever connected to the node in this directory.
-pub(super) fn were_met(fs: &impl Fs, dir: &Path) -> bool {
-    !fs.open(&dir.join(FILE_NAME), false).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+/// Whether a member with a log was ever connected to the node in this directory, also before its files were set aside.
+pub(super) fn were_met(fs: &impl Fs, dir: &Path) -> io::Result<bool> {
+    let is_in = |dir: &Path| match fs.open(&dir.join(FILE_NAME), false) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        opened => opened.map(|_| true),
+    };
+    Ok(is_in(dir)? || is_in(&dir.join(DAMAGED))?)
 }
 
 /// Why the two are no members of one cluster, if that shows.

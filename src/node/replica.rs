@@ -286,7 +286,11 @@ impl Replica {
 
     fn met(&mut self, met: Met, host: &mut impl Host) {
         self.raft.met(met.seat, met.speaks, met.address);
-        self.config.founding.iter_mut().for_each(|founding| founding.met(met));
+        match &mut self.config.founding {
+            Some(founding) => founding.met(met),
+            None if !self.raft.has_begun() && met.speaks <= 1 => tell_of_older(&[met.seat.id]),
+            None => {}
+        }
         self.found_or_join(host);
     }
 
@@ -306,11 +310,7 @@ impl Replica {
                     Err(error) => self.fault = Some(Fault::Log(chain(&error))),
                 }
             }
-            Verdict::Join { older } if !older.is_empty() => tracing::warn!(
-                "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; \
-                 to begin a new cluster beside version 0.1.0, start it with --speak 1",
-                listed(&older)
-            ),
+            Verdict::Join { older } if !older.is_empty() => tell_of_older(&older),
             Verdict::Join { .. } | Verdict::Wait => {
                 tracing::info!("the log is empty, and the cluster has one: this node waits to be filled");
             }
@@ -454,6 +454,15 @@ impl Replica {
 
 /// The hard state with which a node begins that has just written the bootstrap entry.
 pub const BOOTSTRAP_HARD_STATE: HardState = HardState { term: Term(1), vote: None };
+
+/// These members cannot fill an empty log.
+fn tell_of_older(older: &[NodeId]) {
+    tracing::warn!(
+        "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; to begin a new cluster beside \
+         version 0.1.0, start it with --speak 1",
+        listed(older)
+    );
+}
 
 fn listed(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")

@@ -233,6 +233,24 @@ async fn a_damaged_member_is_filled_though_its_line_names_only_one_that_has_left
     assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "kept");
 }
 
+/// It began alone on loopback, and is restarted when its damaged files have just been set aside.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_that_is_interrupted_begins_no_second_map() {
+    let mut cluster = Cluster::prepare(2, &[]);
+    cluster.founders = vec![1];
+    (1..=2).for_each(|id| cluster.spawn(id));
+    wait(&cluster, &cluster.clerk(), "one has joined", settled(&[1, 2])).await;
+    // It remembers those who came with a log.
+    cluster.terminate(2).await;
+    cluster.spawn(2);
+    cluster.wait_all_applied().await;
+    cluster.terminate(1).await;
+    cluster.kill(2);
+    raftmap::storage::set_aside(&raftmap::storage::os::OsFs, &cluster.node_dir(1)).unwrap();
+    cluster.spawn(1);
+    assert_eq!(shown(&cluster, cluster.addresses[&1])["seat"], "waiting");
+}
+
 /// Nothing can be ended beside a voter that stands still, and nothing is held up for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_say_what_a_silent_voter_keeps_them_from() {

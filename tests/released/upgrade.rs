@@ -85,15 +85,16 @@ async fn a_directory_that_is_emptied_during_an_upgrade_has_no_vote_before_it_is_
     cluster.kill(3);
     std::fs::remove_dir_all(cluster.directory(3)).unwrap();
     for upgraded in 1..=2 {
+        let told = |cluster: &Cluster| cluster.logs().matches("this node is filled once node").count();
+        let (before, begun) = (told(&cluster), Instant::now());
         cluster.start(3, &new);
-        let begun = Instant::now();
-        while cluster.logs().matches("this node is filled once node").count() < upgraded {
+        while told(&cluster) == before {
             assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster.kill(3);
-        cluster.stop(upgraded as u64);
-        cluster.start(upgraded as u64, &new);
+        cluster.stop(upgraded);
+        cluster.start(upgraded, &new);
         cluster.settle().await;
     }
     cluster.start(3, &new);

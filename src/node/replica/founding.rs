@@ -10,7 +10,7 @@
 //! | one knows it by another disk, or has a log whose rosters name disks | joins        |
 //! | all have said hello                                                 | founds       |
 //! | a majority with this node has, for so long as [`PATIENCE`] says     | founds       |
-//! | either, but they all run 0.1.0, which remembers no disks            | joins        |
+//! | either, but only with those of 0.1.0, which remembers no disks      | joins        |
 //! | it was told of none, and none has called within [`ALONE`]           | founds       |
 //!
 //! Whoever was started to join is none of the founders, and is not heard before it has a log. Where a member speaks protocol 1
@@ -91,11 +91,11 @@ impl Founding {
         }
         let without: Vec<NodeId> =
             self.others.iter().filter(|(_, said)| said.is_none()).map(|(id, _)| *id).collect();
-        let is_majority = 2 * (said().count() + 1) > self.others.len() + 1;
+        let is_majority = |others: usize| 2 * (others + 1) > self.others.len() + 1;
         let have_all_come = without.is_empty() && !self.others.is_empty();
-        if !(have_all_come || self.ticks == 0 && is_majority) {
+        if !(have_all_come || self.ticks == 0 && is_majority(said().count())) {
             Verdict::Wait
-        } else if self.others.is_empty() || said().any(|met| met.remembers) {
+        } else if is_majority(said().filter(|met| met.remembers).count()) {
             Verdict::Found { without }
         } else {
             Verdict::Join { older: older() }
@@ -192,6 +192,7 @@ mod tests {
         check(3, &[released(2)], PATIENCE - 1, Verdict::Wait);
         check(3, &[released(2)], PATIENCE, join(&[2]));
         check(3, &[released(2), met(3)], 0, found(&[]));
+        check(5, &[released(2), released(3), released(4), met(5)], 0, join(&[2, 3, 4]));
     }
 
     /// Whoever says hello first may be the one who knows least.
