@@ -50,8 +50,7 @@ class Cluster(Processes):
 
     def serve(self, id):
         peers = ",".join(f"{id}=127.0.0.1:{17800 + id}" for id in self.IDS)
-        others = ["--peers", peers] if id in self.IDS else ["--join", self.SERVERS]
-        self.nodes[id] = self.start(self.binary, "serve", "--id", id, "--dir", f"{self.data}/{id}", *others,
+        self.nodes[id] = self.start(self.binary, "serve", "--id", id, "--dir", f"{self.data}/{id}", "--peers", peers,
                                     "--listen", f"127.0.0.1:{17800 + id}", "--redis", f"127.0.0.1:{17900 + id}")
 
     def command(self, *words):
