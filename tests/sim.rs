@@ -355,3 +355,10 @@ fn a_node_set_back_to_another_branch_commits_nothing_of_it() {
     assert!(count("a directory was rolled back") >= 2, "only {}", count("a directory was rolled back"));
     assert!(count("a log was truncated") >= 2, "only {}", count("a log was truncated"));
 }
+
+/// Its leader reads 200 bytes at a time from a slow disk, for longer than a world waits otherwise.
+#[test]
+fn a_member_that_catches_up_slowly_is_waited_for() {
+    let ended = World::attempt(Setup::draw(6_022_421));
+    assert_eq!(ended.err().map(|failure| failure.what), None);
+}

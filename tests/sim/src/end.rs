@@ -22,6 +22,8 @@ use crate::world::{Event, World};
 const AFTERMATH: Duration = Duration::from_millis(800);
 /// By then everything must have come right.
 pub const PATIENCE: Duration = Duration::from_secs(20);
+/// A member that has applied nothing for so long is not catching up.
+const STALLED: Duration = Duration::from_secs(1);
 /// The longest election timeout of clusters whose level rises by itself while a world has patience.
 const HASTY: Duration = Duration::from_millis(250);
 /// How often that is looked at.
@@ -162,6 +164,7 @@ impl World {
                     false if self.setup.rebound => 10 * PATIENCE,
                     false => PATIENCE,
                 };
+                let patience = if self.last_one_gains() { 20 * PATIENCE } else { patience };
                 assert!(since < patience, "{since:?} after the last fault: {why}");
                 // A client that has not got through yet goes on, and all of them while somebody broken leads:
                 // a disk that hangs is noticed by the next write.
@@ -176,6 +179,16 @@ impl World {
                 self.after(LOOK, Event::Look);
             }
         }
+    }
+
+    /// Whether the member that is furthest behind has just come nearer: small appends, each read from a slow disk, take long.
+    fn last_one_gains(&mut self) -> bool {
+        let applied = |node: &Node| node.life.as_ref().map_or(0, |life| life.replica.map().applied_index().0);
+        let least = self.healthy().map(applied).min().unwrap_or(0);
+        if least > self.gained.0 {
+            self.gained = (least, self.now);
+        }
+        self.now - self.gained.1 < STALLED && self.healthy().any(|node| applied(node) > least)
     }
 
     fn got_through(&self, client: usize) -> bool {

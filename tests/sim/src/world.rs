@@ -216,6 +216,8 @@ pub struct World {
     pub aftermath: Dice,
     pub plan: Schedule,
     pub calm: Option<Duration>,
+    /// What all healthy members have applied in the calm, and since when.
+    pub gained: (u64, Duration),
     /// Those that stay broken to the end: a minority.
     pub broken: BTreeSet<usize>,
     /// When the latest write began that was acknowledged to a client.
@@ -439,6 +441,7 @@ impl World {
             aftermath: Dice::new(seed, "aftermath"),
             plan: Schedule::new(seed),
             calm: None,
+            gained: (0, Duration::ZERO),
             broken: BTreeSet::new(),
             last_write: Duration::ZERO,
             upsets: 0,
