@@ -91,21 +91,23 @@ impl Reading {
         let Self { segments, ask: Ask { from, bytes_max }, through } = self;
         let (mut entries, mut bytes, mut index) = (Vec::new(), 0, from);
         while index <= through {
-            let (_, segment) = segments
+            let (last, segment) = segments
                 .range(index..)
                 .next()
                 .ok_or_else(|| ReadError::store(format!("no sealed segment holds entry {index}")))?;
-            let entry = match segment.entry(index) {
-                Ok(entry) => entry,
-                Err(error) if entries.is_empty() => return Err(ReadError::store(error)),
-                Err(_) => break, // whoever needs this one asks for it next
-            };
-            bytes += entry.payload.len();
-            if bytes > bytes_max && !entries.is_empty() {
-                break;
+            for entry in segment.entries(index..=through.min(*last)) {
+                let entry = match entry {
+                    Ok(entry) => entry,
+                    Err(error) if entries.is_empty() => return Err(ReadError::store(error)),
+                    Err(_) => return Ok(entries), // whoever needs this one asks for it next
+                };
+                bytes += entry.payload.len();
+                if bytes > bytes_max && !entries.is_empty() {
+                    return Ok(entries);
+                }
+                entries.push(entry);
+                index = index.next();
             }
-            entries.push(entry);
-            index = index.next();
         }
         Ok(entries)
     }

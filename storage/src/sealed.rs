@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,6 +13,9 @@ use crate::fs::Mapped;
 use crate::lsn::SegmentId;
 use crate::record::{self, Found, Record, Seed, read_frame};
 use crate::types::{Entry, Index};
+
+/// Bytes read at once for entries in a row: each read is a system call.
+const AHEAD: usize = 64 * 1024;
 
 /// Where in one segment each of its entries stands. What a later frame of the same segment took back is not
 /// in it.
@@ -113,12 +117,39 @@ impl SealedSegment {
     /// [`ReadError::Absent`] when the segment does not hold it, [`ReadError::Damaged`] when its bytes have
     /// changed or the disk does not give them back.
     pub fn entry(&self, index: Index) -> Result<Entry, ReadError> {
+        self.checked(index, |offset| self.frame(offset))
+    }
+
+    /// Each of these entries as [`SealedSegment::entry`] gives it, with fewer reads.
+    pub fn entries(
+        &self,
+        indexes: RangeInclusive<Index>,
+    ) -> impl Iterator<Item = Result<Entry, ReadError>> + '_ {
+        let (mut start, mut ahead) = (0, Bytes::new());
+        (indexes.start().0..=indexes.end().0).map(move |index| {
+            self.checked(Index(index), |offset| {
+                if let Some(frame) = offset.checked_sub(start).and_then(|at| whole_frame(&ahead, at)) {
+                    return Ok(frame);
+                }
+                // A sector that fails further on is no reason to withhold this entry.
+                (start, ahead) = (offset, self.file.read(offset, AHEAD).unwrap_or_default());
+                whole_frame(&ahead, 0).map_or_else(|| self.frame(offset), Ok)
+            })
+        })
+    }
+
+    /// Entry `index`, from the bytes that `frame_at` gives for its offset.
+    fn checked(
+        &self,
+        index: Index,
+        frame_at: impl FnOnce(usize) -> io::Result<Bytes>,
+    ) -> Result<Entry, ReadError> {
         let absent = || ReadError::Absent { path: self.path.clone(), index };
         let offset = self.table.offset(index).ok_or_else(absent)?;
         let damaged = |entry, what: String| {
             Err(ReadError::Damaged(Damage { path: self.path.clone(), offset, entry, what }))
         };
-        let bytes = match self.frame(offset as usize) {
+        let bytes = match frame_at(offset as usize) {
             Ok(bytes) => bytes,
             Err(error) => return damaged(None, format!("entry {index} cannot be read: {error}")),
         };
@@ -136,6 +167,13 @@ impl SealedSegment {
             }
         }
     }
+}
+
+/// The frame at `at`, if `bytes` hold as much as it says it has.
+fn whole_frame(bytes: &Bytes, at: usize) -> Option<Bytes> {
+    let rest = bytes.get(at..)?;
+    let length = record::claimed_len(rest.get(..record::HEADER)?);
+    (length <= rest.len()).then(|| bytes.slice(at..at + length))
 }
 
 /// Without the megabytes of its content.

@@ -1,6 +1,9 @@
 //! The writer: batches, rotation, purge, the latch, and a disk without space.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::*;
+use crate::fs::Mapped;
 use crate::model::{Cut, Effect, Fault, Op};
 
 #[test]
@@ -190,6 +193,62 @@ fn a_segment_does_not_give_what_it_does_not_hold_or_what_has_changed() {
         }
         other => panic!("{other:?}"),
     }
+}
+
+/// A file that counts its reads, and fails those that reach `bad`.
+struct Worn {
+    bytes: Bytes,
+    bad: usize,
+    reads: AtomicUsize,
+}
+
+impl Mapped for Worn {
+    fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn read(&self, offset: usize, length: usize) -> std::io::Result<Bytes> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        match (offset..offset + length).contains(&self.bad) {
+            true => Err(std::io::Error::other("a bad sector")),
+            false => self.bytes.read(offset, length),
+        }
+    }
+}
+
+#[test]
+fn entries_in_a_row_take_few_reads_and_a_bad_sector_costs_its_own() {
+    let fs = ModelFs::new(1);
+    let options = Options { segment_bytes: 256 * 1024, payload_max: 100_000, ..options() };
+    let mut log = Log::open(&fs, Path::new(DIR), options).unwrap();
+    log.hard_state(1, None);
+    // One of them is larger than what is read at once.
+    for (count, len) in [(500, 100), (1, 70_000), (2_000, 100)] {
+        log.entries(count, 1, len);
+        log.settle();
+    }
+    let (all, bytes) = (log.sealed[0].last(), Bytes::from(fs.peek(&segment(1)).unwrap()));
+    let header = crate::segment::Header::decode(&bytes[..4096]).unwrap();
+    let offset = |index: u64| {
+        let payload = format!("{index}@1 ");
+        bytes.windows(payload.len()).position(|found| found == payload.as_bytes()).unwrap()
+    };
+    let mut table = crate::sealed::Table::default();
+    let places = frames(&fs).into_iter().filter(|(segment, _, kind, _)| (*segment, *kind) == (1, "ENTRY"));
+    places.zip(1..).for_each(|((_, offset, ..), index)| table.push(Index(index), offset));
+    let read = |bad| {
+        let file = Arc::new(Worn { bytes: bytes.clone(), bad, reads: AtomicUsize::new(0) });
+        let seed = crate::record::Seed::new(&header);
+        let sealed = SealedSegment::new(segment(1), SegmentId(1), seed, table.clone(), file.clone());
+        let found: Vec<_> = sealed.entries(Index(1)..=all).map(Result::ok).collect();
+        (found, file.reads.load(Ordering::Relaxed))
+    };
+
+    let mut expected: Vec<_> = (1..=all.0).map(|index| Some(log.older(index))).collect();
+    let (found, reads) = read(usize::MAX);
+    assert!(all.0 > 1_000 && found == expected && reads < 10, "{reads} reads for {all} entries");
+    expected[299] = None;
+    assert!(read(offset(300)).0 == expected);
 }
 
 #[test]
