@@ -105,8 +105,14 @@ impl SendQueue {
 
     /// Waits for frames and takes all there are. What was taken before counts as written.
     pub(crate) async fn take(&self) -> Vec<Bytes> {
+        self.take_up_to(usize::MAX).await
+    }
+
+    /// As `take`, but no more than `most` bytes, which may end within a frame. What is taken counts until all of it is
+    /// written, so on a slow way a writer that takes everything halves the queue.
+    pub(crate) async fn take_up_to(&self, most: usize) -> Vec<Bytes> {
         loop {
-            if let Some(chunks) = lock(&self.state).take() {
+            if let Some(chunks) = lock(&self.state).take(most) {
                 return chunks;
             }
             self.ready.notified().await;
@@ -133,14 +139,21 @@ impl State {
         }
     }
 
-    fn take(&mut self) -> Option<Vec<Bytes>> {
+    fn take(&mut self, most: usize) -> Option<Vec<Bytes>> {
         self.taken = 0;
         if self.queued == 0 {
             return None;
         }
         self.flush_tail();
-        self.taken = std::mem::take(&mut self.queued);
-        Some(std::mem::take(&mut self.chunks))
+        self.taken = self.queued.min(most);
+        self.queued -= self.taken;
+        let (mut whole, mut left) = (0, self.taken);
+        while let Some(chunk) = self.chunks.get(whole).filter(|chunk| chunk.len() <= left) {
+            (whole, left) = (whole + 1, left - chunk.len());
+        }
+        let mut rest = self.chunks.split_off(whole);
+        self.chunks.extend(rest.first_mut().filter(|_| left > 0).map(|chunk| chunk.split_to(left)));
+        Some(std::mem::replace(&mut self.chunks, rest))
     }
 }
 
@@ -185,8 +198,23 @@ mod tests {
         assert_eq!(queue.push(16, &payload), Err(Rejected::Full));
         queue.take().await;
         assert_eq!(queue.push(16, &payload), Err(Rejected::Full), "the writer may still hold them");
-        assert!(lock(&queue.state).take().is_none());
+        assert!(lock(&queue.state).take(usize::MAX).is_none());
         assert_eq!(queue.push(16, &payload), Ok(()), "the writer came back, so they are written");
+    }
+
+    #[tokio::test]
+    async fn what_is_taken_in_parts_makes_room_in_parts() {
+        let queue = open(4 * (COPY_MAX + 100));
+        let payload = |byte| [Bytes::from(vec![byte; COPY_MAX + 1])];
+        (0..4).for_each(|byte| queue.push(16, &payload(byte)).unwrap());
+        let mut chunks = queue.take_up_to(5_000).await;
+        assert_eq!(chunks.concat().len(), 5_000);
+        assert_eq!(queue.push(16, &payload(4)), Err(Rejected::Full));
+        chunks.extend(queue.take_up_to(1).await);
+        assert_eq!(queue.push(16, &payload(4)), Ok(()), "the first part is written");
+        chunks.extend(queue.take().await);
+        let seen: Vec<_> = frames(&chunks).into_iter().map(|frame| [frame.payload]).collect();
+        assert!(seen == [0, 1, 2, 3, 4].map(payload));
     }
 
     #[test]
@@ -205,7 +233,10 @@ mod tests {
         queue.close();
         assert_eq!(queue.push(16, &[]), Err(Rejected::Closed));
         queue.open();
-        assert!(lock(&queue.state).take().is_none(), "a new stream starts with nothing of the old one");
+        assert!(
+            lock(&queue.state).take(usize::MAX).is_none(),
+            "a new stream starts with nothing of the old one"
+        );
     }
 
     #[test]

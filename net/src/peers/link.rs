@@ -21,12 +21,14 @@ use tokio::task::JoinSet;
 use super::dial::{self, Pauses};
 use super::greet::Established;
 use super::rivals::Rivals;
+use super::share::{PIECE, Pace};
 use super::{Class, Event, Rival, Shared, snapshot};
 use crate::frame::{FIRST_USER_KIND, Frame};
 use crate::limits::Limits;
 use crate::queue::{Bounds, SendQueue};
 use crate::stream::{self, CloseCode, Credit, FrameReader, StreamError, write_queue};
 use crate::supervise::lock;
+use crate::tls::STREAM_WINDOW;
 
 const URGENT_PRIORITY: i32 = 2;
 const LOG_PRIORITY: i32 = 1;
@@ -65,6 +67,8 @@ pub(crate) struct Link {
     pub(super) sending_snapshot: AtomicBool,
     /// On which connection the latest snapshot was delivered, and when.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
+    /// For the log behind that snapshot, until the log's writer takes it.
+    pub(super) log_pace: Mutex<Option<Pace>>,
     /// Why there was no connection, since the last one that lasted.
     troubles: Mutex<Vec<String>>,
     /// Connections in a row that ended soon.
@@ -83,6 +87,7 @@ impl Link {
             accepted,
             sending_snapshot: AtomicBool::new(false),
             delivered: Mutex::default(),
+            log_pace: Mutex::default(),
             troubles: Mutex::default(),
             brief: AtomicU32::new(0),
         };
@@ -363,28 +368,36 @@ fn spawn_streams(
 ) -> Streams {
     let mut streams = Streams::new();
     let tasks = &shared.tasks;
-    streams.spawn(tasks.guard("urgent writer", write(link.clone(), Class::Urgent, send)));
+    streams.spawn(tasks.guard("urgent writer", write_urgent(link.clone(), send)));
     streams.spawn(tasks.guard("urgent reader", read(shared.clone(), link.peer, Class::Urgent, frames)));
-    streams.spawn(tasks.guard("log writer", open_log(link.clone(), connection.clone())));
+    streams.spawn(tasks.guard("log writer", write_log(link.clone(), connection.clone())));
     streams.spawn(tasks.guard("log reader", accept_log(shared.clone(), link.peer, connection.clone())));
     streams
         .spawn(tasks.guard("snapshot", snapshot::receive_all(shared.clone(), link.peer, connection.clone())));
     streams
 }
 
-async fn write(link: Arc<Link>, class: Class, mut send: SendStream) -> Result<(), StreamError> {
-    let priority = match class {
-        Class::Urgent => URGENT_PRIORITY,
-        Class::Log => LOG_PRIORITY,
-    };
+async fn write_urgent(link: Arc<Link>, mut send: SendStream) -> Result<(), StreamError> {
     // It fails on a closed stream only, and then the first write says why.
-    let _ = send.set_priority(priority);
-    write_queue(&mut send, link.queue(class)).await
+    let _ = send.set_priority(URGENT_PRIORITY);
+    write_queue(&mut send, &link.urgent).await
 }
 
-async fn open_log(link: Arc<Link>, connection: Connection) -> Result<(), StreamError> {
-    let send = connection.open_uni().await.map_err(|_| StreamError::Ended)?;
-    write(link, Class::Log, send).await
+async fn write_log(link: Arc<Link>, connection: Connection) -> Result<(), StreamError> {
+    let mut send = connection.open_uni().await.map_err(|_| StreamError::Ended)?;
+    let _ = send.set_priority(LOG_PRIORITY);
+    let mut pace = None;
+    loop {
+        let mut chunks =
+            link.log.take_up_to(if pace.is_some() { PIECE } else { STREAM_WINDOW as usize }).await;
+        let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        send.write_all_chunks(&mut chunks).await?;
+        pace = lock(&link.log_pace).take().or(pace).filter(|pace| !pace.is_over(Instant::now()));
+        let pause = pace.as_mut().map_or(Duration::ZERO, |pace| pace.sent(Instant::now(), bytes));
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+    }
 }
 
 async fn accept_log(shared: Arc<Shared>, peer: u64, connection: Connection) -> Result<(), StreamError> {

@@ -21,14 +21,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
 use super::link::Link;
-use super::share::Share;
+use super::share::{PIECE, Share};
 use crate::frame::{Frame, FrameError, SNAPSHOT_ACCEPT, SNAPSHOT_DONE, SNAPSHOT_OFFER, SNAPSHOT_REFUSE};
 use crate::stream::{FrameReader, StreamError, write_frame};
 use crate::supervise::lock;
 
 const PRIORITY: i32 = -1;
-/// Bytes handed to the stream at a time: few enough that progress shows, enough to be cheap.
-const SEND_CHUNK: usize = 64 * 1024;
 /// Bytes read of the body at a time.
 const READ_CHUNK: u64 = 1024 * 1024;
 /// Bytes collected before the writer gets them.
@@ -154,10 +152,12 @@ pub(super) fn send(
     shared.clone().tasks.spawn("snapshot sender", async move {
         let is_outrun = lock(&link.delivered)
             .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < OUTRUN);
-        let share = (!is_outrun).then(Share::new);
-        let sent = offer(&shared, &connection, announcement, body, share, &mut report).await;
+        let mut share = (!is_outrun).then(Share::new);
+        let sent = offer(&shared, &connection, announcement, body, share.as_mut(), &mut report).await;
         if sent.is_ok() {
-            *lock(&link.delivered) = Some((connection.stable_id(), Instant::now()));
+            let now = Instant::now();
+            *lock(&link.delivered) = Some((connection.stable_id(), now));
+            *lock(&link.log_pace) = share.and_then(|share| share.for_log(now));
             shared.counters.snapshots_sent.add_one();
         }
         // Free before the report, so that its receiver may start the next one.
@@ -172,7 +172,7 @@ async fn offer(
     connection: &Connection,
     announcement: Bytes,
     body: Arc<dyn SnapshotBody>,
-    share: Option<Share>,
+    share: Option<&mut Share>,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
     let stall = shared.limits.snapshot_stall;
@@ -212,7 +212,7 @@ async fn send_body(
     answers: &mut FrameReader,
     body: Arc<dyn SnapshotBody>,
     offset: u64,
-    mut share: Option<Share>,
+    mut share: Option<&mut Share>,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
     let (mut sent, mut piece) = (offset, Bytes::new());
@@ -220,7 +220,7 @@ async fn send_body(
         if piece.is_empty() {
             piece = read(&body, sent).await?;
         }
-        let chunk = piece.split_to(piece.len().min(SEND_CHUNK));
+        let chunk = piece.split_to(piece.len().min(PIECE));
         let length = chunk.len() as u64;
         sent += length;
         tokio::select! {

@@ -234,6 +234,28 @@ fn urgent_frames_pass_a_snapshot_on_a_slow_link() {
     drop((one, reports));
 }
 
+/// The receiver's disk is the narrowest place here, so that the log, which does not pass it, shows whose pace it keeps.
+#[test]
+fn the_log_behind_a_long_snapshot_keeps_its_pace() {
+    let runtime = runtime();
+    // 5 MiB a second at most.
+    let (one, two, _) = receiver(&runtime, Duration::from_millis(50), usize::MAX);
+    assert_eq!(end(&send(&one, &vec![0; 40 << 20].into()).unwrap()).1, Ok(()));
+    let (sent, frame) = (Instant::now(), body(1 << 20));
+    let send = || one.peers.send(2, Class::Log, KIND, std::slice::from_ref(&frame));
+    // A window as a leader's: each frame that arrives makes room for another, and none may be dropped.
+    for _ in 0..10 {
+        send();
+    }
+    for arrived in 1..=20 {
+        assert!(two.frame().3 == frame);
+        if arrived <= 10 {
+            send();
+        }
+    }
+    assert!(sent.elapsed() > Duration::from_millis(1_500), "20 MiB in {:?}", sent.elapsed());
+}
+
 #[test]
 fn a_panicking_writer_is_reported() {
     let runtime = runtime();
