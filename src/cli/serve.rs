@@ -224,6 +224,10 @@ pub(crate) async fn run(args: Args) -> Outcome {
         tell(&format!("{LISTENS} {listen}"));
         first_words.iter().for_each(|words| output::note(words));
 
+        let ready = async || {
+            past_refill(async || node.wait_ready(READY_WAIT).await, async || is_being_filled(&node).await)
+                .await
+        };
         let why = tokio::select! {
             fault = node.stopped() => {
                 // The next start has it filled, or says why that cannot be.
@@ -235,7 +239,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
             }
             signal = &mut asked => signal,
             () = signals::stdin_ended(), if exit_with_stdin => "the end of its parent",
-            never = tell_when_ready(id, async || node.wait_ready(READY_WAIT).await) => match never {},
+            never = tell_when_ready(id, ready) => match never {},
             never = renew_identity(async || node.reload_identity().await, tell) => match never {},
         };
         tell(&format!("stops at {why}"));
@@ -276,6 +280,23 @@ async fn start(options: NodeOptions, disk_quota: Option<u64>) -> Result<Node, St
         Some(bytes) => Node::start_on(Quota::new(OsFs, bytes), options).await,
         None => Node::start(options).await,
     }
+}
+
+/// Asks again for as long as a snapshot comes in: a silent majority is not why such a node does not serve.
+async fn past_refill(
+    ready: impl AsyncFn() -> raftmap::Result<()>,
+    is_being_filled: impl AsyncFn() -> bool,
+) -> raftmap::Result<()> {
+    loop {
+        match ready().await {
+            Err(raftmap::Error::NoAnswer { .. }) if is_being_filled().await => {}
+            ended => return ended,
+        }
+    }
+}
+
+async fn is_being_filled(node: &Node) -> bool {
+    node.figures().await.is_ok_and(|figures| figures.counters.get("node_fill_bytes_now") > Some(&0))
 }
 
 /// Says once that the node serves, then waits for ever.
@@ -411,6 +432,17 @@ mod tests {
         assert!(tokio::time::timeout(RENEWAL_PAUSE * 9, renew_identity(reload, tell)).await.is_err());
         let words = ["keeps", "has", "keeps"].map(|word| Some(word.to_owned()));
         assert_eq!((looks.get(), told.into_inner().as_slice()), (8, words.as_slice()));
+    }
+
+    #[tokio::test]
+    async fn no_majority_is_missed_while_the_node_is_being_filled() {
+        let asked = Cell::new(0);
+        let unanswered = async || {
+            asked.set(asked.get() + 1);
+            Err(raftmap::Error::NoAnswer { deadline: READY_WAIT })
+        };
+        assert!(past_refill(unanswered, async || asked.get() < 3).await.is_err());
+        assert_eq!(asked.get(), 3);
     }
 
     #[tokio::test]
