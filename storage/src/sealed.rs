@@ -125,15 +125,17 @@ impl SealedSegment {
         &self,
         indexes: RangeInclusive<Index>,
     ) -> impl Iterator<Item = Result<Entry, ReadError>> + '_ {
-        let (mut start, mut ahead) = (0, Bytes::new());
+        let (mut start, mut ahead) = (0, Ok(Bytes::new()));
         (indexes.start().0..=indexes.end().0).map(move |index| {
             self.checked(Index(index), |offset| {
-                if let Some(frame) = offset.checked_sub(start).and_then(|at| whole_frame(&ahead, at)) {
+                // A bad sector further on withholds no entry before it, and is not tried again for each of them.
+                let Ok(bytes) = &ahead else { return self.frame(offset) };
+                if let Some(frame) = offset.checked_sub(start).and_then(|at| whole_frame(bytes, at)) {
                     return Ok(frame);
                 }
-                // A sector that fails further on is no reason to withhold this entry.
-                (start, ahead) = (offset, self.file.read(offset, AHEAD).unwrap_or_default());
-                whole_frame(&ahead, 0).map_or_else(|| self.frame(offset), Ok)
+                (start, ahead) = (offset, self.file.read(offset, AHEAD));
+                let frame = ahead.as_ref().ok().and_then(|bytes| whole_frame(bytes, 0));
+                frame.map_or_else(|| self.frame(offset), Ok)
             })
         })
     }

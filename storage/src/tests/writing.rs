@@ -200,6 +200,7 @@ struct Worn {
     bytes: Bytes,
     bad: usize,
     reads: AtomicUsize,
+    failed: AtomicUsize,
 }
 
 impl Mapped for Worn {
@@ -209,10 +210,11 @@ impl Mapped for Worn {
 
     fn read(&self, offset: usize, length: usize) -> std::io::Result<Bytes> {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        match (offset..offset + length).contains(&self.bad) {
-            true => Err(std::io::Error::other("a bad sector")),
-            false => self.bytes.read(offset, length),
+        if (offset..offset + length).contains(&self.bad) {
+            self.failed.fetch_add(1, Ordering::Relaxed);
+            return Err(std::io::Error::other("a bad sector"));
         }
+        self.bytes.read(offset, length)
     }
 }
 
@@ -237,18 +239,19 @@ fn entries_in_a_row_take_few_reads_and_a_bad_sector_costs_its_own() {
     let places = frames(&fs).into_iter().filter(|(segment, _, kind, _)| (*segment, *kind) == (1, "ENTRY"));
     places.zip(1..).for_each(|((_, offset, ..), index)| table.push(Index(index), offset));
     let read = |bad| {
-        let file = Arc::new(Worn { bytes: bytes.clone(), bad, reads: AtomicUsize::new(0) });
+        let file = Arc::new(Worn { bytes: bytes.clone(), bad, reads: 0.into(), failed: 0.into() });
         let seed = crate::record::Seed::new(&header);
         let sealed = SealedSegment::new(segment(1), SegmentId(1), seed, table.clone(), file.clone());
         let found: Vec<_> = sealed.entries(Index(1)..=all).map(Result::ok).collect();
-        (found, file.reads.load(Ordering::Relaxed))
+        (found, file.reads.load(Ordering::Relaxed), file.failed.load(Ordering::Relaxed))
     };
 
     let mut expected: Vec<_> = (1..=all.0).map(|index| Some(log.older(index))).collect();
-    let (found, reads) = read(usize::MAX);
+    let (found, reads, _) = read(usize::MAX);
     assert!(all.0 > 1_000 && found == expected && reads < 10, "{reads} reads for {all} entries");
     expected[299] = None;
-    assert!(read(offset(300)).0 == expected);
+    let (found, _, failed) = read(offset(300));
+    assert!(found == expected && failed == 2, "{failed} reads failed");
 }
 
 #[test]
