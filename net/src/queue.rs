@@ -3,6 +3,7 @@
 //! Small parts are copied behind one another as they come, so that a hundred small frames cost one write;
 //! large parts go as they are.
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use bytes::{Bytes, BytesMut};
@@ -47,7 +48,7 @@ struct State {
     queued: usize,
     /// Taken by the writer and perhaps not yet written: still counts.
     taken: usize,
-    chunks: Vec<Bytes>,
+    chunks: VecDeque<Bytes>,
     tail: BytesMut,
 }
 
@@ -128,14 +129,14 @@ impl State {
                 self.tail.extend_from_slice(part);
             } else {
                 self.flush_tail();
-                self.chunks.push(part.clone());
+                self.chunks.push_back(part.clone());
             }
         }
     }
 
     fn flush_tail(&mut self) {
         if !self.tail.is_empty() {
-            self.chunks.push(self.tail.split().freeze());
+            self.chunks.push_back(self.tail.split().freeze());
         }
     }
 
@@ -147,13 +148,17 @@ impl State {
         self.flush_tail();
         self.taken = self.queued.min(most);
         self.queued -= self.taken;
-        let (mut whole, mut left) = (0, self.taken);
-        while let Some(chunk) = self.chunks.get(whole).filter(|chunk| chunk.len() <= left) {
-            (whole, left) = (whole + 1, left - chunk.len());
+        let (mut taken, mut left) = (Vec::new(), self.taken);
+        while left > 0
+            && let Some(mut chunk) = self.chunks.pop_front()
+        {
+            if chunk.len() > left {
+                self.chunks.push_front(chunk.split_off(left));
+            }
+            left -= chunk.len();
+            taken.push(chunk);
         }
-        let mut rest = self.chunks.split_off(whole);
-        self.chunks.extend(rest.first_mut().filter(|_| left > 0).map(|chunk| chunk.split_to(left)));
-        Some(std::mem::replace(&mut self.chunks, rest))
+        Some(taken)
     }
 }
 

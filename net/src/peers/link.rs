@@ -67,7 +67,7 @@ pub(crate) struct Link {
     pub(super) sending_snapshot: AtomicBool,
     /// On which connection the latest snapshot was delivered, and when.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
-    /// For the log behind that snapshot, until the log's writer takes it.
+    /// Of the log behind that snapshot.
     pub(super) log_pace: Mutex<Option<Pace>>,
     /// Why there was no connection, since the last one that lasted.
     troubles: Mutex<Vec<String>>,
@@ -152,6 +152,13 @@ impl Link {
         self.brief.store(brief, Ordering::Relaxed);
     }
 
+    /// The pause behind so many bytes of log, while it is paced.
+    fn log_sent(&self, bytes: u64) -> Option<Duration> {
+        let mut pace = lock(&self.log_pace);
+        pace.take_if(|pace| pace.is_over(Instant::now()));
+        pace.as_mut().map(|pace| pace.sent(Instant::now(), bytes))
+    }
+
     fn open(&self, connection: &Connection, who: Rival) {
         self.urgent.open();
         self.log.open();
@@ -161,6 +168,7 @@ impl Link {
 
     fn close(&self) {
         *lock(&self.current) = None;
+        *lock(&self.log_pace) = None;
         self.urgent.close();
         self.log.close();
     }
@@ -386,15 +394,14 @@ async fn write_urgent(link: Arc<Link>, mut send: SendStream) -> Result<(), Strea
 async fn write_log(link: Arc<Link>, connection: Connection) -> Result<(), StreamError> {
     let mut send = connection.open_uni().await.map_err(|_| StreamError::Ended)?;
     let _ = send.set_priority(LOG_PRIORITY);
-    let mut pace = None;
+    let mut pause = None;
     loop {
-        let mut chunks =
-            link.log.take_up_to(if pace.is_some() { PIECE } else { STREAM_WINDOW as usize }).await;
+        let most = if pause.is_some() { PIECE } else { STREAM_WINDOW as usize };
+        let mut chunks = link.log.take_up_to(most).await;
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         send.write_all_chunks(&mut chunks).await?;
-        pace = lock(&link.log_pace).take().or(pace).filter(|pace| !pace.is_over(Instant::now()));
-        let pause = pace.as_mut().map_or(Duration::ZERO, |pace| pace.sent(Instant::now(), bytes));
-        if !pause.is_zero() {
+        pause = link.log_sent(bytes);
+        if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
             tokio::time::sleep(pause).await;
         }
     }

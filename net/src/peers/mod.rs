@@ -20,7 +20,7 @@
 //! | `link`     | one peer's life                            |
 //! | `links`    | whom a node is connected to                |
 //! | `rivals`   | two processes with one node's certificate  |
-//! | `share`    | how much of the way a snapshot takes       |
+//! | `share`    | the pace of a snapshot and its log         |
 //! | `snapshot` | one stream for each                        |
 
 mod accept;

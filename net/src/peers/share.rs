@@ -18,8 +18,10 @@ const UNDER_WAY: u64 = STREAM_WINDOW as u64;
 const PROBE: (Duration, u64) = (Duration::from_millis(60), 4 * UNDER_WAY);
 /// Between two probes, and so a snapshot's longest pause.
 const PACED: Duration = Duration::from_secs(2);
-/// For so long the log keeps the snapshot's pace. It is not measured anew: the log may have little to send.
+/// For so long at most the log keeps the snapshot's pace. It is not measured anew: the log may have little to send.
 const BEHIND: Duration = Duration::from_secs(30);
+/// A pace that has held nothing back for so long is over: the member has caught up, and commits may wait for it.
+const ABREAST: Duration = Duration::from_secs(3);
 /// Lost time that is made up for: timers are late by as much.
 const SLACK: Duration = Duration::from_millis(4);
 
@@ -29,17 +31,22 @@ pub(super) struct Pace {
     rate: f64,
     next: Instant,
     until: Instant,
+    /// The end of the latest pause.
+    held: Instant,
 }
 
 impl Pace {
     pub(super) fn is_over(&self, now: Instant) -> bool {
-        now >= self.until
+        now >= self.until.min(self.held + ABREAST)
     }
 
     /// The stream has taken so many bytes by `now`. Returns the pause before the next ones.
     pub(super) fn sent(&mut self, now: Instant, bytes: u64) -> Duration {
         let lost = (now - self.next).saturating_sub(SLACK);
         self.next = self.until.min(self.next + lost + Duration::from_secs_f64(bytes as f64 / self.rate));
+        if self.next > now {
+            self.held = self.next;
+        }
         self.next - now
     }
 }
@@ -92,7 +99,7 @@ impl Share {
 
     fn pace(&self, now: Instant, lasts: Duration) -> Pace {
         let carried = self.probes.into_iter().flatten().fold(1.0, f64::max);
-        Pace { rate: carried * SHARE, next: now, until: now + lasts }
+        Pace { rate: carried * SHARE, next: now, until: now + lasts, held: now }
     }
 }
 
@@ -163,8 +170,17 @@ mod tests {
         }
         assert!(now - begun > 2 * PACED);
         let mut pace = share.for_log(now).unwrap();
-        let pause = pace.sent(now, 41 << 20).as_secs_f64();
+        let pause = pace.sent(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");
-        assert!(!pace.is_over(now + BEHIND / 2) && pace.is_over(now + BEHIND));
+        let seconds_with = |bytes| {
+            let (mut pace, at) = (pace, |second| now + Duration::from_secs(second));
+            let mut second = 1;
+            while !pace.is_over(at(second)) {
+                pace.sent(at(second), bytes);
+                second += 1;
+            }
+            second
+        };
+        assert_eq!([seconds_with(1 << 20), seconds_with(1_000)], [30, 4]);
     }
 }

@@ -239,7 +239,8 @@ fn urgent_frames_pass_a_snapshot_on_a_slow_link() {
 fn the_log_behind_a_long_snapshot_keeps_its_pace() {
     let runtime = runtime();
     // 5 MiB a second at most.
-    let (one, two, _) = receiver(&runtime, Duration::from_millis(50), usize::MAX);
+    let slow = || keep(&Arc::default(), Duration::from_millis(50), usize::MAX);
+    let (one, two) = pair(&runtime, |_, plan| plan.snapshot = slow());
     assert_eq!(end(&send(&one, &vec![0; 40 << 20].into()).unwrap()).1, Ok(()));
     let (sent, frame) = (Instant::now(), body(1 << 20));
     let send = || one.peers.send(2, Class::Log, KIND, std::slice::from_ref(&frame));
