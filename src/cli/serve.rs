@@ -225,8 +225,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
         first_words.iter().for_each(|words| output::note(words));
 
         let ready = async || {
-            past_refill(async || node.wait_ready(READY_WAIT).await, async || is_being_filled(&node).await)
-                .await
+            while_gaining(async || node.wait_ready(READY_WAIT).await, async || gains(&node).await).await
         };
         let why = tokio::select! {
             fault = node.stopped() => {
@@ -282,21 +281,24 @@ async fn start(options: NodeOptions, disk_quota: Option<u64>) -> Result<Node, St
     }
 }
 
-/// Asks again for as long as a snapshot comes in: a silent majority is not why such a node does not serve.
-async fn past_refill(
+/// Asks again for as long as the node gains: a silent majority is not why one that is being filled does not serve.
+async fn while_gaining<T: PartialEq>(
     ready: impl AsyncFn() -> raftmap::Result<()>,
-    is_being_filled: impl AsyncFn() -> bool,
+    gains: impl AsyncFn() -> T,
 ) -> raftmap::Result<()> {
     loop {
+        let before = gains().await;
         match ready().await {
-            Err(raftmap::Error::NoAnswer { .. }) if is_being_filled().await => {}
+            Err(raftmap::Error::NoAnswer { .. }) if gains().await != before => {}
             ended => return ended,
         }
     }
 }
 
-async fn is_being_filled(node: &Node) -> bool {
-    node.figures().await.is_ok_and(|figures| figures.counters.get("node_fill_bytes_now") > Some(&0))
+/// How much of a snapshot has come, and how much of the log is applied.
+async fn gains(node: &Node) -> Option<impl PartialEq + use<>> {
+    let filled = node.figures().await.ok()?.counters.get("node_filled_bytes_now").copied();
+    Some((filled, node.node_status().await.ok()?.applied))
 }
 
 /// Says once that the node serves, then waits for ever.
@@ -441,7 +443,7 @@ mod tests {
             asked.set(asked.get() + 1);
             Err(raftmap::Error::NoAnswer { deadline: READY_WAIT })
         };
-        assert!(past_refill(unanswered, async || asked.get() < 3).await.is_err());
+        assert!(while_gaining(unanswered, async || asked.get().min(2)).await.is_err());
         assert_eq!(asked.get(), 3);
     }
 
