@@ -13,6 +13,7 @@ use crate::world::World;
 const SAVE: Duration = Duration::from_secs(60);
 
 /// Runs worlds until `length` has passed, adding to the tally in `file`; a new one begins at seed `from`.
+/// A world that fails is told of at once.
 ///
 /// # Errors
 /// The file cannot be read, written or understood.
@@ -29,6 +30,9 @@ pub fn run(file: &Path, from: u64, length: Duration, threads: usize) -> Result<T
             let seed = left.unwrap_or_else(|| hold(&tally).begin());
             let before = cpu();
             let ended = World::attempt(Setup::draw(seed)).map_err(|failure| failure.what);
+            if let Err(what) = &ended {
+                eprintln!("cargo sim replay --seed {seed}: {what}");
+            }
             let mut tally = hold(&tally);
             tally.end(seed, ended, cpu() - before);
             tally.ran_by(&build);
