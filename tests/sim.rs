@@ -362,3 +362,11 @@ fn a_member_that_catches_up_slowly_is_waited_for() {
     let ended = World::attempt(Setup::draw(6_022_421));
     assert_eq!(ended.err().map(|failure| failure.what), None);
 }
+
+/// A node starts twice on a full disk, so under one count, and the first start's call is late.
+#[test]
+fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
+    for seed in [7_006_946, 7_012_386] {
+        assert_eq!(World::attempt(Setup::draw(seed)).err().map(|failure| failure.what), None, "seed {seed}");
+    }
+}

@@ -92,6 +92,9 @@ impl Core {
 impl Raft {
     /// A member has said hello from this disk, connected at `address`, and speaks protocols up to `speaks`.
     /// Before all voters speak another level than the first, no roster names disks.
+    ///
+    /// No [`Body::Call`] of an earlier connection may be stepped after this. Starts on a full disk count alike, so
+    /// a dead one's call would pass for a copy's, and the living one would be filled anew for nothing.
     pub fn met(&mut self, seat: Seat, speaks: u16, address: SocketAddr) {
         self.remember_followers();
         let core = &mut self.core;

@@ -59,6 +59,13 @@ fn is_unfinished(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("tmp-"))
 }
 
+/// What all healthy members have applied in the calm.
+#[derive(Debug, Default)]
+pub struct Gained {
+    applied: u64,
+    since: Duration,
+}
+
 impl World {
     /// Faults are over: from here on everything must come right.
     pub fn calm_down(&mut self) {
@@ -185,10 +192,10 @@ impl World {
     fn last_one_gains(&mut self) -> bool {
         let applied = |node: &Node| node.life.as_ref().map_or(0, |life| life.replica.map().applied_index().0);
         let least = self.healthy().map(applied).min().unwrap_or(0);
-        if least > self.gained.0 {
-            self.gained = (least, self.now);
+        if least > self.gained.applied {
+            self.gained = Gained { applied: least, since: self.now };
         }
-        self.now - self.gained.1 < STALLED && self.healthy().any(|node| applied(node) > least)
+        self.now - self.gained.since < STALLED && self.healthy().any(|node| applied(node) > least)
     }
 
     fn got_through(&self, client: usize) -> bool {

@@ -39,6 +39,12 @@ impl World {
         !self.setup.speaks.need_to_meet() || met().is_some_and(|(place, _)| *place == other)
     }
 
+    /// Whether a later life of the other one has said hello since.
+    pub fn has_met_since(&self, at: usize, other: usize, life: u64) -> bool {
+        let met = self.meetings.0.get(&(at, self.nodes[other].id()));
+        met.is_some_and(|(place, latest)| *place == other && *latest > life)
+    }
+
     /// A life begins: it has met nobody.
     pub fn knows_nobody(&mut self, at: usize) {
         self.meetings.0.retain(|(of, _), _| *of != at);

@@ -319,12 +319,16 @@ impl World {
         marks.iter().filter(|(met, _)| *met).for_each(|(_, name)| self.trace.sometimes(name));
     }
 
-    pub fn heard(&mut self, from: usize, disk: DiskId, to: usize, bytes: &Bytes) {
+    pub fn heard(&mut self, from: usize, life: u64, disk: DiskId, to: usize, bytes: &Bytes) {
         if !self.has_met(to, from) {
             return;
         }
         let message =
             peer::decode(bytes).unwrap_or_else(|error| panic!("the simulated net harms nothing: {error}"));
+        // No frame of a connection comes after the next one's hello. Calls alone rely on that: all else may be later.
+        if matches!(message.body, Body::Call { .. }) && self.has_met_since(to, from, life) {
+            return;
+        }
         let sender = Seat { id: self.nodes[from].id(), disk };
         if let (Body::HeartbeatReply { round, .. }, Some(life)) = (&message.body, &mut self.nodes[to].life)
             && let Some(began) = life.rounds.get(&(message.term, *round))

@@ -16,6 +16,7 @@ use raftmap::wire::client::Response;
 use crate::client::Client;
 use crate::damage::Directory;
 use crate::dice::Dice;
+use crate::end::Gained;
 use crate::end::PATIENCE;
 use crate::faults;
 use crate::history::Call;
@@ -216,8 +217,7 @@ pub struct World {
     pub aftermath: Dice,
     pub plan: Schedule,
     pub calm: Option<Duration>,
-    /// What all healthy members have applied in the calm, and since when.
-    pub gained: (u64, Duration),
+    pub gained: Gained,
     /// Those that stay broken to the end: a minority.
     pub broken: BTreeSet<usize>,
     /// When the latest write began that was acknowledged to a client.
@@ -441,7 +441,7 @@ impl World {
             aftermath: Dice::new(seed, "aftermath"),
             plan: Schedule::new(seed),
             calm: None,
-            gained: (0, Duration::ZERO),
+            gained: Gained::default(),
             broken: BTreeSet::new(),
             last_write: Duration::ZERO,
             upsets: 0,
@@ -496,7 +496,7 @@ impl World {
             Event::Peer { from, life, .. } if life < self.nodes[from].mishaps.since_life => {}
             Event::Peer { from, life, disk, to, bytes } => {
                 let event = Event::Peer { from, life, disk, to, bytes: bytes.clone() };
-                self.in_node(to, event, |world| world.heard(from, disk, to, &bytes));
+                self.in_node(to, event, |world| world.heard(from, life, disk, to, &bytes));
             }
             Event::Hello { from, life, to } => self.meet(from, life, to),
             Event::Wish(number) => self.wish(number),
