@@ -80,7 +80,9 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let mut done = Done::default();
     let mut progress = Progress::new(Live::new());
     loop {
-        let batch = args.next_batch(&mut pairs).map_err(|failure| halfway(failure, &done, None))?;
+        // The pairs between this line and a mistake are not put either.
+        let first = pairs.lines() + 1;
+        let batch = args.next_batch(&mut pairs).map_err(|failure| halfway(failure, &done, Some(first)))?;
         if batch.is_empty() {
             break;
         }

@@ -59,6 +59,12 @@ async fn a_map_goes_from_one_cluster_to_another() {
     let halfway = Ended::of(piped.output().unwrap()).code(3);
     assert!(halfway.stderr.contains("go on with --from-line 702"), "{halfway:?}");
     import(&new, &file, &["--partial", "--from-line", "703"]).code(0);
+
+    // A mistake in a pipe keeps the pairs right before it out as well.
+    fs::write(&file, [&lines[..299].join("\n"), "no pair"].join("\n")).unwrap();
+    let halfway = Ended::of(piped.stdin(fs::File::open(&file).unwrap()).output().unwrap()).code(3);
+    assert!(halfway.stderr.contains("line 300: "), "{halfway:?}");
+    assert!(halfway.stderr.contains("256 pairs are in, go on with --from-line 257"), "{halfway:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
