@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::calls::parse_address;
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::members::parse_server;
-use super::output::Style;
+use super::output::{self, Style};
 use super::progress;
 
 const HELP: &str = "\
@@ -72,6 +72,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         Some(address) => options.advertise(address),
         None => options,
     };
+    let (mut fields, losses) = (details(&found), losses(&found));
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = progress::blocking(&doing, move || found.restore(&options, AcceptLostWrites))
         .await
@@ -82,21 +83,33 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
             "node {id} begins era {era} at entry {index} with {pairs} pairs; start it, then the others with empty directories"
         )
     };
-    style.print(words, || json!({ "id": id, "era": era, "index": index, "pairs": pairs }))?;
+    fields.extend(
+        [("id", id), ("era", era.into()), ("index", index)].map(|(name, value)| (name.into(), value.into())),
+    );
+    losses.iter().for_each(|loss| output::note(&format!("raftmap: {loss}")));
+    style.print(words, || fields.into())?;
     Ok(Exit::Done)
 }
 
 fn words(found: &Found) -> String {
-    let source = |Source { path, index, term, damage, .. }: &Source| {
-        let damage = damage.as_ref().map_or(String::new(), |damage| format!("; damaged: {damage}"));
-        format!("{}: up to entry {index} of term {term}{damage}", path.display())
-    };
-    let mut lines: Vec<String> = found.sources().iter().map(source).collect();
-    if let Some(missing) = found.missing() {
-        lines.push(format!("entry {missing} is whole in no source: it is lost, and all behind it"));
-    }
-    lines.push(format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs()));
+    let all = format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs());
+    let lines: Vec<String> = found.sources().iter().map(source).chain(missing(found)).chain([all]).collect();
     lines.join("\n")
+}
+
+/// What somebody who has not asked first must hear all the same.
+fn losses(found: &Found) -> Vec<String> {
+    let damaged = found.sources().iter().filter(|source| source.damage.is_some());
+    damaged.map(source).chain(missing(found)).collect()
+}
+
+fn source(Source { path, index, term, damage, .. }: &Source) -> String {
+    let damage = damage.as_ref().map_or(String::new(), |damage| format!("; damaged: {damage}"));
+    format!("{}: up to entry {index} of term {term}{damage}", path.display())
+}
+
+fn missing(found: &Found) -> Option<String> {
+    found.missing().map(|entry| format!("entry {entry} is whole in no source: it is lost, and all behind it"))
 }
 
 fn details(found: &Found) -> serde_json::Map<String, Value> {
