@@ -80,11 +80,12 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
         Command::Remove(One { id, cluster }) => {
             let clerk = cluster.connect()?;
             let remove = async {
-                let state = match clerk.members().await?.get(id) {
-                    Some(_) => "is out".into(),
-                    None => format!("was no member, and stays out until: raftmap member allow {id}"),
-                };
-                Ok::<_, Failure>((state, clerk.remove_member(id).await.map_err(refused)?))
+                let was_member = clerk.members().await?.get(id).is_some();
+                let members = clerk.remove_member(id).await.map_err(refused)?;
+                Ok::<_, Failure>((
+                    if was_member { "is out".into() } else { no_member(id, &members) },
+                    members,
+                ))
             };
             let (state, members) = progress::during(remove, async || waits_for(&clerk).await).await?;
             style.print(|| format!("node {id} {state}; {}", tolerance(&members)), || object(&members))?;
@@ -99,6 +100,14 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
         }
     }
     Ok(Exit::Done)
+}
+
+/// A cluster at level 1 keeps no list of who stays out.
+fn no_member(id: u64, members: &Members) -> String {
+    match members.level > 1 {
+        true => format!("was no member, and stays out until: raftmap member allow {id}"),
+        false => "was no member".into(),
+    }
 }
 
 async fn waits_for(clerk: &Clerk) -> String {

@@ -512,3 +512,10 @@ async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
     assert_eq!(run(&["backup", "--out", "map.backup"])["pairs"], 0);
     assert!(operate(&cluster, &["member", "remove", "1"]).code(1).stderr.contains("the last voter"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_at_level_1_does_not_claim_to_keep_a_stranger_out() {
+    let cluster = Cluster::start(&["--speak", "1"]).await;
+    let said = operate(&cluster, &["member", "remove", "7"]).code(0);
+    assert!(said.text().starts_with("node 7 was no member; "), "{said:?}");
+}
