@@ -145,8 +145,7 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn remove_member(&self, id: u64) -> Result<Members, MemberError> {
-        self.wish(Wish::Remove(NodeId(id))).await?;
-        Ok(self.members().await?)
+        self.members_after(Wish::Remove(NodeId(id))).await
     }
 
     /// Lets a node come back that was removed. It joins when it is started with an empty directory.
@@ -163,8 +162,15 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn allow_member(&self, id: u64) -> Result<Members, MemberError> {
-        self.wish(Wish::Allow(NodeId(id))).await?;
-        Ok(self.members().await?)
+        self.members_after(Wish::Allow(NodeId(id))).await
+    }
+
+    async fn members_after(&self, wish: Wish) -> Result<Members, MemberError> {
+        self.wish(wish).await?;
+        // The call's own error would say that nothing was done.
+        let unlisted =
+            |error| MemberError::Unfinished { waits_for: format!("the new list of members ({error})") };
+        self.members().await.map_err(unlisted)
     }
 
     /// Lets the member `to` lead, or whichever other one is furthest, and returns who does. Calls wait for as
