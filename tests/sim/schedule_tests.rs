@@ -4,13 +4,16 @@
 use std::time::Duration;
 
 use raftmap::node::replica::Input;
+use raftmap::raft::wishes::{Seeks, Wish};
 use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Status};
+use raftmap::storage::model::ModelFs;
+use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
 use raftmap_sim::history::{End, What};
 use raftmap_sim::life::Crash;
 use raftmap_sim::net::{Bad, End as NetEnd};
 use raftmap_sim::seeds::seeds;
-use raftmap_sim::setup::{Faults, Setup, WAKEUP};
+use raftmap_sim::setup::{Faults, Setup, Speaks, WAKEUP};
 use raftmap_sim::world::{Event, World};
 
 const SEEDS: std::ops::Range<u64> = 0..2;
@@ -532,5 +535,37 @@ fn a_leader_that_hears_nobody_steps_down_without_a_storm() {
         run(&mut world, Duration::from_secs(28));
         assert_eq!((world.watch.max_term, world.leader()), (second, next), "seed {seed}: it was disturbed");
         assert_eq!(raft(&world, leader).term, second, "seed {seed}: it does not follow");
+    }
+}
+
+/// Among crashes and cuts. At the end all hold the same map, and all but the learner vote.
+#[test]
+fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
+    for seed in 0..4 {
+        let mut setup = Setup { speaks: Speaks::Second, safety: Duration::from_secs(60), ..three(seed) };
+        let every = Some(millis(1_500));
+        setup.faults =
+            Faults { every, kill: true, power: true, partition: true, pause: true, ..Faults::none() };
+        let mut world = World::new(setup);
+        let wait = |world: &mut World, comes: &dyn Fn(&World) -> bool| {
+            while !comes(world) {
+                assert!(world.step(LONG), "seed {seed}: it does not come to that");
+            }
+        };
+        let (third, empty) = (NodeId(3), || ModelFs::new(seed));
+        world.install(NodeId(4), empty(), Seeks::Copy);
+        world.want(Wish::Remove(third));
+        wait(&mut world, &|world| world.wishes.are_granted());
+        world.retire(2);
+        let refused = world.install(third, empty(), Seeks::Vote { instead_of: None });
+        wait(&mut world, &|world| world.nodes[refused].is_out);
+        world.want(Wish::Allow(third));
+        wait(&mut world, &|world| world.wishes.are_granted());
+        world.install(third, ModelFs::new(seed + 1), Seeks::Vote { instead_of: None });
+        world.live();
+        let roster = world.watch.roster().expect("a roster");
+        let voters: Vec<u64> = roster.voters().map(|seat| seat.id.0).collect();
+        assert_eq!((voters, roster.members.len()), (vec![1, 2, 3], 4), "seed {seed}");
+        world.to_the_end();
     }
 }

@@ -445,7 +445,7 @@ impl World {
         }
     }
 
-    /// Nobody is on the way in or out, and whoever is there votes.
+    /// Nobody is on the way in or out, and whoever is there votes, or has its seat as a learner.
     pub fn members_have_settled(&self) -> Result<(), String> {
         if !self.setup.speaks.may_change() {
             return Ok(());
@@ -462,8 +462,11 @@ impl World {
         }
         let machines: Vec<&Node> = self.machines().map(|at| &self.nodes[at]).collect();
         let voters: Vec<Seat> = roster.voters().collect();
-        let all = voters.len() == machines.len()
-            && voters.iter().all(|seat| machines.iter().any(|node| seats::is(*seat, node.seat())));
+        let (learners, others): (Vec<&Node>, Vec<&Node>) =
+            machines.iter().partition(|node| node.seeks == Seeks::Copy);
+        let all = voters.len() == others.len()
+            && voters.iter().all(|seat| others.iter().any(|node| seats::is(*seat, node.seat())))
+            && learners.iter().all(|node| roster.names(node.seat()));
         if all && !roster.is_joint() && roster.level > FIRST_LEVEL {
             return Ok(());
         }
