@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 /// Cases in the catalogue.
 const CASES: usize = 172;
 /// Of these so many must be automated.
-pub(crate) const AUTOMATED_MIN: usize = 100;
+pub(crate) const AUTOMATED_MIN: usize = 158;
 
 /// A row of the catalogue.
 #[derive(Debug, PartialEq, Eq)]
