@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot};
 use super::awake;
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
 use super::machine::{CallId, Ending, Machine, Output, ServerId, Unsent};
+use super::servers::{Cause, Unreached};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
@@ -35,6 +36,8 @@ pub(super) struct State {
     pub(super) callers: HashMap<CallId, oneshot::Sender<Ending>>,
     pub(super) links: Vec<Option<Connection>>,
     pub(super) next_generation: u64,
+    /// The newest era that any of its servers was of.
+    era: u32,
     /// When the timer task wakes.
     pub(super) armed: Option<Duration>,
     /// The clerk's runtime is gone, and with it its clock and its connections.
@@ -112,7 +115,7 @@ impl Shared {
             match link {
                 Ok((link, found_at)) => shared.act(|state, now| {
                     state.machine.found_at(server, found_at);
-                    state.link_up(now, server, Connection { link, generation });
+                    state.connected(now, server, Connection { link, generation });
                 }),
                 Err(error) => {
                     tracing::debug!(%address, error = error.why, "cannot connect");
@@ -171,6 +174,7 @@ impl State {
             callers: HashMap::new(),
             links: Vec::new(),
             next_generation: 0,
+            era: 0,
             armed: None,
             over: false,
         }
@@ -218,6 +222,30 @@ impl State {
     fn draw_generation(&mut self) -> u64 {
         self.next_generation += 1;
         self.next_generation
+    }
+
+    /// A server has said hello. Those of before a restore may live on as a majority, with another history: the
+    /// clerk has nothing more to do with them once it has met a later era.
+    pub(super) fn connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
+        let eras = self.links.iter().flatten().chain([&connection]).filter_map(|known| known.link.era());
+        // A server that was empty at its hello tells its era with the members.
+        let newest = eras.fold(self.era.max(self.machine.era()), u32::max);
+        self.era = newest;
+        let older = |known: &Connection| known.link.era().filter(|era| *era < newest);
+        for at in 0..self.links.len() {
+            if self.links.get_mut(at).and_then(|slot| slot.take_if(|known| older(known).is_some())).is_some()
+            {
+                self.machine.link_down(now, ServerId(at));
+            }
+        }
+        let Some(era) = older(&connection) else { return self.link_up(now, server, connection) };
+        connection.link.shun();
+        let address = self.machine.address(server).map_or("", Address::as_str);
+        let why = format!(
+            "{address} is of era {era}, and this client has met a restored cluster of era {newest}: if that one \
+             was given up, restart this client"
+        );
+        self.machine.connect_failed(now, server, Unreached { why, cause: Cause::Refusal });
     }
 
     pub(super) fn link_up(&mut self, now: Duration, server: ServerId, connection: Connection) {

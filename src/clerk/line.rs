@@ -14,7 +14,7 @@ use raftmap_net::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, 
 use super::link::{Handed, Listener};
 use super::servers::{Cause, Unreached};
 use crate::wire::WireError;
-use crate::wire::client::{ClientHello, Request, Response, ServerHello, decode_response, encode_request};
+use crate::wire::client::{ClientHello, Request, Response, Welcome, decode_response, encode_request};
 
 /// Clerks on one line at a time: more would wait long for each other's large values.
 const CLERKS_MAX: usize = 8;
@@ -102,6 +102,7 @@ fn join_one(lines: &mut Vec<Weak<Line>>, listener: &Arc<dyn Listener>) -> Option
 struct Line {
     connection: ClientConnection,
     clerks: Arc<Mutex<Clerks>>,
+    era: u32,
 }
 
 impl Line {
@@ -115,8 +116,8 @@ impl Line {
         let clerks = Arc::new(Mutex::new(Clerks::default()));
         let replies = Replies(clerks.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
-        ServerHello::decode(connection.hello()).map_err(malformed)?;
-        Ok(Self { connection, clerks })
+        let Welcome { era, .. } = Welcome::decode(connection.hello()).map_err(malformed)?;
+        Ok(Self { connection, clerks, era })
     }
 
     /// `None` where there is no room, or the connection has ended.
@@ -134,6 +135,16 @@ pub(crate) struct Place {
 }
 
 impl Place {
+    /// What the server said when the line was dialled.
+    pub(super) fn era(&self) -> u32 {
+        self.line.era
+    }
+
+    /// The line gives out no more places.
+    pub(super) fn shun(&self) {
+        lock(&self.line.clerks).next = PLACES_MAX;
+    }
+
     /// Sends a request.
     pub(super) fn send(&self, request: Request) -> Handed {
         let request = Request { id: request.id | self.number << PLACE_SHIFT, ..request };

@@ -39,6 +39,11 @@ pub(crate) trait Listener: Send + Sync + 'static {
 pub(crate) trait LocalServer: Send + Sync {
     /// Hands a request over.
     fn send(&self, request: Request) -> Handed;
+
+    /// How often its log was restored, once it has one.
+    fn era(&self) -> Option<u32> {
+        None
+    }
 }
 
 /// A connection that stands.
@@ -54,6 +59,21 @@ impl Link {
         match self {
             Self::Local(door) => door.send(request),
             Self::Remote(place) => place.send(request),
+        }
+    }
+
+    /// How often its server's log was restored; of a remote one, when it was connected.
+    pub(crate) fn era(&self) -> Option<u32> {
+        match self {
+            Self::Local(door) => door.era(),
+            Self::Remote(place) => Some(place.era()),
+        }
+    }
+
+    /// The next connection to its server is a new one: one that was empty may have been filled since.
+    pub(crate) fn shun(&self) {
+        if let Self::Remote(place) = self {
+            place.shun();
         }
     }
 }

@@ -31,8 +31,6 @@ use super::{Node, driver, join, log_threads, repair, serve};
 use crate::clerk::Clerk;
 use crate::clerk::link::Connector;
 use crate::clerk::servers::ServerAddress;
-use crate::wire::client::ServerHello;
-use crate::wire::hello::PROTOCOL;
 
 /// What a node has for others before it listens to them.
 pub(super) struct Network<F: Fs> {
@@ -167,8 +165,7 @@ fn start_network<F: Fs>(
         limits: raftmap_net::Limits::default(),
     };
     let shared = input.shared.clone();
-    let hello = ServerHello { protocol: PROTOCOL, node: NodeId(config.id) };
-    let service = Arc::new(Service { shared: shared.clone(), hello });
+    let service = Arc::new(Service { shared: shared.clone(), node: NodeId(config.id) });
     // A leader that cannot hear must not stay one.
     let on_dead = Box::new(move |reason| shared.stop_for(Fault::Network(reason)));
     let peers = Peers::start_on(port, peer_config, Arc::new(input), service, on_dead, runtime)?;

@@ -87,6 +87,10 @@ struct ClerkLink {
 }
 
 impl LocalServer for ClerkLink {
+    fn era(&self) -> Option<u32> {
+        self.shared.era()
+    }
+
     fn send(&self, request: Request) -> Handed {
         let length = request.approximate_len();
         match serve::submit(&self.shared.inbox, self.client, self.owner, request, length) {

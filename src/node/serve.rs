@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySender, Role, SendError};
+use raftmap_storage::types::NodeId;
 
 use super::clients::ReplyTo;
 use super::inbox::{Inbox, Lane, Refused};
@@ -13,7 +14,7 @@ use super::shared::Shared;
 use crate::kv::Owner;
 use crate::raft::wishes::{Wish, WishError};
 use crate::wire::client::{
-    Answer, Ask, ClientHello, Refusal, Request, Response, ServerHello, decode_request, encode_response,
+    Answer, Ask, ClientHello, Refusal, Request, Response, Welcome, decode_request, encode_response,
 };
 
 /// Whose sessions a certificate may use: its cluster and role, so that a renewed certificate keeps them.
@@ -58,8 +59,8 @@ fn is_operator(role: &Role) -> bool {
 pub struct Service {
     /// Where requests go, and who is connected.
     pub shared: Arc<Shared>,
-    /// What this node says first.
-    pub hello: ServerHello,
+    /// This node.
+    pub node: NodeId,
 }
 
 impl ClientService for Service {
@@ -69,8 +70,10 @@ impl ClientService for Service {
         hello: Bytes,
         replies: ReplySender,
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
-        ClientHello::decode(&hello).map_err(|error| error.to_string())?.check()?;
-        let answer = self.hello.encode().map_err(|error| error.to_string())?;
+        let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
+        hello.check()?;
+        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0) };
+        let answer = welcome.encode(&hello).map_err(|error| error.to_string())?;
         let replies = Arc::new(Remote { replies });
         let connection = Connection {
             client: self.shared.clients.add(replies.clone()),

@@ -72,6 +72,12 @@ impl Shared {
         lock(&self.rosters).clone()
     }
 
+    /// How often its log was restored, once it has one.
+    pub fn era(&self) -> Option<u32> {
+        let rosters = self.rosters().filter(|rosters| !rosters.settled.members.is_empty());
+        rosters.map(|rosters| rosters.settled.era)
+    }
+
     /// What the log says when it was read.
     pub fn set_rosters(&self, rosters: Rosters) {
         *lock(&self.rosters) = Some(rosters);

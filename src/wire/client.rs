@@ -31,6 +31,8 @@ pub const PART_BYTES: usize = 1 << 20;
 
 /// Most bytes of either hello.
 const HELLO_MAX: usize = 16 * 1024;
+/// The protocol of clients that are told a node's era. Its requests and responses are those of [`PROTOCOL`].
+const WITH_ERA: u32 = 2;
 
 /// A client's first words on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,9 +52,18 @@ pub struct ServerHello {
     pub node: NodeId,
 }
 
+/// A node's answer in either protocol: a [`ServerHello`], and in the second one the era behind it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Welcome {
+    /// The node.
+    pub node: NodeId,
+    /// How often its log was restored; 0 also where it has none yet, or does not tell.
+    pub era: u32,
+}
+
 impl ClientHello {
     /// What this version says.
-    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: PROTOCOL };
+    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_ERA };
 
     /// Its bytes.
     pub fn encode(&self) -> Result<Bytes, WireError> {
@@ -87,6 +98,25 @@ impl ServerHello {
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, HELLO_MAX)
             .map_err(|_| WireError::Malformed { what: "server hello", length: bytes.len() })
+    }
+}
+
+impl Welcome {
+    /// Its bytes, for a client that has said `hello`.
+    pub fn encode(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
+        let said = |protocol| ServerHello { protocol, node: self.node };
+        if hello.protocol_max < WITH_ERA {
+            return said(PROTOCOL).encode();
+        }
+        super::encode("server hello", &(said(WITH_ERA), self.era), HELLO_MAX)
+    }
+
+    /// Reads one back.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        match codec::decode(bytes, HELLO_MAX) {
+            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => Ok(Self { node, era }),
+            _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0 }),
+        }
     }
 }
 

@@ -11,8 +11,8 @@ use raftmap_storage::types::{
 
 use super::WireError;
 use super::client::{
-    Answer, Ask, NodeStatus, Query, Refusal, Request, Response, decode_request, decode_response,
-    encode_request, encode_response,
+    Answer, Ask, ClientHello, NodeStatus, Query, Refusal, Request, Response, Welcome, decode_request,
+    decode_response, encode_request, encode_response,
 };
 use super::hello::Hello;
 use super::members::{About, MemberRole, MemberStatus, Members};
@@ -168,6 +168,20 @@ fn hello_and_announcement() {
         "030902fbe8030606060606060606060606060606060606060606060606060606060606060606020102"
     );
     assert_eq!(Announcement::decode(&bytes), Ok(announcement));
+}
+
+#[test]
+fn hellos_of_clients_and_their_answers() {
+    let (released, welcome) =
+        (ClientHello { protocol_min: 1, protocol_max: 1 }, Welcome { node: NodeId(7), era: 3 });
+    for (hello, said, answer, era) in
+        [(released, "0101", "0107", 0), (ClientHello::OURS, "0102", "020703", 3)]
+    {
+        let bytes = welcome.encode(&hello).expect("encodes");
+        assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [said, answer]);
+        assert_eq!(Welcome::decode(&bytes), Ok(Welcome { era, ..welcome }));
+    }
+    assert!(Welcome::decode(&[1, 7, 3]).is_err());
 }
 
 #[test]

@@ -75,6 +75,15 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
         json["missing"].is_null() && json["pairs"] == 40 && json["sources"][1]["damage"].is_string(),
         "{json}"
     );
+    // One of them alone ends at its damage, and says so also to who has not asked first.
+    let short = cluster.dir.path().join("short").display().to_string();
+    let args = ["restore", "--from", &path(1), "--dir", &short, "--id", "1", "--listen", &listen];
+    let cut = run(&[&args[..], &["--accept-lost-writes", "--json"]].concat()).code(0);
+    assert!(cut.stderr.contains(&format!("entry {} is whole in no source", place(10))), "{cut:?}");
+    assert!(
+        cut.json()["missing"] == place(10) && cut.json()["pairs"] == 10 && cut.json()["era"] == 1,
+        "{cut:?}"
+    );
     let done = restore(&["--accept-lost-writes"]).code(0);
     assert!(done.text().starts_with("node 1 begins era 1 at entry 42949"), "{done:?}");
     assert_eq!([1, 2].map(|id| files(&cluster.node_dir(id))), before, "the sources are as they were");
@@ -124,4 +133,49 @@ fn what_cannot_be_restored_is_said() {
     fs::write(path("file"), "no backup").unwrap();
     let other = restore(&path("file")).code(5);
     assert!(other.stderr.contains("no source has a whole snapshot"), "{other:?}");
+}
+
+/// Node 1 is restored while the two others live on.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
+    let mut cluster = Cluster::start(&["--speak", "2"]).await;
+    cluster.clerk().put("color", "green").await.unwrap();
+    cluster.wait_all_applied().await;
+    cluster.terminate(1).await;
+    let (dir, left) = (cluster.node_dir(1), cluster.dir.path().join("left"));
+    fs::rename(&dir, &left).unwrap();
+    let (from, dir, listen) =
+        (left.to_str().unwrap(), dir.to_str().unwrap(), cluster.addresses[&1].to_string());
+    run(&["restore", "--from", from, "--dir", dir, "--id", "1", "--listen", &listen, "--accept-lost-writes"])
+        .code(0);
+    cluster.clerk_of(&[2]).put("color", "brown").await.unwrap();
+
+    cluster.founders = vec![1];
+    cluster.spawn(1);
+    cluster.clerk_of(&[1]).put("color", "blue").await.unwrap();
+    let clerk = cluster.clerk_of(&[1, 2, 3]);
+    assert_eq!(clerk.get("color").await.unwrap().unwrap().value, "blue");
+    cluster.kill(1);
+    // It says so once it has noticed that node 1 is gone.
+    let (begun, hasty) = (Instant::now(), clerk.with_deadline(Duration::from_secs(1)));
+    while !hasty.get("color").await.unwrap_err().to_string().contains("restored cluster of era 1") {
+        assert!(begun.elapsed() < PATIENCE, "the clerk does not say why");
+    }
+    assert_eq!(cluster.clerk_of(&[2]).get("color").await.unwrap().unwrap().value, "brown");
+
+    // An old member that is emptied and joins is asked again, though another clerk keeps a line from before it was filled.
+    cluster.kill(3);
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.node_dir(2)).unwrap();
+    cluster.spawn(2);
+    let early = cluster.clerk_of(&[2]);
+    early.with_deadline(Duration::from_secs(2)).get("color").await.unwrap_err();
+    cluster.spawn(1);
+    let begun = Instant::now();
+    while clerk.members().await.unwrap().get(2).is_none_or(|member| member.role != MemberRole::Voter) {
+        assert!(begun.elapsed() < PATIENCE, "node 2 does not vote\n{}", cluster.logs());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    cluster.kill(1);
+    assert_eq!(clerk.get_stale("color").await.unwrap().unwrap().value, "blue");
 }

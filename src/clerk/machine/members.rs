@@ -70,6 +70,11 @@ impl Machine {
         self.servers.find_or_add(member);
     }
 
+    /// The era of the latest list of members.
+    pub fn era(&self) -> u32 {
+        self.lessons.latest.0
+    }
+
     /// A server says who the members are.
     pub(super) fn learn(&mut self, members: &Members) {
         let of = (members.era, members.index);

@@ -93,7 +93,7 @@ impl<F: Fs> PeerInput<F> {
 
     /// Whether this log was begun anew from what was left of another.
     fn is_restored(&self) -> bool {
-        self.shared.rosters().is_some_and(|rosters| rosters.settled.era > 0)
+        self.shared.era() > Some(0)
     }
 
     /// By which disk the newest roster names a node: what the log says, no file need remember.

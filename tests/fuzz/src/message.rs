@@ -11,7 +11,8 @@ use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::{Append, Body, Message};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
-    Answer, Ask, ClientHello, ServerHello, decode_request, decode_response, encode_request, encode_response,
+    Answer, Ask, ClientHello, ServerHello, Welcome, decode_request, decode_response, encode_request,
+    encode_response,
 };
 use raftmap::wire::hello::Hello;
 use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
@@ -42,7 +43,16 @@ fn read(kind: u8, bytes: &[u8]) {
         1 => check(bytes, 2, Announcement::decode, Announcement::encode, announcement_limits),
         2 => check(bytes, 2, Hello::decode, Hello::encode, |hello| assert!(hello.terms.len() < bytes.len())),
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
-        4 => check(bytes, 2, ServerHello::decode, ServerHello::encode, |_| ()),
+        4 => {
+            check(bytes, 2, ServerHello::decode, ServerHello::encode, |_| ());
+            check_any_spelling(
+                bytes,
+                2,
+                Welcome::decode,
+                |welcome| welcome.encode(&ClientHello::OURS),
+                |_| (),
+            );
+        }
         5 => check_any_spelling(bytes, TRANSACTION, decode_request, encode_request, |request| {
             let factor = if matches!(
                 request.body,
