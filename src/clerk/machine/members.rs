@@ -1,7 +1,7 @@
 //! Keeps the list of servers up to date, so that a clerk finds its cluster when all servers that it was made
 //! with are gone.
 //!
-//! It asks who the members are a little after each connection and each redirect, and every half minute.
+//! It asks who the members are a little after each connection and each redirect, and every five seconds.
 //! Servers of 0.1.0 do not understand the question: they say so, and the clerk lives by their redirects.
 
 use std::time::Duration;
@@ -10,8 +10,9 @@ use super::{CallId, Machine};
 use crate::wire::client::Ask;
 use crate::wire::members::{Address, MemberRole, Members};
 
-/// Between two questions.
-const PAUSE: Duration = Duration::from_secs(30);
+/// Between two questions: half of the silence after which a dead member is replaced. In a longer pause all members
+/// that the clerk knows could be, one after the other.
+const PAUSE: Duration = Duration::from_secs(5);
 /// Before the question that follows a redirect: a clerk of a single call is gone by then.
 const SOON: Duration = Duration::from_secs(1);
 /// How long a question may take.

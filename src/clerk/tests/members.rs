@@ -42,7 +42,7 @@ fn a_clerk_finds_its_cluster_when_all_its_servers_are_gone() {
     let mut machine = keeping_up(vec![remote(1)]);
     assert_eq!(machine.wake_at(), Some(ms(1_000)), "a little after it connected");
     learn(&mut machine, 1_000, A, members(7, &[2, 3]));
-    assert_eq!(machine.wake_at(), Some(ms(31_000)));
+    assert_eq!(machine.wake_at(), Some(ms(6_000)), "well before a dead member can be replaced");
     machine.link_down(ms(2_000), A);
     machine.read(ms(2_000), ms(9_000), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
@@ -53,14 +53,14 @@ fn a_clerk_finds_its_cluster_when_all_its_servers_are_gone() {
 fn who_has_left_is_forgotten_and_whom_it_was_made_with_is_not() {
     let mut machine = keeping_up(vec![remote(1)]);
     learn(&mut machine, 1_000, A, members(7, &[1, 2, 3]));
-    learn(&mut machine, 31_000, A, members(8, &[3, 4]));
+    learn(&mut machine, 6_000, A, members(8, &[3, 4]));
     let at = |machine: &Machine, server| machine.address(server).cloned();
     assert_eq!(
         [A, B, C].map(|server| at(&machine, server)),
         [1, 4, 3].map(|port| Some(address(port).into()))
     );
     // An older list, from somebody who is behind.
-    learn(&mut machine, 61_000, A, members(7, &[5]));
+    learn(&mut machine, 11_000, A, members(7, &[5]));
     assert_eq!(at(&machine, D), None);
 }
 
@@ -70,11 +70,11 @@ fn a_server_that_does_not_know_the_question_stays_in_use() {
     machine.tick(ms(1_000));
     assert_eq!(sent(&mut machine, A).body, Ask::Members);
     respond(&mut machine, 1_001, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
-    for at in 1_002..9_000 {
+    for at in 1_002..6_000 {
         machine.tick(ms(at));
     }
     assert_eq!(machine.outputs(), vec![]);
-    machine.read(ms(9_000), ms(10_000), Query::Len, Reads::Newest);
+    machine.read(ms(5_999), ms(10_000), Query::Len, Reads::Newest);
     sent(&mut machine, A);
 }
 
