@@ -370,3 +370,9 @@ fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
         assert_eq!(World::attempt(Setup::draw(seed)).err().map(|failure| failure.what), None, "seed {seed}");
     }
 }
+
+/// A write finds no room while the spare behind it is being made.
+#[test]
+fn a_log_goes_on_when_room_and_a_spare_come_together() {
+    assert_eq!(World::attempt(Setup::draw(9_007_390)).err().map(|failure| failure.what), None);
+}

@@ -137,6 +137,21 @@ fn without_a_spare_the_segment_is_filled_and_then_waits() {
     assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=count, 1, 60));
 }
 
+/// Its host would wait for a chore that never comes.
+#[test]
+fn a_write_that_found_no_room_does_not_wait_for_a_spare_that_came_meanwhile() {
+    let fs = ModelFs::new(1);
+    let mut log = open_model(&fs).unwrap();
+    log.hard_state(1, None);
+    log.entries(60, 1, 60);
+    fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Enospc, lasting: false });
+    assert!(log.sync().unwrap().waiting_for_spare && log.wal.no_space());
+    log.chores();
+    assert!(!log.sync().unwrap().waiting_for_spare && log.wal.queued());
+    log.settle();
+    assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=60, 1, 60));
+}
+
 #[test]
 fn a_snapshot_lets_whole_segments_go() {
     let fs = ModelFs::new(1);

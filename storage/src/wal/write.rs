@@ -55,7 +55,8 @@ impl<F: Fs> Wal<F> {
             synced.answered = true;
             if self.carry_out(&mut write)? {
                 (synced.through, synced.sealed) = (write.through, write.sealed);
-                synced.waiting_for_spare &= synced.sealed.is_none();
+                // The spare may have come while this write had no room.
+                synced.waiting_for_spare &= synced.sealed.is_none() && self.spares.is_empty();
             } else {
                 self.counters.writes_without_room += 1;
                 self.unfinished = Some(write);
