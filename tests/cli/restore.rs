@@ -152,7 +152,9 @@ async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
 
     cluster.founders = vec![1];
     cluster.spawn(1);
-    cluster.clerk_of(&[1]).put("color", "blue").await.unwrap();
+    // The next clerk shares this one's line, so no slow handshake leads it to an old member first.
+    let first = cluster.clerk_of(&[1]);
+    first.put("color", "blue").await.unwrap();
     let clerk = cluster.clerk_of(&[1, 2, 3]);
     assert_eq!(clerk.get("color").await.unwrap().unwrap().value, "blue");
     cluster.kill(1);
