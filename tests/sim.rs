@@ -95,20 +95,27 @@ fn worlds_that_once_failed() {
     );
 }
 
+/// The world that a long run made of this seed: it had no guests, and its clerks asked for no members.
+fn as_found(seed: u64) -> Setup {
+    let mut setup = Setup::draw(seed);
+    (setup.faults.guests, setup.load.keeps_up) = (false, false);
+    setup
+}
+
 /// It has missed the first roster that names disks, and a member that came later leads.
 #[test]
 fn a_founder_far_behind_follows_a_leader_that_it_has_never_heard_of() {
-    World::run(Setup::draw(3_000_742));
+    World::run(as_found(3_000_742));
 }
 
 #[test]
 fn an_older_copy_is_found_out_while_its_original_is_in_doubt() {
-    World::run(Setup::draw(3_002_331));
+    World::run(as_found(3_002_331));
 }
 
 #[test]
 fn a_second_machine_of_an_id_comes_in_once_the_first_is_exchanged() {
-    World::run(Setup::draw(3_007_163));
+    World::run(as_found(3_007_163));
 }
 
 /// Production's proportions, where every wait for a disk is a long one.
@@ -359,7 +366,7 @@ fn a_node_set_back_to_another_branch_commits_nothing_of_it() {
 /// Its leader reads 200 bytes at a time from a slow disk, for longer than a world waits otherwise.
 #[test]
 fn a_member_that_catches_up_slowly_is_waited_for() {
-    let ended = World::attempt(Setup::draw(6_022_421));
+    let ended = World::attempt(as_found(6_022_421));
     assert_eq!(ended.err().map(|failure| failure.what), None);
 }
 
@@ -367,12 +374,12 @@ fn a_member_that_catches_up_slowly_is_waited_for() {
 #[test]
 fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
     for seed in [7_006_946, 7_012_386] {
-        assert_eq!(World::attempt(Setup::draw(seed)).err().map(|failure| failure.what), None, "seed {seed}");
+        assert_eq!(World::attempt(as_found(seed)).err().map(|failure| failure.what), None, "seed {seed}");
     }
 }
 
 /// A write finds no room while the spare behind it is being made.
 #[test]
 fn a_log_goes_on_when_room_and_a_spare_come_together() {
-    assert_eq!(World::attempt(Setup::draw(9_007_390)).err().map(|failure| failure.what), None);
+    assert_eq!(World::attempt(as_found(9_007_390)).err().map(|failure| failure.what), None);
 }

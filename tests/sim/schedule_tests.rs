@@ -561,11 +561,31 @@ fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
         wait(&mut world, &|world| world.nodes[refused].is_out);
         world.want(Wish::Allow(third));
         wait(&mut world, &|world| world.wishes.are_granted());
-        world.install(third, ModelFs::new(seed + 1), Seeks::Vote { instead_of: None });
         world.live();
         let roster = world.watch.roster().expect("a roster");
         let voters: Vec<u64> = roster.voters().map(|seat| seat.id.0).collect();
         assert_eq!((voters, roster.members.len()), (vec![1, 2, 3], 4), "seed {seed}");
         world.to_the_end();
     }
+}
+
+/// The only founder leads until it is gone, so no redirect ever names the two that came later.
+#[test]
+fn clerks_that_ask_for_the_members_outlive_the_only_server_they_were_given() {
+    let calls_after_its_end = |keeps_up| {
+        let mut setup = Setup { speaks: Speaks::Second, safety: LONG, ..quiet(0, 1) };
+        setup.load.keeps_up = keeps_up;
+        let mut world = World::new(setup);
+        run_for(&mut world, Duration::from_secs(2));
+        (0..2).for_each(|_| world.add(Seeks::Vote { instead_of: None }));
+        step_until(&mut world, |world| world.members_have_settled().is_ok());
+        run_for(&mut world, Duration::from_secs(6));
+        world.retire(0);
+        run_for(&mut world, Duration::from_secs(1));
+        let done = world.done;
+        run_for(&mut world, Duration::from_secs(3));
+        world.done - done
+    };
+    assert_eq!(calls_after_its_end(false), 0);
+    assert!(calls_after_its_end(true) >= 20);
 }

@@ -13,7 +13,7 @@ use crate::history::{Call, End, What};
 use crate::net::End as NetEnd;
 use crate::node::Connection;
 use crate::recipes::Recipes;
-use crate::setup::{Sabotage, address, place};
+use crate::setup::{Sabotage, Setup, address, place};
 use crate::world::{Event, World};
 
 /// What a server that cannot be reached costs before a client gives the connection up.
@@ -41,16 +41,20 @@ pub struct Client {
     pub stopped: bool,
 }
 
-fn machine(nodes: usize, window: u64, dice: &mut Dice) -> Machine {
+fn machine(setup: &Setup, dice: &mut Dice) -> Machine {
     let servers =
-        dice.shuffled(nodes).into_iter().map(|at| ServerAddress::Remote(address(at).into())).collect();
-    Machine::new(servers, window)
+        dice.shuffled(setup.nodes).into_iter().map(|at| ServerAddress::Remote(address(at).into())).collect();
+    let mut machine = Machine::new(servers, setup.load.window);
+    if setup.load.keeps_up {
+        machine.keep_up();
+    }
+    machine
 }
 
 impl Client {
-    pub fn new(nodes: usize, window: u64, mut dice: Dice) -> Self {
+    pub fn new(setup: &Setup, mut dice: Dice) -> Self {
         Self {
-            machine: machine(nodes, window, &mut dice),
+            machine: machine(setup, &mut dice),
             dice,
             links: BTreeMap::new(),
             calls: BTreeMap::new(),
@@ -226,7 +230,7 @@ impl World {
         let client = &mut self.clients[at];
         let calls: Vec<CallId> = client.calls.keys().copied().collect();
         client.lives += 1;
-        client.machine = machine(self.setup.nodes, self.setup.load.window, &mut client.dice);
+        client.machine = machine(&self.setup, &mut client.dice);
         for connection in std::mem::take(&mut client.links).into_values() {
             self.connections.open.remove(&connection);
             self.watch.reads.forget(connection);
@@ -247,6 +251,9 @@ impl World {
     }
 
     fn finish(&mut self, at: usize, call: CallId, ending: Ending) {
+        if matches!(ending, Ending::Done(Answer::Members(_))) {
+            self.trace.sometimes("a clerk was told who the members are");
+        }
         if let Ending::Done(answer) = &ending {
             let seen = &mut self.clients[at].recipes.seen;
             *seen = answer.index().unwrap_or_default().0.max(*seen);

@@ -107,12 +107,11 @@ impl World {
             Change::Add => {
                 let count = self.nemesis.between(1, 4) as usize;
                 for _ in 0..count.min(MACHINES_MAX.saturating_sub(self.machines().count())) {
-                    self.add(None);
-                    self.trace.sometimes("a machine was added");
+                    self.add_any();
                 }
             }
             Change::Exchange if self.is_spare(at) => {
-                self.add(Some(self.nodes[at].id()));
+                self.add(Seeks::Vote { instead_of: Some(self.nodes[at].id()) });
                 self.trace.sometimes("a machine was added in the place of another");
             }
             Change::Replace if self.may_lose(at) && self.is_spare(at) => {
@@ -212,10 +211,30 @@ impl World {
             .all(|roster| roster.level > FIRST_LEVEL && roster.agrees(holds) && entered(roster).agrees(holds))
     }
 
-    pub fn add(&mut self, instead_of: Option<NodeId>) {
+    fn add_any(&mut self) {
+        let removed = self.watch.roster().and_then(|roster| roster.closed.first().copied());
+        if !self.setup.faults.guests || self.nemesis.below(2) == 0 {
+            self.add(Seeks::Vote { instead_of: None });
+            self.trace.sometimes("a machine was added");
+        } else if let Some(id) = removed {
+            self.want(Wish::Allow(id));
+        } else {
+            self.add(Seeks::Copy);
+            self.trace.sometimes("a machine was added as a learner");
+        }
+    }
+
+    pub fn add(&mut self, seeks: Seeks) {
         let highest = self.nodes.iter().map(|node| node.config.id).max().unwrap_or(0);
-        let seed = self.nodes.len() as u64;
-        self.install(NodeId(highest + 1), ModelFs::new(seed), Seeks::Vote { instead_of });
+        self.install(NodeId(highest + 1), ModelFs::new(self.nodes.len() as u64), seeks);
+    }
+
+    /// Whoever has allowed an id starts an empty machine under it, if the old one has stopped.
+    fn bring_back(&mut self, id: NodeId) {
+        if self.machines().count() < MACHINES_MAX && self.machines().all(|at| self.nodes[at].id() != id) {
+            self.install(id, ModelFs::new(self.nodes.len() as u64), Seeks::Vote { instead_of: None });
+            self.trace.sometimes("a member that was removed by hand was allowed back");
+        }
     }
 
     /// A machine that knows where the others are; its place.
@@ -402,8 +421,10 @@ impl World {
     fn tell_person(&mut self, number: u64, response: &Response) {
         match &response.body {
             Ok(Answer::Granted) => {
-                if let Some((Wish::Revoke(key), _)) = self.wishes.wanted.remove(&number) {
-                    self.wishes.revoked.push(key);
+                match self.wishes.wanted.remove(&number) {
+                    Some((Wish::Revoke(key), _)) => self.wishes.revoked.push(key),
+                    Some((Wish::Allow(id), _)) => self.bring_back(id),
+                    _ => {}
                 }
                 self.trace.sometimes("a wish about members was granted");
             }

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use raftmap::node::jobs;
+use raftmap::raft::wishes::Seeks;
 use raftmap::restore::{AcceptLostWrites, look_on};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
@@ -35,7 +36,7 @@ impl World {
         self.empty(0);
         (self.nodes[0].disk, self.nodes[0].is_out) = (disk.kill(), false);
         self.start(0);
-        (0..2).for_each(|_| self.add(None));
+        (0..2).for_each(|_| self.add(Seeks::Vote { instead_of: None }));
         for client in 0..self.clients.len() {
             self.clients[client].stopped = false;
             self.at(self.now, Event::Issue(client));

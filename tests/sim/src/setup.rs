@@ -137,6 +137,8 @@ pub struct Load {
     pub deadline: Duration,
     /// Thousandths of calls with unknown outcome that are given up instead of asked again.
     pub forget: u64,
+    /// Clerks ask who the members are, and forget servers that have left.
+    pub keeps_up: bool,
 }
 
 /// Which faults there are.
@@ -172,6 +174,8 @@ pub struct Faults {
     pub leave: bool,
     /// Members come and go.
     pub members: bool,
+    /// Some that come are learners, and some were removed before and are allowed back.
+    pub guests: bool,
 }
 
 /// How links are when nothing is cut.
@@ -220,6 +224,7 @@ impl Setup {
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);
         let mut dice = Dice::new(seed, "manners");
         (setup.log_follows_map, setup.dozes) = (dice.below(3) == 0, dice.below(4) > 0);
+        setup.load.keeps_up = true;
         if setup.speaks.need_to_meet() {
             // At the end all are upgraded, which needs everybody.
             (setup.faults.crippled, setup.faults.total) = (false, false);
@@ -230,6 +235,7 @@ impl Setup {
             (faults.harm, faults.directory, faults.members) = (false, false, true);
             (setup.recipes, setup.restores) = (dice.below(2) == 0, dice.below(4) == 0);
             setup.sizes.history_bytes = dice.pick(&[1_000, 20_000, 1 << 20]);
+            faults.guests = dice.below(2) == 0;
             // A lost disk is given ten seconds to come back.
             setup.safety = setup.safety.max(millis(Dice::new(seed, "members").between(6_000, 16_000)));
         }
@@ -430,6 +436,7 @@ impl Load {
             think: dice.time(millis(5), millis(80)),
             deadline: millis(dice.between(200, 5_000)),
             forget: dice.pick(&[0, 0, 200]),
+            keeps_up: false,
         }
     }
 }
@@ -459,6 +466,7 @@ impl Faults {
             total: false,
             leave: false,
             members: false,
+            guests: false,
         }
     }
 
@@ -485,6 +493,7 @@ impl Faults {
             total: false,
             leave: false,
             members: false,
+            guests: false,
         }
     }
 }

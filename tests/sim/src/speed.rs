@@ -49,6 +49,7 @@ pub fn setup(seed: u64, length: Duration) -> Setup {
         think: millis(400),
         deadline: millis(5_000),
         forget: 0,
+        keeps_up: false,
     };
     setup.safety = length;
     setup

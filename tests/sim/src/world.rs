@@ -412,8 +412,7 @@ impl World {
             }
             node
         });
-        let client =
-            |at| Client::new(setup.nodes, setup.load.window, Dice::new(seed, &format!("client {at}")));
+        let client = |at| Client::new(&setup, Dice::new(seed, &format!("client {at}")));
         let mut world = Self {
             nodes: nodes.collect(),
             tray: Tray::default(),
