@@ -228,7 +228,9 @@ impl Joining {
             ),
             // One that runs is heard several times a second.
             WishError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
-                let words = format!("node {id} is let in once its old disk has been silent for 10 s");
+                let words = format!(
+                    "node {id} is let in once its old disk has been silent for 20 of the longest election timeouts: 10 s by default"
+                );
                 return story.tell(Topic::Waits, words);
             }
             WishError::NoMajority { .. }

@@ -10,8 +10,8 @@ use super::{CallId, Machine};
 use crate::wire::client::Ask;
 use crate::wire::members::{Address, MemberRole, Members};
 
-/// Between two questions: half of the silence after which a dead member is replaced. In a longer pause all members
-/// that the clerk knows could be, one after the other.
+/// Between two questions: half of the default silence after which a dead member is replaced. In a longer pause all
+/// members that the clerk knows could be, one after the other.
 const PAUSE: Duration = Duration::from_secs(5);
 /// Before the question that follows a redirect: a clerk of a single call is gone by then.
 const SOON: Duration = Duration::from_secs(1);
