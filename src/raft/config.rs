@@ -152,6 +152,12 @@ impl Config {
         (2 * u64::from(self.election_ticks.1)).max(self.roll_call_ticks.into())
     }
 
+    /// Ticks without a leader after which the longest log of a roll call counts no more. Its holder may have started
+    /// last: its own roll call and two of its campaigns fit in.
+    pub(super) fn longest_log_counts(&self) -> u64 {
+        self.roll_call() + 2 * u64::from(self.election_ticks.1)
+    }
+
     /// Checks each limit alone and against its neighbours.
     ///
     /// # Errors

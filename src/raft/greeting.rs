@@ -172,7 +172,7 @@ impl Raft {
         }
         self.end_roll_call();
         let (is_led, core) = (self.soft_state().leader.is_some(), &mut self.core);
-        let (now, patience) = (core.now, core.config.roll_call());
+        let (now, patience) = (core.now, core.config.longest_log_counts());
         if let Some(call) = core.greetings.roll_call.as_mut().filter(|call| !call.is_open) {
             if is_led {
                 call.until = now + patience;
@@ -189,7 +189,7 @@ impl Raft {
         if core.now < call.until && call.waits(core.seat(), core.roster(), |id| core.greets(id)) {
             return;
         }
-        let (highest, until) = (call.term, core.now + core.config.roll_call());
+        let (highest, until) = (call.term, core.now + core.config.longest_log_counts());
         if let Some(call) = &mut core.greetings.roll_call {
             (call.is_open, call.until) = (false, until);
         }

@@ -7,7 +7,8 @@
 //!    given it before.
 //! 3. It votes and campaigns for no log behind the longest that it was greeted with, until it holds all that a
 //!    leader has committed in its own term: what it has lost may be on the disk of that one voter alone. Who
-//!    has the longest log may have died since, so that without a leader this ends after the same time.
+//!    has the longest log may have died since, so that without a leader this ends after
+//!    [`Config::longest_log_counts`](super::config::Config::longest_log_counts).
 
 use std::collections::BTreeSet;
 
