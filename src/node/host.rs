@@ -68,6 +68,8 @@ pub enum Input {
         /// The snapshot, where it has arrived.
         result: Result<SnapshotId, ()>,
     },
+    /// The file of our own snapshot is damaged or gone, as a transfer has found.
+    SnapshotSpoiled(SnapshotId),
     /// Whether the disk has room for more log.
     NoSpace(bool),
     /// Something beside the replica has failed for good: the node must stop.

@@ -177,6 +177,7 @@ impl Replica {
             }
             Input::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived),
             Input::SnapshotSent { peer, result } => self.raft.snapshot_sent(peer, result),
+            Input::SnapshotSpoiled(snapshot) => self.snapshot.spoil(snapshot),
             Input::NoSpace(no_space) => {
                 self.raft.set_no_space(no_space);
                 self.make_room();

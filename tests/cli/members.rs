@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -207,6 +209,45 @@ async fn a_damaged_directory_is_filled_anew() {
         assert!(begun.elapsed() < PATIENCE, "{} stays", aside.display());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+}
+
+async fn newest_snapshot(dir: &Path) -> PathBuf {
+    let is_snapshot = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with("snap-");
+    let begun = Instant::now();
+    loop {
+        let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        if let Some(newest) = files.filter(is_snapshot).max() {
+            return newest;
+        }
+        assert!(begun.elapsed() < PATIENCE, "no snapshot in {}", dir.display());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// The map in memory is sound, and nobody writes: no snapshot would be due for the log's sake.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_snapshot_is_damaged_or_gone_fills_a_member_from_a_new_one() {
+    let mut cluster = three().await;
+    let clerk = cluster.clerk();
+    let rot = |path: &Path| fs::OpenOptions::new().write(true).open(path)?.write_all_at(&[0xff; 8], 200);
+    let harms: [&dyn Fn(&Path) -> std::io::Result<()>; 2] = [&rot, &|path| fs::remove_file(path)];
+    let mut voters = vec![1, 2, 3];
+    wait(&cluster, &clerk, "a new cluster", settled(&voters)).await;
+    for number in 0..60 {
+        clerk.put(format!("key-{number}"), [b'v'; 1_024]).await.unwrap();
+    }
+    cluster.wait_all_applied().await;
+    for (new, harm) in (4..).zip(harms) {
+        // Whoever leads: a busy machine may add an election.
+        for id in &voters {
+            harm(&newest_snapshot(&cluster.node_dir(*id)).await).unwrap();
+        }
+        cluster.spawn(new);
+        voters.push(new);
+        wait(&cluster, &clerk, "one more is filled", settled(&voters)).await;
+    }
+    assert!(cluster.logs().contains("the snapshot of this node is damaged"), "{}", cluster.logs());
+    cluster.wait_equal().await;
 }
 
 /// Node 1 began alone and has left; the lines of the others name nobody else.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use raftmap_net::{Class, Peers, SnapshotBody, SnapshotReport};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
+use raftmap_storage::types::SnapshotId;
 
 use crate::node::fault::chain;
 use crate::node::inbox::Lane;
@@ -73,7 +74,7 @@ fn kind(message: &Message) -> u8 {
 }
 
 /// A snapshot's file, read as it leaves.
-struct OutgoingSnapshot(Reader);
+struct OutgoingSnapshot(Reader, Arc<Shared>);
 
 impl SnapshotBody for OutgoingSnapshot {
     fn length(&self) -> u64 {
@@ -81,7 +82,7 @@ impl SnapshotBody for OutgoingSnapshot {
     }
 
     fn read(&self, offset: u64, length: usize) -> Result<Bytes, String> {
-        self.0.read_checked(offset, length).map_err(tell)
+        self.0.read_checked(offset, length).map_err(|error| tell(&self.1, *self.0.id(), &error))
     }
 }
 
@@ -106,15 +107,19 @@ pub fn send_snapshot<F: Fs>(
             let _stopping = shared.inbox.push(Lane::Own, Input::SnapshotSent { peer, result });
         }
     };
+    let unsound = {
+        let shared = shared.clone();
+        move |error| tell(&shared, snapshot, &error)
+    };
     let report = Box::new({
-        let (fs, dir, ended) = (fs.clone(), dir.to_owned(), ended.clone());
+        let (fs, dir, ended, unsound) = (fs.clone(), dir.to_owned(), ended.clone(), unsound.clone());
         move |report: SnapshotReport| match report {
             SnapshotReport::Progress { .. } => {}
             // The receiver alone has looked at the digest.
             SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotError::Refused(_))) => {
-                let (fs, dir, ended) = (fs.clone(), dir.clone(), ended.clone());
+                let (fs, dir, ended, unsound) = (fs.clone(), dir.clone(), ended.clone(), unsound.clone());
                 tokio::task::spawn_blocking(move || {
-                    ended(verify(&fs, &dir, &snapshot).map_err(tell).and(Err(chain(&refused))))
+                    ended(verify(&fs, &dir, &snapshot).map_err(unsound).and(Err(chain(&refused))))
                 });
             }
             SnapshotReport::Ended(result) => ended(result.map_err(|error| chain(&error))),
@@ -124,14 +129,19 @@ pub fn send_snapshot<F: Fs>(
     let connected = shared.connected(peer.id).map(|connected| connected.disk);
     let is_there = peer.disk == ANY_DISK || connected == Some(peer.disk);
     let own = if is_there {
-        Reader::open_verified(fs, dir, &snapshot).map_err(tell)
+        Reader::open_verified(fs, dir, &snapshot).map_err(unsound)
     } else {
         Err("its disk is not connected".into())
     };
     let begun = own.and_then(|reader| {
         let announcement = announcement.encode().map_err(|error| chain(&error))?;
         peers
-            .send_snapshot_from(peer.id.0, announcement, Arc::new(OutgoingSnapshot(reader)), report)
+            .send_snapshot_from(
+                peer.id.0,
+                announcement,
+                Arc::new(OutgoingSnapshot(reader, shared.clone())),
+                report,
+            )
             .map_err(|error| chain(&error))
     });
     if begun.is_err() {
@@ -139,10 +149,14 @@ pub fn send_snapshot<F: Fs>(
     }
 }
 
-/// Damage of this node's own snapshot is worth more than a line on its way to somebody.
-fn tell(error: SnapshotError) -> String {
-    if matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }) {
-        tracing::error!(error = chain(&error), "the snapshot of this node is damaged");
+/// Damage of this node's own snapshot is worth more than a line on its way to somebody: every further try would fail alike.
+fn tell(shared: &Shared, snapshot: SnapshotId, error: &SnapshotError) -> String {
+    let is_damaged = matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. });
+    if is_damaged {
+        tracing::error!(error = chain(error), "the snapshot of this node is damaged; it writes another one");
     }
-    chain(&error)
+    if is_damaged || matches!(error, SnapshotError::Missing { .. }) {
+        let _stopping = shared.inbox.push(Lane::Own, Input::SnapshotSpoiled(snapshot));
+    }
+    chain(error)
 }

@@ -16,6 +16,8 @@ use crate::raft::{Body, Message, RoleKind, Seat, SoftState};
 pub(super) struct SnapshotState {
     /// The newest one published here; what a member that fell behind gets.
     latest: Option<SnapshotId>,
+    /// One whose file cannot be sent: who needs it waits for the next.
+    spoiled: Option<SnapshotId>,
     /// The map as it shall be written, once this disk holds everything that is in it, and the roster there.
     taken: Option<(Image, Arc<Roster>)>,
     /// A snapshot is being written.
@@ -45,6 +47,17 @@ impl SnapshotState {
 
     pub(super) fn no_space(&self) -> bool {
         self.no_space
+    }
+
+    /// A transfer of an older one may end late, and says nothing about the latest.
+    pub(super) fn spoil(&mut self, snapshot: SnapshotId) {
+        if self.latest == Some(snapshot) {
+            self.spoiled = self.latest;
+        }
+    }
+
+    fn sound(&self) -> Option<SnapshotId> {
+        self.latest.filter(|_| self.latest != self.spoiled)
     }
 
     /// Whether none is being written, and the last one did not fail a moment ago.
@@ -133,6 +146,14 @@ impl Replica {
         self.make_room();
         match result {
             Ok(snapshot) => {
+                // Where nothing was applied since, the same file was written again.
+                if let Some(spoiled) = self.snapshot.spoiled.take()
+                    && self.snapshot.latest == Some(spoiled)
+                    && spoiled.position == snapshot.position
+                {
+                    self.snapshot.latest = Some(snapshot);
+                    return;
+                }
                 // A leader's newer snapshot may have come in between.
                 let latest = self.snapshot.latest.map_or(Index(0), |latest| latest.position.index);
                 if snapshot.position.index <= latest {
@@ -227,7 +248,7 @@ impl Replica {
         if self.raft.is_displaced(peer) {
             return self.raft.snapshot_sent(peer, Err(()));
         }
-        let Some(snapshot) = self.snapshot.latest.filter(|latest| self.fills(latest.position.index)) else {
+        let Some(snapshot) = self.snapshot.sound().filter(|latest| self.fills(latest.position.index)) else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.snapshot.awaited_by.push(peer);
         };

@@ -262,3 +262,35 @@ fn a_snapshot_with_other_limits_is_not_taken() {
     world.step(follower, arrived(leader, term, 120, limits));
     assert!(world.nodes[follower].0.map().applied().index < Index(120));
 }
+
+/// Where nothing commits without the follower that waits, no later snapshot could ever be taken.
+#[test]
+fn a_spoiled_snapshot_is_written_again_though_nothing_was_applied_since() {
+    let mut world = World::new(3, Limits::default(), Some(8_000));
+    let leader = world.leader();
+    let session = world.open(leader);
+    world.cut = vec![(leader + 1) % 3];
+    let mut sequence = 0;
+    while world.nodes[leader].1.jobs.is_empty() {
+        sequence += 1;
+        world.call(leader, append(session, sequence, "0123456789")).expect("a majority has it");
+        world.run(1);
+    }
+    let mut written = Vec::new();
+    for _ in 0..3 {
+        let jobs = std::mem::take(&mut world.nodes[leader].1.jobs);
+        let [Job::WriteSnapshot { image, .. }] = jobs.as_slice() else { panic!("{jobs:?}") };
+        let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
+        written.push(snapshot);
+        world.step(leader, Input::SnapshotWritten(Ok(snapshot)));
+        world.settle();
+        world.cut.clear();
+        world.run(10);
+        let jobs = std::mem::take(&mut world.nodes[leader].1.jobs);
+        let [Job::SendSnapshot { peer, .. }] = jobs[..] else { panic!("{jobs:?}") };
+        world.step(leader, Input::SnapshotSpoiled(snapshot));
+        world.step(leader, Input::SnapshotSent { peer, result: Err(()) });
+        world.run(100);
+    }
+    assert_eq!(written[1], written[2]);
+}

@@ -57,6 +57,7 @@ impl World {
             Err(_) => {
                 // A purge may have come first; the leader tries again with its newest one.
                 self.trace.sometimes("a snapshot to be sent was gone");
+                self.push(from, Input::SnapshotSpoiled(snapshot));
                 return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
             }
         };
