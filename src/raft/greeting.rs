@@ -73,6 +73,27 @@ impl Core {
         }
     }
 
+    /// How far heartbeats tell of commits. Followers remember that of this disk, so it must be on it.
+    pub(super) fn vouches_for(&self, committed: Index) -> Index {
+        if self.config.speaks >= LEVEL { committed.min(self.disk.durable()) } else { committed }
+    }
+
+    /// A leader's heartbeat has told of `commit`. At the first level it may be one that does not vouch for that.
+    pub(super) fn remember_leader(&mut self, leader: Seat, commit: Index) {
+        if self.rosters.settled(self.committed).level > FIRST_LEVEL {
+            self.memories_with(leader).led(leader, commit);
+        }
+    }
+
+    /// A disk that was empty when it was connected has never called.
+    fn memories_with(&mut self, seat: Seat) -> &mut Memories {
+        let (others, roster) = (&mut self.greetings.others, self.rosters.newest().1);
+        if !others.knows(seat) {
+            others.called(seat, Start::default(), |id| roster.disk_of(id).is_some());
+        }
+        others
+    }
+
     /// Whether a member is still to tell what it knows of this disk: before that its other words are not heard.
     pub(super) fn awaits_greeting(&self, from: NodeId) -> bool {
         self.greetings.called.contains(&from)
@@ -136,12 +157,7 @@ impl Raft {
         let Role::Leader(leader) = &self.role else { return };
         let (term, committed) = (self.core.term(), self.core.committed);
         for (seat, held) in leader.shown() {
-            let (others, roster) = (&mut self.core.greetings.others, self.core.rosters.newest().1);
-            // A disk that was empty when it was connected has never called.
-            if !others.knows(seat) {
-                others.called(seat, Start::default(), |id| roster.disk_of(id).is_some());
-            }
-            others.followed(seat, term, held.min(committed));
+            self.core.memories_with(seat).followed(seat, term, held.min(committed));
         }
     }
 

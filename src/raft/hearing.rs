@@ -89,6 +89,7 @@ impl Raft {
             }
             Body::Heartbeat { commit, round } => {
                 if let Some((follower, core)) = self.heard_leader(from) {
+                    core.remember_leader(seat, commit);
                     follower.on_heartbeat(core, from, commit, round);
                 }
                 Next::Stay

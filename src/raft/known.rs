@@ -28,7 +28,7 @@ pub struct Known {
     pub term: Term,
     /// The latest term in which it voted for the one who knows this.
     pub voted: Term,
-    /// The highest committed index that it acknowledged.
+    /// The highest committed index that it acknowledged, or vouched for as a leader.
     pub held: Index,
 }
 
@@ -145,6 +145,13 @@ impl Memories {
     /// It answered in this term, and holds all up to `held`, which is committed.
     pub(super) fn followed(&mut self, from: Seat, term: Term, held: Index) {
         self.note(from, Known { term, held, ..Known::default() });
+    }
+
+    /// It leads, and holds all up to `held`, which is committed.
+    pub(super) fn led(&mut self, from: Seat, held: Index) {
+        if let Some(met) = self.0.get_mut(&from.id).filter(|met| met.disk == from.disk) {
+            met.known.held = met.known.held.max(held);
+        }
     }
 
     fn note(&mut self, from: Seat, news: Known) {

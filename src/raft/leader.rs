@@ -140,7 +140,7 @@ impl Leader {
         self.tend_members(core);
         // Most commits are told by the next entries: a word of its own is for those that a whole tick has
         // left untold.
-        let before = std::mem::replace(&mut self.ticked, core.committed);
+        let before = std::mem::replace(&mut self.ticked, core.vouches_for(core.committed));
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
         if self.heartbeat_elapsed >= core.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
@@ -203,7 +203,7 @@ impl Leader {
     fn send_heartbeats(&mut self, core: &mut Core, which: impl Fn(&Progress) -> bool) {
         let round = self.reads.round();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| which(peer)) {
-            let commit = peer.commit_for(core.committed);
+            let commit = peer.commit_for(core.vouches_for(core.committed));
             peer.heartbeat_sent(commit);
             core.send(*id, Body::Heartbeat { commit, round });
         }

@@ -57,7 +57,7 @@ pub enum Body {
     AppendReply(AppendOutcome),
     /// I am still the leader.
     Heartbeat {
-        /// At most what this follower is known to hold.
+        /// At most what this follower is known to hold; from a leader of the second protocol also at most what is on its own disk.
         commit: Index,
         /// The newest read round; 0 where none waits. An answer confirms all rounds up to it.
         round: u64,

@@ -323,7 +323,7 @@ async fn commands_say_what_a_silent_voter_keeps_them_from() {
 }
 
 /// The identity stays readable; what the log holds does not.
-fn damage(dir: &std::path::Path) {
+fn damage(dir: &Path) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let mut bytes = fs::read(&path).unwrap();
@@ -418,6 +418,37 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     wait(&cluster, &clerk, "node 3 filled anew", replaced).await;
     writer.check(&clerk).await;
     cluster.wait_equal().await;
+}
+
+/// No leader has ever seen this disk follow.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_copy_of_the_leader_is_known_by_its_followers() {
+    let cluster = three().await;
+    let clerk = cluster.clerk();
+    let before = wait(&cluster, &clerk, "a new cluster", settled(&[1, 2, 3])).await;
+    cluster.wait_all_applied().await;
+    let (leader, copy) = (cluster.leader().await, cluster.dir.path().join("copy"));
+    cluster.signal(leader, "STOP");
+    copy_dir(&cluster.node_dir(leader), &copy);
+    cluster.signal(leader, "CONT");
+    let writer = Writer::start(cluster.clerk());
+    while clerk.get("log").await.unwrap().is_none_or(|log| log.value.len() < 400) {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    let log = cluster.dir.path().join("copy.log");
+    let mut command = cluster.serve_from(leader, &copy, free_address());
+    let mut double = command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
+    let (said, begun) = (|| fs::read_to_string(&log).unwrap(), Instant::now());
+    while !said().contains("it had acknowledged entry") {
+        assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    double.kill().unwrap();
+    double.wait().unwrap();
+    let after = wait(&cluster, &clerk, "the original goes on", settled(&[1, 2, 3])).await;
+    assert_eq!(after.get(leader).unwrap().disk, before.get(leader).unwrap().disk);
+    writer.check(&clerk).await;
 }
 
 /// Both logs have the same indexes and terms, and no roster names disks yet.
