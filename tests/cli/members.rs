@@ -183,6 +183,9 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
     let list = operate(&cluster, &["member", "list"]).code(0);
     assert!(list.text().contains("\n2   learner") && list.text().contains("of 3 voters"), "{list:?}");
     operate(&cluster, &["member", "lead", "2"]).code(1);
+    cluster.terminate(2).await;
+    cluster.spawn(2);
+    wait(&cluster, &clerk, "node 2 votes", settled(&[1, 2, 3, 4])).await;
 
     writer.check(&clerk).await;
     cluster.wait_equal().await;
