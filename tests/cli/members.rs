@@ -233,7 +233,7 @@ async fn a_leader_whose_snapshot_is_damaged_or_gone_fills_a_member_from_a_new_on
     let mut cluster = three().await;
     let clerk = cluster.clerk();
     let rot = |path: &Path| fs::OpenOptions::new().write(true).open(path)?.write_all_at(&[0xff; 8], 200);
-    let harms: [&dyn Fn(&Path) -> std::io::Result<()>; 2] = [&rot, &|path| fs::remove_file(path)];
+    let harms: [fn(&Path) -> std::io::Result<()>; 2] = [rot, |path| fs::remove_file(path)];
     let mut voters = vec![1, 2, 3];
     wait(&cluster, &clerk, "a new cluster", settled(&voters)).await;
     for number in 0..60 {
