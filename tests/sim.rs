@@ -383,3 +383,9 @@ fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
 fn a_log_goes_on_when_room_and_a_spare_come_together() {
     assert_eq!(World::attempt(as_found(9_007_390)).err().map(|failure| failure.what), None);
 }
+
+/// The core has taken the snapshot, and the node stops before its map does.
+#[test]
+fn a_snapshot_may_arrive_in_the_turn_of_a_failed_sync() {
+    assert_eq!(World::attempt(Setup::draw(12_006_927)).err().map(|failure| failure.what), None);
+}

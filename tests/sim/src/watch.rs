@@ -175,7 +175,9 @@ impl Watch {
             return Err(format!("{id} committed {} and now says {}", life.committed, status.committed));
         }
         let (snapshot, applied) = (status.snapshot, life.replica.map().applied_index());
-        if !(snapshot <= applied && applied <= status.committed && status.committed <= status.last.index) {
+        // A node that stops in the turn in which a snapshot arrives never hands it to its map.
+        let has_snapshot = snapshot <= applied || raft.has_ready();
+        if !(has_snapshot && applied <= status.committed && status.committed <= status.last.index) {
             let (committed, last) = (status.committed, status.last);
             return Err(format!(
                 "{id}: snapshot {snapshot}, applied {applied}, committed {committed}, last {last}"
