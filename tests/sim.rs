@@ -389,3 +389,9 @@ fn a_log_goes_on_when_room_and_a_spare_come_together() {
 fn a_snapshot_may_arrive_in_the_turn_of_a_failed_sync() {
     assert_eq!(World::attempt(Setup::draw(12_006_927)).err().map(|failure| failure.what), None);
 }
+
+/// A voter is dead, one has moved and one is on its way out: the last two need each other's votes.
+#[test]
+fn a_member_that_has_moved_calls_a_voter_that_leaves() {
+    assert_eq!(World::attempt(Setup::draw(12_019_826)).err().map(|failure| failure.what), None);
+}

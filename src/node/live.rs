@@ -41,14 +41,14 @@ pub(super) struct LiveHost<F: Fs> {
 }
 
 impl<F: Fs> Host for LiveHost<F> {
-    fn roster(&mut self, roster: &Arc<Roster>) {
+    fn roster(&mut self, roster: &Arc<Roster>, before: &Roster) {
         self.peers.peers.revoke(&roster.revoked);
         self.shared.set_newest(roster);
-        self.peers.peers.set(whom_to_call(&self.told, roster));
+        self.peers.peers.set(whom_to_call(&self.told, roster, before));
     }
 
     fn founded(&mut self, roster: &Arc<Roster>) {
-        self.roster(roster);
+        self.roster(roster, roster);
         self.peers.peers.meet_again();
     }
 
@@ -120,11 +120,10 @@ impl<F: Fs> Host for LiveHost<F> {
 pub(super) fn whom_to_call(
     told: &BTreeMap<NodeId, Address>,
     roster: &Roster,
+    before: &Roster,
 ) -> BTreeMap<u64, Vec<Arc<str>>> {
-    let listed = roster.members.iter().map(|(id, member)| (*id, member.address.as_ref()));
-    let leaving = roster.outgoing.keys().map(|id| (*id, None));
     let mut all: BTreeMap<u64, BTreeSet<&Address>> = BTreeMap::new();
-    for (id, address) in listed.chain(leaving) {
+    for (id, address) in roster.whereabouts(before) {
         all.entry(id.0).or_default().extend(address.into_iter().chain(told.get(&id)));
     }
     if all.is_empty() {
@@ -133,4 +132,24 @@ pub(super) fn whom_to_call(
     let words =
         |addresses: BTreeSet<&Address>| addresses.iter().map(|address| address.as_str().into()).collect();
     all.into_iter().map(|(id, addresses)| (id, words(addresses))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Its vote may be needed, and it cannot call a member that has moved.
+    #[test]
+    fn a_voter_that_leaves_is_called_where_it_was() {
+        let mut before = Roster::first(&[NodeId(1), NodeId(2)].into());
+        for (id, member) in &mut before.members {
+            member.address = Some(format!("node-{}:7001", id.0).parse().unwrap());
+        }
+        let mut joint = before.clone();
+        joint.outgoing = before.voters().map(|seat| (seat.id, seat.disk)).collect();
+        joint.members.remove(&NodeId(2));
+        let called = |roster| whom_to_call(&BTreeMap::new(), roster, &before).remove(&2);
+        assert_eq!(called(&joint), Some(vec!["node-2:7001".into()]));
+        assert_eq!(called(&joint.left()), None);
+    }
 }

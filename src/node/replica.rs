@@ -255,7 +255,7 @@ impl Replica {
             self.restore(snapshot, host)?;
         }
         if let Some(roster) = &ready.roster {
-            host.roster(roster);
+            host.roster(roster, self.raft.roster_before());
             // A leader may have moved since it was elected.
             self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
         }

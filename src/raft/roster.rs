@@ -179,6 +179,16 @@ impl Roster {
         self.names(seat) && (votes(seat.id) || self.outgoing.contains_key(&seat.id))
     }
 
+    /// Everybody who is named, and where. Of voters that leave only the roster `before` this one says that.
+    pub fn whereabouts<'a>(
+        &'a self,
+        before: &'a Self,
+    ) -> impl Iterator<Item = (NodeId, Option<&'a Address>)> {
+        let leaving = self.outgoing.keys().filter(|id| !self.members.contains_key(id));
+        let address = |id| self.members.get(id).or(before.members.get(id))?.address.as_ref();
+        self.members.keys().chain(leaving).map(move |id| (*id, address(id)))
+    }
+
     /// The roster that ends this change of voters: those before have left.
     pub fn left(&self) -> Self {
         Self { outgoing: BTreeMap::new(), ..self.clone() }
