@@ -176,9 +176,10 @@ fn strangers_of_the_same_cluster_are_let_in_up_to_a_bound() {
     let mut strangers: BTreeMap<u64, Running> = (1..=64).map(|id| (id, start(id))).collect();
     let came: BTreeSet<u64> = (1..=64).map(|_| last.connected().0).collect();
     assert_eq!(came.len(), 64);
-    let one_more = start(65);
+    // It dials again and again, and takes itself for connected between each hello and its refusal.
+    let _one_more = start(65);
     last.nothing_for(Duration::from_millis(500));
-    assert!(!one_more.peers.is_connected(99));
+    assert!(!last.peers.is_connected(65));
     // Who goes makes room.
     runtime.block_on(strangers.remove(&7).unwrap().peers.shutdown());
     assert_eq!((last.disconnected(), last.connected().0), (7, 65));
