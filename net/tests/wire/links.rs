@@ -28,6 +28,19 @@ impl Running {
         assert!(other.peers.send(ids[0], Class::Urgent, KIND, &["back".into()]));
         assert_eq!(self.frame().3, "back");
     }
+
+    /// Asks for a peer and for nobody in turns, and sends to it meanwhile. A turn lasts up to 72 pauses.
+    fn calls_and_drops(&self, peer: u64, addr: SocketAddr, pause: Duration) {
+        let until = Instant::now() + Duration::from_secs(2) + pause * 200;
+        for turn in (1_u32..).take_while(|_| Instant::now() < until) {
+            self.peers.set(if turn.is_multiple_of(2) { peers(&[(peer, &at(addr))]) } else { peers(&[]) });
+            for _ in 0..turn % 7 {
+                self.peers.send(peer, Class::Log, KIND, &[turn.to_le_bytes().to_vec().into()]);
+                self.peers.send(peer, Class::Urgent, KIND, &[turn.to_le_bytes().to_vec().into()]);
+                std::thread::sleep(pause * (turn % 13));
+            }
+        }
+    }
 }
 
 #[test]
@@ -210,30 +223,26 @@ fn nothing_of_an_old_connection_comes_after_it() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let two = Plan::new(node(&authority, 2), free_addr(), &[]).start(&runtime);
     let one = Plan::new(node(&authority, 1), free_addr(), &[(2, two.addr)]).start(&runtime);
-    let until = Instant::now() + Duration::from_secs(2);
-    let mut turn = 0_u64;
-    while Instant::now() < until {
-        turn += 1;
-        one.peers.set(if turn.is_multiple_of(2) { peers(&[(2, &at(two.addr))]) } else { peers(&[]) });
-        for _ in 0..turn % 7 {
-            one.peers.send(2, Class::Log, KIND, &[turn.to_le_bytes().to_vec().into()]);
-            one.peers.send(2, Class::Urgent, KIND, &[turn.to_le_bytes().to_vec().into()]);
-            std::thread::sleep(Duration::from_micros(turn % 13 * 200));
-        }
-    }
     let (mut stands, mut connections, mut frames) = (false, 0, 0);
-    while let Ok(event) = two.events.recv_timeout(Duration::from_millis(300)) {
-        match event {
-            Event::Connected { .. } => {
-                assert!(!std::mem::replace(&mut stands, true), "two at a time");
-                connections += 1;
-            }
-            Event::Disconnected { .. } => assert!(std::mem::take(&mut stands), "it was told twice"),
-            Event::Frame { .. } => {
-                assert!(stands, "a frame of a connection that is over");
-                frames += 1;
+    // On a busy machine a handshake outlasts a short turn: the turns grow until connections have stood.
+    for pause in [200, 800, 3_200, 12_800, 51_200].map(Duration::from_micros) {
+        one.calls_and_drops(2, two.addr, pause);
+        while let Ok(event) = two.events.recv_timeout(Duration::from_millis(300)) {
+            match event {
+                Event::Connected { .. } => {
+                    assert!(!std::mem::replace(&mut stands, true), "two at a time");
+                    connections += 1;
+                }
+                Event::Disconnected { .. } => assert!(std::mem::take(&mut stands), "it was told twice"),
+                Event::Frame { .. } => {
+                    assert!(stands, "a frame of a connection that is over");
+                    frames += 1;
+                }
             }
         }
+        if connections > 5 && frames > 5 {
+            return;
+        }
     }
-    assert!(connections > 5 && frames > 5, "{connections} connections, {frames} frames");
+    panic!("{connections} connections, {frames} frames");
 }
