@@ -111,7 +111,7 @@ fn assemble<F: Fs>(
     let (soft_sender, soft) = watch::channel(replica.soft_state());
     let peer_output = PeerOutput { peers: peers.clone() };
     let told = options.members();
-    peers.set(whom_to_call(&told, replica.raft().roster(), replica.raft().roster_before()));
+    peers.set(whom_to_call(&told, replica.raft().roster()));
     if !options.join.is_empty() {
         peers.seek(options.join.iter().map(|address| address.as_str().into()).collect());
     }

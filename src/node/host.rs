@@ -212,8 +212,8 @@ pub trait Host {
     fn start(&mut self, job: Job);
     /// Role, term or leader changed.
     fn changed(&mut self, state: SoftState);
-    /// Another roster counts, committed or not: these are to be connected. `before` has the addresses of voters that leave.
-    fn roster(&mut self, _roster: &Arc<Roster>, _before: &Roster) {}
+    /// Another roster counts, committed or not: these are to be connected.
+    fn roster(&mut self, _roster: &Arc<Roster>) {}
     /// The log has begun by this node's own first entry, and this roster counts. Whoever met the disk while it
     /// was empty does not remember it: say hello again, or the node could be emptied and found a second time.
     fn founded(&mut self, _roster: &Arc<Roster>) {}

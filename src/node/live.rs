@@ -41,14 +41,14 @@ pub(super) struct LiveHost<F: Fs> {
 }
 
 impl<F: Fs> Host for LiveHost<F> {
-    fn roster(&mut self, roster: &Arc<Roster>, before: &Roster) {
+    fn roster(&mut self, roster: &Arc<Roster>) {
         self.peers.peers.revoke(&roster.revoked);
         self.shared.set_newest(roster);
-        self.peers.peers.set(whom_to_call(&self.told, roster, before));
+        self.peers.peers.set(whom_to_call(&self.told, roster));
     }
 
     fn founded(&mut self, roster: &Arc<Roster>) {
-        self.roster(roster, roster);
+        self.roster(roster);
         self.peers.peers.meet_again();
     }
 
@@ -120,11 +120,10 @@ impl<F: Fs> Host for LiveHost<F> {
 pub(super) fn whom_to_call(
     told: &BTreeMap<NodeId, Address>,
     roster: &Roster,
-    before: &Roster,
 ) -> BTreeMap<u64, Vec<Arc<str>>> {
     let mut all: BTreeMap<u64, BTreeSet<&Address>> = BTreeMap::new();
-    for (id, address) in roster.whereabouts(before) {
-        all.entry(id.0).or_default().extend(address.into_iter().chain(told.get(&id)));
+    for (id, member) in roster.named() {
+        all.entry(id.0).or_default().extend(member.address.iter().chain(told.get(id)));
     }
     if all.is_empty() {
         all.extend(told.iter().map(|(id, address)| (id.0, [address].into())));
@@ -146,9 +145,9 @@ mod tests {
             member.address = Some(format!("node-{}:7001", id.0).parse().unwrap());
         }
         let mut joint = before.clone();
-        joint.outgoing = before.voters().map(|seat| (seat.id, seat.disk)).collect();
+        joint.outgoing = before.voting();
         joint.members.remove(&NodeId(2));
-        let called = |roster| whom_to_call(&BTreeMap::new(), roster, &before).remove(&2);
+        let called = |roster| whom_to_call(&BTreeMap::new(), roster).remove(&2);
         assert_eq!(called(&joint), Some(vec!["node-2:7001".into()]));
         assert_eq!(called(&joint.left()), None);
     }

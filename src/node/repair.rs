@@ -74,8 +74,8 @@ pub(super) async fn who_fills<F: Fs>(
 async fn whom_to_ask<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
     let (fs, dir, id) = (fs.clone(), options.config.dir.clone(), NodeId(options.config.id));
     let rosters = tokio::task::spawn_blocking(move || rosters_left(&fs, &dir)).await.unwrap_or_default();
-    let logged = rosters.into_iter().flat_map(|roster| roster.members);
-    let logged = logged.filter_map(|(id, member)| Some((id, member.address?)));
+    let logged = rosters.iter().flat_map(Roster::named);
+    let logged = logged.filter_map(|(id, member)| Some((*id, member.address.clone()?)));
     let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
     once_each(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
 }

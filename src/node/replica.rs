@@ -255,7 +255,7 @@ impl Replica {
             self.restore(snapshot, host)?;
         }
         if let Some(roster) = &ready.roster {
-            host.roster(roster, self.raft.roster_before());
+            host.roster(roster);
             // A leader may have moved since it was elected.
             self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
         }
@@ -375,7 +375,7 @@ impl Replica {
 
     /// Where a member is reached: as the members agree, as this node was told, or else where it is connected.
     fn address_of(&self, id: NodeId, host: &impl Host) -> Option<SocketAddr> {
-        let agreed = self.raft.roster().members.get(&id).and_then(|member| member.address.as_ref());
+        let agreed = self.raft.roster().member(id).and_then(|member| member.address.as_ref());
         let listed = match agreed {
             Some(address) => address.socket(),
             None => self.config.addresses.get(&id).copied(),

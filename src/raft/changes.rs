@@ -142,7 +142,7 @@ impl Leader {
         if next == *roster {
             return None;
         }
-        next.outgoing = roster.voters().map(|seat| (seat.id, seat.disk)).collect();
+        next.outgoing = roster.voting();
         // A fourth voter beside a dead third makes the next failure fatal.
         let is_safer = self.can_spare(core, &next) > self.can_spare(core, roster);
         let all_heard =

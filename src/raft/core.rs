@@ -162,9 +162,7 @@ impl Core {
 
     /// Everybody else whom the newest roster names.
     pub(super) fn others(&self) -> BTreeSet<NodeId> {
-        let roster = self.roster();
-        let named = roster.members.keys().chain(roster.outgoing.keys());
-        named.copied().filter(|id| *id != self.config.id).collect()
+        self.roster().named().map(|(id, _)| *id).filter(|id| *id != self.config.id).collect()
     }
 
     /// Everybody else who votes, from the newest roster on or still.

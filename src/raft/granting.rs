@@ -50,7 +50,7 @@ impl Leader {
             return Err(self.under_way(core));
         }
         if next.level == before.level && !next.voters().eq(before.voters()) {
-            next.outgoing = before.voters().map(|seat| (seat.id, seat.disk)).collect();
+            next.outgoing = before.voting();
         }
         if next.is_joint() {
             self.ask_around(core, &next)?;

@@ -357,11 +357,6 @@ impl Raft {
         self.roster().names(self.core.seat())
     }
 
-    /// The roster before the newest one; the newest, where the log knows of no other.
-    pub fn roster_before(&self) -> &Arc<Roster> {
-        self.roster_at(self.core.rosters.newest().0.prev()).unwrap_or_else(|| self.roster())
-    }
-
     /// The roster at `index`, for a snapshot of it; `None` before the log's beginning.
     pub fn roster_at(&self, index: Index) -> Option<&Arc<Roster>> {
         self.core.rosters.at(index)

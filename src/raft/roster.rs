@@ -54,7 +54,7 @@ pub struct Roster {
     /// Who holds the log.
     pub members: BTreeMap<NodeId, Member>,
     /// The voters before, while the voters are being changed; else empty.
-    pub outgoing: BTreeMap<NodeId, DiskId>,
+    pub outgoing: BTreeMap<NodeId, Member>,
     /// Nodes that were removed by hand: they are not let in again unasked.
     pub closed: BTreeSet<NodeId>,
     /// Keys of certificates that are no longer believed.
@@ -126,7 +126,23 @@ impl Roster {
 
     /// The voters before, while the voters are being changed.
     pub fn outgoing(&self) -> impl Iterator<Item = Seat> {
-        self.outgoing.iter().map(|(id, disk)| Seat { id: *id, disk: *disk })
+        self.outgoing.iter().map(|(id, member)| Seat { id: *id, disk: member.disk })
+    }
+
+    /// The voters from this roster on, as one that changes them has them as outgoing.
+    pub fn voting(&self) -> BTreeMap<NodeId, Member> {
+        let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
+        voters.map(|(id, member)| (*id, member.clone())).collect()
+    }
+
+    /// The outgoing voters that are members no more.
+    pub fn leaving(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
+        self.outgoing.iter().filter(|(id, _)| !self.members.contains_key(id))
+    }
+
+    /// The members, and the voters that leave: their votes are needed until they have.
+    pub fn named(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
+        self.members.iter().chain(self.leaving())
     }
 
     /// Whether the voters are being changed.
@@ -165,7 +181,12 @@ impl Roster {
 impl Roster {
     /// The disk by which this roster names a node.
     pub fn disk_of(&self, id: NodeId) -> Option<DiskId> {
-        self.members.get(&id).map(|member| member.disk).or_else(|| self.outgoing.get(&id).copied())
+        self.member(id).map(|member| member.disk)
+    }
+
+    /// A member, or a voter that leaves.
+    pub fn member(&self, id: NodeId) -> Option<&Member> {
+        self.members.get(&id).or_else(|| self.outgoing.get(&id))
     }
 
     /// Whether this very disk is named, as a voter or not.
@@ -177,16 +198,6 @@ impl Roster {
     pub fn has_vote(&self, seat: Seat) -> bool {
         let votes = |id| self.members.get(&id).is_some_and(|member| member.role == Role::Voter);
         self.names(seat) && (votes(seat.id) || self.outgoing.contains_key(&seat.id))
-    }
-
-    /// Everybody who is named, and where. Of voters that leave only the roster `before` this one says that.
-    pub fn whereabouts<'a>(
-        &'a self,
-        before: &'a Self,
-    ) -> impl Iterator<Item = (NodeId, Option<&'a Address>)> {
-        let leaving = self.outgoing.keys().filter(|id| !self.members.contains_key(id));
-        let address = |id| self.members.get(id).or(before.members.get(id))?.address.as_ref();
-        self.members.keys().chain(leaving).map(move |id| (*id, address(id)))
     }
 
     /// The roster that ends this change of voters: those before have left.
@@ -246,7 +257,7 @@ impl Roster {
         if self.level != before.level {
             return Err("the level changes without the voters");
         }
-        if !self.outgoing().eq(before.voters()) {
+        if self.outgoing != before.voting() {
             return Err("voters change only beside those before them");
         }
         // As a learner it may hold entries that never committed, and later vote for nobody without them.

@@ -89,7 +89,7 @@ impl World {
             _ => self.give_vote(at, disk, &mut next),
         }
         if !next.voters().eq(before.voters()) && self.holds(Rule::JointSteps) && !self.random.one_in(8) {
-            next.outgoing = before.voters().map(|seat| (seat.id, seat.disk)).collect();
+            next.outgoing = before.voting();
         }
         next
     }

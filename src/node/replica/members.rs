@@ -12,10 +12,9 @@ impl Replica {
     pub(super) fn members(&self) -> Members {
         let (status, roster) = (self.raft.status(), self.raft.roster());
         let listed = roster.members.iter().map(|(id, member)| self.member(&status, *id, member));
-        let gone = roster.outgoing.iter().filter(|(id, _)| !roster.members.contains_key(id));
-        let leaving = gone.map(|(id, disk)| {
-            let member = Member { disk: *disk, role: Role::Voter, address: None };
-            MemberStatus { role: MemberRole::Leaving, ..self.member(&status, *id, &member) }
+        let leaving = roster.leaving().map(|(id, member)| MemberStatus {
+            role: MemberRole::Leaving,
+            ..self.member(&status, *id, member)
         });
         let mut members: Vec<MemberStatus> = listed.chain(leaving).collect();
         members.sort_by_key(|member| member.id);

@@ -8,13 +8,14 @@
 //! | … id, role         | 8, 1 (1 voter, 2 learner, 3 joining)                      |
 //! | … instead of, disk | 8 (0: nobody), 16                                         |
 //! | … address          | its length (1), its text                                  |
-//! | outgoing voters    | how many (2); of each: id (8), disk (16)                  |
+//! | outgoing voters    | how many (2); of each its id (8), and if it is no member: |
+//! | … disk, address    | 16; its length (1), its text                              |
 //! | closed ids         | how many (2); 8 each                                      |
 //! | revoked keys       | how many (2); 32 each                                     |
 //!
 //! Nothing follows. Equal rosters have equal bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{DiskId, NodeId};
@@ -62,18 +63,17 @@ impl Roster {
                 Role::Learner => (LEARNER, None),
                 Role::Joining { instead_of } => (JOINING, instead_of),
             };
-            let address = member.address.as_ref().map_or("", Address::as_str);
             bytes.put_u64_le(id.0);
             bytes.put_u8(role);
             bytes.put_u64_le(instead_of.map_or(0, |id| id.0));
-            bytes.put_slice(&member.disk.0);
-            bytes.put_u8(address.len() as u8); // an address has at most 255 bytes
-            bytes.put_slice(address.as_bytes());
+            put_place(&mut bytes, member);
         }
         put_count(&mut bytes, self.outgoing.len());
-        for (id, disk) in &self.outgoing {
+        for (id, voter) in &self.outgoing {
             bytes.put_u64_le(id.0);
-            bytes.put_slice(&disk.0);
+            if !self.members.contains_key(id) {
+                put_place(&mut bytes, voter);
+            }
         }
         put_count(&mut bytes, self.closed.len());
         self.closed.iter().for_each(|id| bytes.put_u64_le(id.0));
@@ -95,18 +95,15 @@ impl Roster {
         if version != VERSION {
             return Err(RosterError::Version(version));
         }
+        let (level, era) = (u16::from_le_bytes(input.array()?), u32::from_le_bytes(input.array()?));
+        let origin = input.array()?;
+        let members = input.rising(SEATS_MAX, |input| Ok((input.id()?, input.member()?)))?;
         let roster = Self {
-            level: u16::from_le_bytes(input.array()?),
-            era: u32::from_le_bytes(input.array()?),
-            origin: input.array()?,
-            members: input
-                .rising(SEATS_MAX, |input| Ok((input.id()?, input.member()?)))?
-                .into_iter()
-                .collect(),
-            outgoing: input
-                .rising(SEATS_MAX, |input| Ok((input.id()?, DiskId(input.array()?))))?
-                .into_iter()
-                .collect(),
+            level,
+            era,
+            origin,
+            outgoing: input.rising(SEATS_MAX, |input| input.outgoing(&members))?,
+            members,
             closed: input.rising(BARRED_MAX, |input| Ok((input.id()?, ())))?.into_keys().collect(),
             revoked: input.rising(BARRED_MAX, |input| Ok((input.array()?, ())))?.into_keys().collect(),
         };
@@ -120,22 +117,22 @@ impl Roster {
     /// What holds of every roster that is written, whatever stood before it.
     fn check(&self) -> Result<(), RosterError> {
         let ids = || self.members.keys().chain(self.outgoing.keys()).chain(&self.closed);
-        let disks = || self.members.values().map(|member| &member.disk).chain(self.outgoing.values());
-        let seats: BTreeSet<_> = self.members.keys().chain(self.outgoing.keys()).collect();
-        let one_disk_each =
-            |(id, disk): (&NodeId, &DiskId)| self.members.get(id).is_none_or(|member| member.disk == *disk);
+        let named = || self.named().map(|(_, member)| member);
+        let is_unchanged = |(id, voter): (&NodeId, &Member)| {
+            voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
+        };
         let rules = [
             (self.level > FIRST_LEVEL, "the first level has its bootstrap entry alone"),
-            (seats.len() <= SEATS_MAX, "more nodes than can be members"),
+            (named().count() <= SEATS_MAX, "more nodes than can be members"),
             (
                 self.closed.len() <= BARRED_MAX && self.revoked.len() <= BARRED_MAX,
                 "more is barred than there is room for",
             ),
             (self.voters().next().is_some(), "nobody votes"),
             (ids().all(|id| *id != NodeId(0)), "a node without an id"),
-            (disks().all(|disk| *disk != ANY_DISK), "a member without a disk"),
-            (self.members.values().all(|member| member.address.is_some()), "a member without an address"),
-            (self.outgoing.iter().all(one_disk_each), "two disks of one node"),
+            (named().all(|member| member.disk != ANY_DISK), "a member without a disk"),
+            (named().all(|member| member.address.is_some()), "a member without an address"),
+            (self.outgoing.iter().all(is_unchanged), "an outgoing voter that is something else besides"),
             (self.closed.iter().all(|id| !self.members.contains_key(id)), "a closed id that is a member"),
         ];
         match rules.into_iter().find(|(holds, _)| !holds) {
@@ -147,6 +144,14 @@ impl Roster {
 
 fn put_count(bytes: &mut BytesMut, count: usize) {
     bytes.put_u16_le(count as u16); // at most BARRED_MAX
+}
+
+/// A member's disk and address.
+fn put_place(bytes: &mut BytesMut, member: &Member) {
+    let address = member.address.as_ref().map_or("", Address::as_str);
+    bytes.put_slice(&member.disk.0);
+    bytes.put_u8(address.len() as u8); // an address has at most 255 bytes
+    bytes.put_slice(address.as_bytes());
 }
 
 /// What is left to read.
@@ -172,6 +177,16 @@ impl Input<'_> {
             (JOINING, instead_of) => Role::Joining { instead_of },
             _ => return Err(Malformed("an unknown role")),
         };
+        self.place(role)
+    }
+
+    fn outgoing(&mut self, members: &BTreeMap<NodeId, Member>) -> Result<(NodeId, Member), RosterError> {
+        let id = self.id()?;
+        Ok((id, members.get(&id).cloned().map_or_else(|| self.place(Role::Voter), Ok)?))
+    }
+
+    /// The disk and the address of a member with this role.
+    fn place(&mut self, role: Role) -> Result<Member, RosterError> {
         let disk = DiskId(self.array()?);
         let [length] = self.array()?;
         let (address, rest) =
@@ -205,6 +220,8 @@ impl Input<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     fn member(disk: u8, role: Role, address: &str) -> Member {
@@ -230,7 +247,8 @@ mod tests {
         let mut roster = Roster { level: 3, era: 1, ..one() };
         roster.members.insert(NodeId(2), member(0xd2, Role::Learner, "b:2"));
         roster.members.insert(NodeId(0x0303), member(0xd3, joining(1), "c:3"));
-        roster.outgoing = [(NodeId(1), DiskId([0xd1; 16])), (NodeId(4), DiskId([0xd4; 16]))].into();
+        roster.outgoing = roster.voting();
+        roster.outgoing.insert(NodeId(4), member(0xd4, Role::Voter, "d:4"));
         roster.closed = [NodeId(4)].into();
         roster.revoked = [[0xee; 32]].into();
         roster
@@ -253,7 +271,7 @@ mod tests {
         let begins: &[&[u8]] = &[&[3, 1, 3, 0, 1, 0, 0, 0], &[7; 32], &[3, 0]];
         let learner: &[&[u8]] = &[&id(2), &[2], &id(0), &[0xd2; 16], &[3], b"b:2"];
         let joining: &[&[u8]] = &[&id(0x0303), &[3], &id(1), &[0xd3; 16], &[3], b"c:3"];
-        let outgoing: &[&[u8]] = &[&[2, 0], &id(1), &[0xd1; 16], &id(4), &[0xd4; 16]];
+        let outgoing: &[&[u8]] = &[&[2, 0], &id(1), &id(4), &[0xd4; 16], &[3], b"d:4"];
         let barred: &[&[u8]] = &[&[1, 0], &id(4), &[1, 0], &[0xee; 32]];
         check(&full(), &[begins, one_voter, learner, joining, outgoing, barred].concat());
     }
@@ -309,13 +327,13 @@ mod tests {
         );
         check(
             |roster| {
-                roster.outgoing.insert(NodeId(1), DiskId([9; 16]));
+                roster.outgoing.insert(NodeId(1), member(9, Role::Voter, "a:1"));
             },
-            "two disks of one node",
+            "an outgoing voter that is something else besides",
         );
         check(
             |roster| {
-                roster.outgoing.insert(NodeId(5), ANY_DISK);
+                roster.outgoing.insert(NodeId(5), member(0, Role::Voter, "e:5"));
             },
             "a member without a disk",
         );
@@ -328,7 +346,9 @@ mod tests {
             "more is barred than there is room for",
         );
         check(
-            |roster| roster.outgoing = (5..5 + 62).map(|id| (NodeId(id), DiskId([9; 16]))).collect(),
+            |roster| {
+                roster.outgoing = (5..5 + 62).map(|id| (NodeId(id), member(9, Role::Voter, "e:5"))).collect()
+            },
             "more nodes than can be members",
         );
         let mut level = one().encode().unwrap().to_vec();
@@ -343,7 +363,7 @@ mod tests {
         let address = format!("{}:65535", "a".repeat(249));
         let mut roster = one();
         roster.members = (1..=64).map(|id| (NodeId(id), member(id as u8, Role::Voter, &address))).collect();
-        roster.outgoing = (1..=64).map(|id| (NodeId(id), DiskId([id as u8; 16]))).collect();
+        roster.outgoing = roster.voting();
         roster.closed = (65..65 + 256).map(NodeId).collect();
         roster.revoked = (0..=255).map(|key| [key; 32]).collect();
         let bytes = roster.encode().unwrap();

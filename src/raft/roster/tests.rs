@@ -18,7 +18,7 @@ fn roster(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Roster {
         era: 0,
         origin: [7; 32],
         members: voters.chain(learners).collect(),
-        outgoing: outgoing.iter().map(|voter| (NodeId(u64::from(*voter)), disk(*voter))).collect(),
+        outgoing: outgoing.iter().map(|voter| member(*voter, Role::Voter)).collect(),
         closed: BTreeSet::new(),
         revoked: BTreeSet::new(),
     }

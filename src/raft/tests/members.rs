@@ -40,7 +40,7 @@ pub(super) fn ask_for(
     let raft = cluster.raft(leader).unwrap();
     let before = raft.roster().clone();
     if before.level == next.level && !next.voters().eq(before.voters()) {
-        next.outgoing = before.voters().map(|seat| (seat.id, seat.disk)).collect();
+        next.outgoing = before.voting();
     }
     raft.change(&next)
 }

@@ -82,8 +82,8 @@ impl World {
     fn known_to(&self, at: usize) -> Vec<usize> {
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return Vec::new() };
-        let (roster, before) = (life.replica.raft().roster(), life.replica.raft().roster_before());
-        let named = roster.whereabouts(before).filter_map(|(_, address)| address?.socket());
+        let roster = life.replica.raft().roster();
+        let named = roster.named().filter_map(|(_, member)| member.address.as_ref()?.socket());
         let told = node.config.peers.values().copied().chain(node.join.iter().copied());
         // Whoever is connected to nobody looks everywhere.
         let is_lost =
