@@ -156,7 +156,8 @@ impl Leader {
         let mut next = roster.clone();
         for (id, member) in &roster.members {
             let Role::Joining { instead_of } = member.role else { continue };
-            if !may(instead_of) || !self.is_abreast(core, *id) {
+            // One that another joiner has just replaced replaces nobody: two could take each other out.
+            if !next.members.contains_key(id) || !may(instead_of) || !self.is_abreast(core, *id) {
                 continue;
             }
             next.members.entry(*id).and_modify(|member| member.role = Role::Voter);

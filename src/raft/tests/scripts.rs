@@ -128,6 +128,7 @@ scripts! {
     swap_in_one_step
     swap_of_all_voters
     swap_of_the_only_voter
+    swap_of_two_joiners
     swap_spares_a_later_disk
     timer_and_refused_votes
     two_leaders_in_one_term
