@@ -63,7 +63,7 @@ impl Leader {
         for id in others {
             let has_vote = voters.contains(&id);
             let known = if has_vote { core.log.last().index } else { core.committed };
-            let peer = self.peers.entry(id).or_insert_with(|| Progress::new(known, window(core)));
+            let peer = self.peers.entry(id).or_insert_with(|| Progress::new(known, window(core), core.now));
             peer.has_vote = has_vote;
         }
     }

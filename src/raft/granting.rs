@@ -15,6 +15,9 @@ use super::roster::{
 };
 use super::wishes::{Joiner, Seeks, Wish, WishError};
 
+/// How long answers wait for a wish to be repeated. A node without a vote repeats its own every ten seconds.
+const ANSWERS_LAST_MS: u64 = 30_000;
+
 impl Leader {
     /// Does the next step towards a wish. `Ok`: it is true, and committed.
     pub(super) fn wish(&mut self, core: &mut Core, wish: &Wish) -> Result<(), WishError> {
@@ -23,6 +26,10 @@ impl Leader {
                 Err(error) if error.is_final() => return Err(self.once_sure(core, error)),
                 wanted => wanted?,
             },
+            // Its vote is needed until it has left.
+            Wish::Remove(id) if core.roster().leaving().any(|(leaves, _)| leaves == id) => {
+                return Err(self.under_way(core));
+            }
             Wish::Remove(id) => self.without(core, *id)?,
             Wish::Allow(id) => differing(core.roster(), |next| _ = next.closed.remove(id)),
             Wish::Lead(to) => return self.let_lead(core, *to),
@@ -149,13 +156,13 @@ impl Leader {
         }
     }
 
-    /// A node that joins repeats whom it replaces, also once that one has left and another disk has its id. So it
-    /// may name somebody anew only where that one is silent.
+    /// A node that joins repeats whom it replaces, also once that one has left and another disk has its id. So one
+    /// that is to replace nobody may name somebody only where that one is silent.
     fn still_seeks(&self, core: &Core, joiner: &Joiner) -> Seeks {
         let lives = |other| other == core.id() || !self.is_silent(core, other);
         match core.roster().members.get(&joiner.seat.id).map(|member| member.role) {
-            Some(Role::Joining { instead_of }) if joiner.seeks.instead_of().is_some_and(lives) => {
-                Seeks::Vote { instead_of }
+            Some(Role::Joining { instead_of: None }) if joiner.seeks.instead_of().is_some_and(lives) => {
+                Seeks::Vote { instead_of: None }
             }
             Some(_) | None => joiner.seeks,
         }
@@ -218,14 +225,16 @@ impl Leader {
 
     /// Whether a member was not heard for so long that another disk may have its seat.
     fn is_silent(&self, core: &Core, id: NodeId) -> bool {
-        let heard = self.peers.get(&id).and_then(Progress::heard_at).unwrap_or(self.began);
-        core.now.saturating_sub(heard) >= core.config.silence()
+        let since = self.peers.get(&id).map_or(self.began, Progress::silent_since);
+        core.now.saturating_sub(since) >= core.config.silence()
     }
 
     /// Whether every majority that `next` needs answers now. Who was heard lately may have died since, and a
     /// change of voters without a majority could be neither ended nor taken back.
     pub(super) fn ask_around(&mut self, core: &mut Core, next: &Roster) -> Result<(), WishError> {
-        let (round, since) = match self.asked {
+        let is_fresh =
+            |since| core.now.saturating_sub(since).saturating_mul(core.config.tick_ms) < ANSWERS_LAST_MS;
+        let (round, since) = match self.asked.filter(|(_, since)| is_fresh(*since)) {
             Some(asked) => asked,
             None => {
                 let asked = (self.next_round(core), core.now);

@@ -306,7 +306,7 @@ impl Leader {
             return;
         }
         let Some(peer) = self.peers.get_mut(&seat.id) else { return };
-        let mut new = Progress::new(end_for(core, peer), window(core));
+        let mut new = Progress::new(end_for(core, peer), window(core), core.now);
         new.has_vote = peer.has_vote;
         new.called(seat.disk, core.now);
         *peer = new;
@@ -328,7 +328,8 @@ impl Leader {
         }
         let Some(peer) = self.peers.get_mut(&seat.id) else { return };
         if peer.disk().is_some_and(|disk| disk != seat.disk) {
-            let has_vote = std::mem::replace(peer, Progress::new(core.committed, window(core))).has_vote;
+            let has_vote =
+                std::mem::replace(peer, Progress::new(core.committed, window(core), core.now)).has_vote;
             peer.has_vote = has_vote;
         }
         peer.heard(seat.disk, core.now);

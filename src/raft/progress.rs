@@ -88,6 +88,8 @@ pub(super) enum Rejection {
 pub(super) struct Progress {
     /// The disk that was heard last, and the tick of that.
     heard: Option<(DiskId, u64)>,
+    /// The tick from which on it could have been heard.
+    began: u64,
     /// It has answered, and not only called.
     answers: bool,
     /// Appends sent in this term.
@@ -125,9 +127,10 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(last: Index, Limits { count_max, bytes_max }: Limits) -> Self {
+    pub(super) fn new(last: Index, Limits { count_max, bytes_max }: Limits, now: u64) -> Self {
         Self {
             heard: None,
+            began: now,
             answers: false,
             appends: 0,
             matched: Index(0),
@@ -173,6 +176,11 @@ impl Progress {
     /// The tick at which the member was heard last; `None`: never in this reign.
     pub(super) fn heard_at(&self) -> Option<u64> {
         self.heard.map(|(_, at)| at)
+    }
+
+    /// The tick at which the member was heard last, or could first have been.
+    pub(super) fn silent_since(&self) -> u64 {
+        self.heard_at().unwrap_or(self.began)
     }
 
     pub(super) fn matched(&self) -> Index {

@@ -125,6 +125,7 @@ scripts! {
     stuck_leader
     successor_has_a_vote
     successor_holds_everything
+    swap_corrected
     swap_in_one_step
     swap_of_all_voters
     swap_of_the_only_voter
@@ -139,12 +140,15 @@ scripts! {
     vote_waits_for_its_sync
     voters_change_only_beside_those_who_answer
     window_in_bytes
+    wish_for_a_seat_just_given
     wish_for_another_leader
+    wish_long_after_another
     wish_of_a_late_founder
     wish_of_a_replaced_disk
     wish_to_join
     wish_to_remove
     wish_to_remove_the_leader
+    wish_to_remove_waits_for_the_leave
     wish_to_remove_who_was_older
     wish_to_replace_a_lost_disk
 }

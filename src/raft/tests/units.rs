@@ -252,7 +252,7 @@ fn disk_marks_the_newest_snapshot_only() {
 }
 
 fn replicating(matched: u64) -> Progress {
-    let mut progress = Progress::new(Index(matched), limits(2, 100));
+    let mut progress = Progress::new(Index(matched), limits(2, 100), 0);
     progress.sent(Index(matched), 0, Index(0));
     assert!(progress.accepted(Index(matched), false, Index(0), Index(0)));
     assert_eq!(progress.sending(), Sending::Replicate);
@@ -287,7 +287,7 @@ fn progress_believes_no_claim_beyond_what_was_sent() {
 
 #[test]
 fn progress_goes_back_by_one_at_least() {
-    let mut progress = Progress::new(Index(9), limits(2, 100));
+    let mut progress = Progress::new(Index(9), limits(2, 100), 0);
     let mut number = progress.sent(Index(9), 0, Index(0));
     // A hint that leads nowhere: the follower claims an end at or above what was probed.
     for prev in (0..=9).rev() {
@@ -644,7 +644,7 @@ fn an_entry_that_no_disk_takes_is_nobodys() {
 
 #[test]
 fn a_snapshot_that_was_handed_over_is_awaited_for_a_while() {
-    let mut peer = Progress::new(Index(9), limits(8, 1_000));
+    let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     assert!(!peer.awaits_snapshot(0, 50));
     peer.snapshot_asked(Index(0));
     assert!(peer.awaits_snapshot(1_000, 50), "the host reports what becomes of it");
@@ -659,7 +659,7 @@ fn a_snapshot_that_was_handed_over_is_awaited_for_a_while() {
 /// Each try reads the whole file, and may fill the follower's disk.
 #[test]
 fn a_snapshot_that_fails_again_and_again_is_tried_less_often() {
-    let mut peer = Progress::new(Index(9), limits(8, 1_000));
+    let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     peer.recent_active = true;
     let fail = |peer: &mut Progress| {
         peer.snapshot_asked(Index(0));
@@ -676,7 +676,7 @@ fn a_snapshot_that_fails_again_and_again_is_tried_less_often() {
 /// Or each snapshot would be too old when it is there, as long as enough is written.
 #[test]
 fn while_an_empty_log_is_filled_what_it_needs_next_is_kept() {
-    let mut peer = Progress::new(Index(9), limits(8, 1_000));
+    let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     peer.snapshot_asked(Index(5));
     (0..2).for_each(|_| peer.looked_at()); // a new follower counts as heard
     for _ in 0..10 {
