@@ -18,8 +18,8 @@ For a cluster whose majority is gone for good. Where a majority can still be sta
 `raftmap member remove` and `raftmap serve` replace the others.
 
 Name every backup and every directory that is left: of the best log each entry is taken from whoever has it whole. The
-sources are not changed. Start the new member first, and then the others with empty directories: they join it. Members of
-the old cluster and of the new one refuse each other.
+sources are not changed. Stop every old member, for it could fill an empty one with the old data. Start the new member, and
+then the others with empty directories and --join in place of --peers: two of them could begin an empty cluster otherwise.
 
 Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is wrong, 5 the sources or the new directory cannot be
 used.
@@ -80,7 +80,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
     let words = || {
         format!(
-            "node {id} begins era {era} at entry {index} with {pairs} pairs; start it, then the others with empty directories"
+            "node {id} begins era {era} at entry {index} with {pairs} pairs; stop all old members, start it, then the others with \
+             empty directories and --join in place of --peers"
         )
     };
     fields.extend(
