@@ -395,3 +395,9 @@ fn a_snapshot_may_arrive_in_the_turn_of_a_failed_sync() {
 fn a_member_that_has_moved_calls_a_voter_that_leaves() {
     assert_eq!(World::attempt(Setup::draw(12_019_826)).err().map(|failure| failure.what), None);
 }
+
+/// Five members read thousands of entries back from the leader's slow disk, one at a time: slow, and not stuck.
+#[test]
+fn members_may_take_long_to_catch_up() {
+    assert_eq!(World::attempt(Setup::draw(15_046_837)).err().map(|failure| failure.what), None);
+}

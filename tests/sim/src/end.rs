@@ -24,6 +24,10 @@ const AFTERMATH: Duration = Duration::from_millis(800);
 pub const PATIENCE: Duration = Duration::from_secs(20);
 /// A member that has applied nothing for so long is not catching up.
 const STALLED: Duration = Duration::from_secs(1);
+/// A member that lacks more entries than this is far behind.
+const FAR: u64 = 100;
+/// How long members that are far behind may be catching up: several may share a slow disk, an entry at a time.
+const CATCHING_UP_MAX: Duration = Duration::from_secs(4_000);
 /// The longest election timeout of clusters whose level rises by itself while a world has patience.
 const HASTY: Duration = Duration::from_millis(250);
 /// How often that is looked at.
@@ -64,6 +68,8 @@ fn is_unfinished(path: &Path) -> bool {
 pub struct Gained {
     applied: u64,
     since: Duration,
+    /// For how long the last one was far behind, and coming nearer.
+    catching_up: Duration,
 }
 
 impl World {
@@ -172,6 +178,7 @@ impl World {
                     false => PATIENCE,
                 };
                 let patience = if self.last_one_gains() { 20 * PATIENCE } else { patience };
+                let patience = patience + self.gained.catching_up.min(CATCHING_UP_MAX);
                 assert!(since < patience, "{since:?} after the last fault: {why}");
                 // A client that has not got through yet goes on, and all of them while somebody broken leads:
                 // a disk that hangs is noticed by the next write.
@@ -193,7 +200,10 @@ impl World {
         let applied = |node: &Node| node.life.as_ref().map_or(0, |life| life.replica.map().applied_index().0);
         let least = self.healthy().map(applied).min().unwrap_or(0);
         if least > self.gained.applied {
-            self.gained = Gained { applied: least, since: self.now };
+            let is_far = self.healthy().any(|node| applied(node) > least + FAR);
+            let took = if is_far { (self.now - self.gained.since).min(STALLED) } else { Duration::ZERO };
+            let catching_up = self.gained.catching_up + took;
+            self.gained = Gained { applied: least, since: self.now, catching_up };
         }
         self.now - self.gained.since < STALLED && self.healthy().any(|node| applied(node) > least)
     }
