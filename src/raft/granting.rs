@@ -232,8 +232,8 @@ impl Leader {
     /// Whether every majority that `next` needs answers now. Who was heard lately may have died since, and a
     /// change of voters without a majority could be neither ended nor taken back.
     pub(super) fn ask_around(&mut self, core: &mut Core, next: &Roster) -> Result<(), WishError> {
-        let is_fresh =
-            |since| core.now.saturating_sub(since).saturating_mul(core.config.tick_ms) < ANSWERS_LAST_MS;
+        let overdue = |since| core.now.saturating_sub(since).saturating_sub(core.config.patience().into());
+        let is_fresh = |since| overdue(since).saturating_mul(core.config.tick_ms) < ANSWERS_LAST_MS;
         let (round, since) = match self.asked.filter(|(_, since)| is_fresh(*since)) {
             Some(asked) => asked,
             None => {

@@ -248,6 +248,7 @@ fn start_cluster(cluster: &mut Cluster, words: &Words<'_>) {
                 "log_bytes" => config.log_bytes_max = Some(value as u64),
                 "tail" => config.tail_bytes = value,
                 "speaks" => config.speaks = value as u16,
+                "tick_ms" => config.tick_ms = value as u64,
                 unknown => panic!("knob: {unknown}"),
             }
         }

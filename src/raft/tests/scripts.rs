@@ -144,6 +144,7 @@ scripts! {
     wish_for_another_leader
     wish_long_after_another
     wish_of_a_late_founder
+    wish_of_a_patient_leader
     wish_of_a_replaced_disk
     wish_to_join
     wish_to_remove
