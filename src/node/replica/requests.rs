@@ -20,6 +20,12 @@ impl Replica {
     ) {
         let id = request.id;
         let write = match request.body {
+            // It would answer that there is nothing, and it does not know its cluster's limits.
+            Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. }
+                if !self.raft.has_begun() =>
+            {
+                return host.reply(client, Response { id, body: Err(self.not_leader()) });
+            }
             Ask::Open => kv::Request::Open { owner },
             Ask::Close { session } => kv::Request::Close { owner, session },
             Ask::Write(write) => {
@@ -46,10 +52,6 @@ impl Replica {
             Ask::Read(query) => return self.queue_read(ReadWaiter { client, id, query }, host),
             Ask::ReadAt { at_least, query } => {
                 return self.read_at(at_least, ReadWaiter { client, id, query }, host);
-            }
-            // It would answer that there is nothing.
-            Ask::Stale(_) | Ask::Image { .. } if !self.raft.has_begun() => {
-                return host.reply(client, Response { id, body: Err(self.not_leader()) });
             }
             Ask::Stale(_) if self.waiting.is_full_of_reads() => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });

@@ -104,6 +104,20 @@ fn founders_that_have_met_begin_and_name_their_disks() {
     }
 }
 
+/// Its cluster may allow more than the defaults that it has until then.
+#[test]
+fn an_empty_node_calls_no_write_too_large() {
+    let mut world = World::still(vec![empty(1, 1)]);
+    let (session, key, value) = (SessionId(1), Bytes::from(vec![b'k'; 5_000]), Bytes::new());
+    let transaction = Transaction::new().put(key.clone(), "");
+    for ask in [
+        Ask::Write(Write { session, sequence: 1, acked_below: 1, command: Command::Put { key, value } }),
+        Ask::Transact(Transact { session, sequence: 1, acked_below: 1, transaction }),
+    ] {
+        assert_eq!(world.call(0, ask), Err(Refusal::NotLeader { leader: None }));
+    }
+}
+
 #[test]
 fn members_that_all_know_of_transactions_carry_them_out() {
     let mut world = founded();
