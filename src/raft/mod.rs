@@ -448,6 +448,11 @@ impl Raft {
         self.core.no_space
     }
 
+    /// Whether there is room for more entries, on the disk and in the log's bound.
+    pub fn has_room(&self) -> bool {
+        self.core.has_room()
+    }
+
     /// A snapshot of this node's own map is durable under its name. The next [`Ready`] marks it; the log
     /// below it goes when that batch is durable. One that a newer snapshot has overtaken is ignored.
     ///

@@ -30,12 +30,14 @@ impl Replica {
     pub(super) fn read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl Host) {
         let (applied, asker) = (self.map.applied().index, Asker { client: read.client, id: read.id });
         let is_led = self.soft.leader.is_some() && !self.raft.waits_in_vain();
-        let may_catch_up = self.soft.role == RoleKind::Follower;
+        let is_follower = self.soft.role == RoleKind::Follower;
         match read.query {
-            // Silence from a member that is cut off would pass for "nothing has changed".
-            Query::Follow(_) if !is_led => self.queue_read(read, host),
+            // Silence from a member that is cut off, or takes no entries, would pass for "nothing has changed".
+            Query::Follow(_) if !is_led || is_follower && !self.raft.has_room() => {
+                self.queue_read(read, host)
+            }
             Query::Follow(follow)
-                if may_catch_up
+                if is_follower
                     && applied.0 < follow.after
                     && follow.through == Through::All
                     && follow.wait_ms > 0 =>

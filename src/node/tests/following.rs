@@ -49,6 +49,18 @@ fn nobody_waits_at_a_member_that_is_cut_off() {
     assert!(matches!(world.call(follower, follow("k", 1)), Err(Refusal::NotLeader { .. })));
 }
 
+#[test]
+fn nobody_waits_at_a_follower_whose_disk_is_full() {
+    let mut world = World::three();
+    let (leader, follower) = (world.leader(), (world.leader() + 1) % 3);
+    let after = world.open(leader).0;
+    world.run(10);
+    world.step(follower, Input::NoSpace(true));
+    let id = world.ask(follower, follow("k", after));
+    world.settle();
+    assert!(matches!(world.answer(follower, id), Some(Err(Refusal::NotLeader { leader: Some(_) }))));
+}
+
 /// etcd#16839, openobserve#13676: what waits is bounded, and goes by itself.
 #[test]
 fn questions_that_wait_are_bounded_in_bytes() {
