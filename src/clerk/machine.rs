@@ -240,6 +240,7 @@ impl Machine {
     /// The caller has dropped the call. A write's number is given up: executed once or never.
     pub fn forget(&mut self, now: Duration, call: CallId) {
         self.pass_to(now);
+        self.stop_waiting(call);
         self.remove(call);
         self.pump();
     }
@@ -293,9 +294,7 @@ impl Machine {
     fn timer(&mut self, id: CallId) {
         let Some(call) = self.calls.get(id) else { return };
         if call.deadline() <= self.now {
-            if let State::Sent { server, .. } = *call.state() {
-                self.servers.gave_up(self.now, server);
-            }
+            self.stop_waiting(id);
             return self.give_up(id);
         }
         match *call.state() {
@@ -303,6 +302,13 @@ impl Machine {
             State::Sent { server, at, .. } => self.check_attempt(id, server, at),
             // Their timer is their deadline.
             State::Ready | State::Blocked | State::Parked => {}
+        }
+    }
+
+    /// The call ends without an answer: that may speak against the server that owes one.
+    fn stop_waiting(&mut self, id: CallId) {
+        if let Some(&State::Sent { server, .. }) = self.calls.get(id).map(Call::state) {
+            self.servers.gave_up(self.now, server);
         }
     }
 

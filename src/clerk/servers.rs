@@ -10,7 +10,8 @@ use crate::wire::members::Address;
 const STAGGER: Duration = Duration::from_millis(100);
 /// How long a server with a request may say nothing at all before another one is asked.
 pub(super) const SILENCE: Duration = Duration::from_millis(300);
-/// How long a request may stay without an answer at a server that answers others.
+/// How long a request may stay without an answer at a server that answers others, and how long a server may be too
+/// busy for all of them.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
 /// How long redirects to a server are ignored after it was silent or could not be reached, unless it answers
 /// meanwhile.
@@ -93,6 +94,8 @@ struct Server {
     heard: Duration,
     /// When the oldest request was sent that it has said nothing since.
     asked: Option<Duration>,
+    /// Since when it has been too busy for everything that it was asked.
+    busy_since: Option<Duration>,
     /// It was silent; until then it is not believed to lead.
     suspect_until: Duration,
     /// How long the next handshake may take.
@@ -115,6 +118,7 @@ impl Server {
             link,
             heard: never,
             asked: None,
+            busy_since: None,
             suspect_until: never,
             handshake: HANDSHAKE.0,
             unreached: None,
@@ -238,7 +242,21 @@ impl Servers {
         if let Some(found) = self.list.get_mut(server.0) {
             found.heard = now;
             found.asked = None;
+            found.busy_since = None;
             found.suspect_until = Duration::ZERO;
+        }
+    }
+
+    /// It answered that it is too busy. So does a node whose loop hangs, for ever and whoever leads: after a while
+    /// the next server is asked. No suspicion is raised, so the way back to a busy leader is one redirect.
+    pub fn heard_busy(&mut self, now: Duration, server: ServerId) {
+        let since = self.list.get(server.0).and_then(|found| found.busy_since).unwrap_or(now);
+        self.heard(now, server);
+        if since + ATTEMPT <= now {
+            sometimes!("a clerk left a server that stayed busy");
+            self.leave(now, server);
+        } else if let Some(found) = self.list.get_mut(server.0) {
+            found.busy_since = Some(since);
         }
     }
 

@@ -3,6 +3,7 @@
 
 mod members;
 mod reads;
+mod servers;
 mod sessions;
 
 use std::net::SocketAddr;

@@ -14,7 +14,10 @@ impl Machine {
     /// A server answered.
     pub fn response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.pass_to(now);
-        self.servers.heard(self.now, server);
+        match response.body {
+            Err(Refusal::Busy) => self.servers.heard_busy(self.now, server),
+            Ok(_) | Err(_) => self.servers.heard(self.now, server),
+        }
         if response.id == UNREADABLE {
             self.stop_lesson();
             self.not_understood(server);
@@ -32,6 +35,11 @@ impl Machine {
                 Ok(answer) => self.answered(server, id, answer),
                 Err(refusal) => self.refused(server, id, response.id, refusal),
             }
+        } else if let Err(refusal @ Refusal::NotLeader { .. }) = response.body
+            && server == self.servers.current()
+        {
+            // Too late for its call. The next ones may be as short, and would all end at this server.
+            self.redirect(server, &refusal);
         }
         self.pump();
     }

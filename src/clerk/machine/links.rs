@@ -9,12 +9,10 @@ use crate::wire::client::Refusal;
 impl Machine {
     /// The leader, as far as it is known. A read that any member may answer is asked nearby first, once.
     pub(super) fn server_for(&self, id: CallId) -> ServerId {
-        let first = self.calls.get(id).filter(|call| call.attempts.is_empty());
+        let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.setback.is_none());
         let near = first.and_then(|call| match call.what {
             What::Stale { .. } => self.servers.local(self.now),
-            What::ReadAt { first: First::Nearest, .. } if call.setback.is_none() => {
-                self.servers.nearest(self.now)
-            }
+            What::ReadAt { first: First::Nearest, .. } => self.servers.nearest(self.now),
             What::ReadAt { .. }
             | What::Read { .. }
             | What::Write { .. }

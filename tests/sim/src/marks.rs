@@ -89,6 +89,7 @@ pub const USUAL: &[&str] = &[
 /// Those worlds may do without them, a long run may not. Sorted.
 pub const RARE: &[&str] = &[
     "a candidate found that another leads",
+    "a clerk left a server that stayed busy",
     "a clerk left a server that was silent to all its calls",
     "a clerk left a silent server",
     "a clerk opened a session twice, for the answer was late",
