@@ -1,0 +1,212 @@
+//! Calls that write one key, and what comes of them.
+
+use super::{Clerk, copy, too_large, unexpected};
+use crate::error::{Error, Result};
+use crate::kv::{Command, Limits, Prefixed, Reply, Transacted};
+use crate::wire::client::Answer;
+
+impl Clerk {
+    /// Stores `value` under `key` and returns its version once a majority of the cluster has it on disk.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let first = map.put("color", "red").await?;
+    /// let second = map.put("color", "green").await?;
+    /// assert!(first < second); // versions rise
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Unknown`] when the deadline passed first: the write may still happen. Its
+    /// [`Pending`](super::Pending) asks again under the same number and so counts once; a second `put` would be a
+    /// new request. [`Error::SessionExpired`]: see there. Any other error: not done.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
+        self.write(Command::Put { key: copy(key), value: copy(value) }).await?.put()
+    }
+
+    /// Appends `value` to what `key` holds, creating it where it is absent; returns the new version.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.append("journal", "one line\n").await?;
+    /// map.append("journal", "and another\n").await?;
+    /// assert_eq!(map.get("journal").await?.ok_or("absent")?.value, "one line\nand another\n");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`put`](Self::put); [`Error::TooLarge`] also where the result would be over the limit of a value.
+    pub async fn append(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
+        self.write(Command::Append { key: copy(key), value: copy(value) }).await?.append()
+    }
+
+    /// Removes `key`; returns whether it was there.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.put("color", "green").await?;
+    /// assert!(map.delete("color").await?);
+    /// assert!(!map.delete("color").await?); // there was nothing left to remove
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool> {
+        self.write(Command::Delete { key: copy(key) }).await?.delete()
+    }
+
+    /// Stores `value` if `key` is at `version`; 0 means absent. Versions are log indices: they rise, with
+    /// gaps. They belong to one log. Where a cluster was begun anew or put back from a copy, a version that
+    /// was read before may be another value's: restart whatever holds versions.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// use raftmap::Compared;
+    ///
+    /// let version = map.put("count", "1").await?;
+    /// assert!(matches!(map.compare_and_put("count", version, "2").await?, Compared::Swapped { .. }));
+    /// // Whoever read the first version comes too late.
+    /// assert!(matches!(map.compare_and_put("count", version, "2").await?, Compared::Mismatch { .. }));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`put`](Self::put). A version that does not match is no error but [`Compared::Mismatch`].
+    pub async fn compare_and_put(
+        &self,
+        key: impl AsRef<[u8]>,
+        version: u64,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Compared> {
+        self.write(Command::CompareAndPut { key: copy(key), version, value: copy(value) }).await?.compared()
+    }
+
+    /// A write in its general form.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// use raftmap::Command;
+    ///
+    /// let written = map.write(Command::Put { key: "color".into(), value: "green".into() }).await?;
+    /// assert_eq!(written.version(), Some(written.index));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub async fn write(&self, mut command: Command) -> Result<Written> {
+        // An empty key is refused also where the prefix would hide that.
+        if !command.key().is_empty() {
+            command.put_behind(&self.prefix);
+        }
+        // What fits into no frame would be tried until the deadline.
+        command.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
+        let id = self.begin(|machine, now, deadline| machine.write(now, deadline, command));
+        self.finish_write(id).await.and_then(written)
+    }
+}
+
+/// What came of [`Clerk::compare_and_put`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compared {
+    /// The version matched; the value is stored.
+    Swapped {
+        /// The key's new version.
+        version: u64,
+    },
+    /// The version did not match; nothing changed.
+    Mismatch {
+        /// The key's version; 0 where it is absent.
+        current: u64,
+    },
+}
+
+/// A write that was executed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
+    /// Its place in the log.
+    pub index: u64,
+    /// What came of it.
+    pub reply: Reply,
+}
+
+impl Written {
+    /// The version that the key has by this write: of a put, an append, and a compare-and-put that matched.
+    /// `None` where nothing was stored: a version that did not match, a removal.
+    pub fn version(&self) -> Option<u64> {
+        match self.reply {
+            Reply::Put { version } | Reply::Append { version, .. } | Reply::Swapped { version } => {
+                Some(version)
+            }
+            Reply::Delete { .. } | Reply::Mismatch { .. } | Reply::OutsideLimits(_) => None,
+        }
+    }
+
+    /// The new version, of a put.
+    ///
+    /// # Errors
+    /// [`Error::Protocol`]: it was another kind of write. So with the next three.
+    pub fn put(self) -> Result<u64> {
+        match self.reply {
+            Reply::Put { version } => Ok(version),
+            other => Err(another(&other)),
+        }
+    }
+
+    /// The new version, of an append.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub fn append(self) -> Result<u64> {
+        match self.reply {
+            Reply::Append { version, .. } => Ok(version),
+            other => Err(another(&other)),
+        }
+    }
+
+    /// Whether the key was there, of a delete.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub fn delete(self) -> Result<bool> {
+        match self.reply {
+            Reply::Delete { existed } => Ok(existed),
+            other => Err(another(&other)),
+        }
+    }
+
+    /// Whether the version matched, of a compare-and-put.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub fn compared(self) -> Result<Compared> {
+        match self.reply {
+            Reply::Swapped { version } => Ok(Compared::Swapped { version }),
+            Reply::Mismatch { current } => Ok(Compared::Mismatch { current }),
+            other => Err(another(&other)),
+        }
+    }
+}
+
+pub(super) fn written(answer: Answer) -> Result<Written> {
+    let (index, reply) = match answer {
+        Answer::Written { reply: Reply::OutsideLimits(limit), .. } => return Err(too_large(&limit)),
+        Answer::Written { index, reply } => (index, reply),
+        Answer::Transacted { index, result } => match result.map_err(Error::Undone)? {
+            Transacted::Done { version, .. } => (index, Reply::Put { version }),
+            Transacted::Unmet { current, .. } => (index, Reply::Mismatch { current }),
+        },
+        other => return Err(unexpected(&other)),
+    };
+    Ok(Written { index: index.0, reply })
+}
+
+fn another(reply: &Reply) -> Error {
+    Error::Protocol(format!("the server answered another question: {reply:?}"))
+}
