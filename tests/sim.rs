@@ -401,10 +401,3 @@ fn a_member_that_has_moved_calls_a_voter_that_leaves() {
 fn members_may_take_long_to_catch_up() {
     assert_eq!(World::attempt(Setup::draw(15_046_837)).err().map(|failure| failure.what), None);
 }
-
-/// A follower's loop stands still with a full inbox, for good.
-#[test]
-fn a_clerk_gets_past_a_member_that_is_busy_for_ever() {
-    let report = World::run(Setup::draw(15_049_322));
-    assert!(report.marks.contains_key("a clerk left a server that stayed busy"));
-}

@@ -108,6 +108,21 @@ fn majorities_that_stand_still_by_turns() {
     }
 }
 
+/// Its network still answers: once its inbox is full, everybody hears that it is busy.
+#[test]
+fn clients_leave_a_leader_whose_loop_hangs() {
+    for seed in SEEDS {
+        let mut setup = Setup { safety: LONG, ..three(seed) };
+        (setup.inbox.clients, setup.load.keeps_up) = (1, false);
+        let mut world = World::new(setup);
+        run(&mut world, Duration::from_secs(2));
+        let (leader, hung) = (world.leader().expect("a leader"), world.now);
+        world.nodes[leader].life.as_mut().expect("it runs").paused = Some(Vec::new());
+        run_for(&mut world, Duration::from_secs(4));
+        assert!(world.last_done.iter().all(|done| *done > hung), "seed {seed}: {:?}", world.last_done);
+    }
+}
+
 /// Case P16. Whoever is restarted comes back before the next one goes.
 #[test]
 fn one_after_the_other_is_restarted_and_no_call_fails() {
