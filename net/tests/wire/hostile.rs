@@ -1,5 +1,8 @@
 //! What a bare QUIC client may do to a transport that no client of ours would.
 
+mod packets;
+mod snapshots;
+
 use std::net::UdpSocket;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,9 +16,6 @@ use tokio::runtime::Runtime;
 
 use crate::bare::{self, CLIENT, HELLO, PEER, REPLY, REQUEST, frame, says, shown};
 use crate::support::*;
-
-const SNAPSHOT_OFFER: u8 = 4;
-const SNAPSHOT_ACCEPT: u8 = 5;
 
 /// An authority on disk, so that a bare client can show its certificates.
 pub(crate) struct World {
@@ -176,50 +176,6 @@ fn a_frame_without_sense_costs_a_peer_the_connection() {
     assert_eq!(world.server.connected(), (1, "hi".into()));
     assert_eq!(world.server.disconnected(), 1);
     eventually("it is counted", || world.server.peers.stats().malformed == 1);
-}
-
-/// Remembers only whether it was told that the body is whole.
-struct Finished(Arc<AtomicBool>);
-
-impl SnapshotWriter for Finished {
-    fn chunk(&mut self, _: Bytes) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn finish(self: Box<Self>) -> Result<(), String> {
-        self.0.store(true, Ordering::SeqCst);
-        Ok(())
-    }
-}
-
-#[test]
-fn a_snapshot_of_another_length_than_announced_is_not_kept() {
-    for (sent, expected) in [(99, "1 bytes fewer"), (101, "more bytes"), (100, "")] {
-        let finished = Arc::new(AtomicBool::new(false));
-        let writer = finished.clone();
-        let world = World::new(|plan| {
-            plan.snapshot = Box::new(move |offer| {
-                assert_eq!((offer.length, &offer.announcement[..]), (100, &b"index 7"[..]));
-                Ok(SnapshotAccept { offset: 0, writer: Box::new(Finished(writer.clone())) })
-            });
-        });
-        let connection = world.knock(Some("n1"), PEER).unwrap();
-        world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
-        world.server.connected();
-        let answer = world.runtime.block_on(async {
-            let (mut send, mut recv) = connection.open_bi().await.unwrap();
-            let offer = [&100_u64.to_le_bytes()[..], b"index 7"].concat();
-            send.write_all(&frame(SNAPSHOT_OFFER, &offer)).await.unwrap();
-            let mut accepted = [0; 24];
-            recv.read_exact(&mut accepted).await.unwrap();
-            assert_eq!(accepted[..], frame(SNAPSHOT_ACCEPT, &0_u64.to_le_bytes()));
-            send.write_all(&vec![0; sent]).await.unwrap();
-            send.finish().unwrap();
-            recv.read_to_end(1000).await.unwrap()
-        });
-        assert!(String::from_utf8_lossy(&answer).contains(expected), "{sent}: {answer:?}");
-        assert_eq!(finished.load(Ordering::SeqCst), sent == 100, "{sent} of 100 bytes");
-    }
 }
 
 #[test]
@@ -423,74 +379,6 @@ fn a_dribbled_request_costs_the_connection() {
     assert!(says(&end, "9000 bytes came too slowly"), "{end}");
 }
 
-/// A sender may give up, so an offer that is cut or stalls costs no connection; but it is counted, however
-/// often.
-#[test]
-fn an_offer_that_breaks_off_is_counted() {
-    let world = World::new(|plan| plan.limits.snapshot_stall = Duration::from_millis(300));
-    let connection = world.knock(Some("n1"), PEER).unwrap();
-    world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
-    world.server.connected();
-    let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
-    let refused = || world.server.peers.stats().snapshots_refused;
-    world.say_all(&connection, &offer[..20]);
-    eventually("one that is cut", || refused() == 1);
-    world.say(&connection, &offer[..20]);
-    eventually("one that stalls", || refused() == 2);
-    world.say_all(&connection, b"");
-    eventually("one that never began", || refused() == 3);
-    assert!(connection.close_reason().is_none(), "{:?}", connection.close_reason());
-    assert_eq!(world.server.peers.stats().malformed, 0);
-}
-
-/// What a member says where a snapshot's offer belongs.
-#[test]
-fn a_malformed_offer_costs_a_peer_the_connection() {
-    let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
-    let mut flipped = offer.clone();
-    flipped[20] ^= 1;
-    let mut huge = offer.clone();
-    huge[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
-    let cases = [
-        ("checksum", flipped),
-        ("4294967295 bytes", huge),
-        ("offer without a length", frame(SNAPSHOT_OFFER, b"short")),
-        ("kind", frame(KIND, b"vote")),
-    ];
-    for (words, bytes) in cases {
-        let world = World::new(|_| {});
-        let connection = world.knock(Some("n1"), PEER).unwrap();
-        world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
-        world.server.connected();
-        world.say_all(&connection, &bytes);
-        let end = world.end(&connection);
-        assert!(says(&end, words), "{words}: {end}");
-        eventually("it is counted", || world.server.peers.stats().malformed == 1);
-    }
-}
-
-#[test]
-fn noise_on_the_port_changes_nothing() {
-    let world = World::new(|_| {});
-    let socket = std::net::UdpSocket::bind(any_port()).unwrap();
-    // Bytes without a pattern, some shaped like first packets of QUIC, of every length.
-    let mut state = 7_u64;
-    for length in 0..1300_usize {
-        let mut packet: Vec<u8> = (0..length)
-            .map(|_| {
-                state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                (state >> 56) as u8
-            })
-            .collect();
-        if let Some(first) = packet.get_mut(..5) {
-            first.copy_from_slice(&[0xc0 | (length as u8 & 0x3f), 0, 0, 0, 1]);
-        }
-        socket.send_to(&packet, world.server.addr).unwrap();
-    }
-    assert!(world.knock(Some("eve"), CLIENT).is_ok());
-    assert!(world.server.dead.try_recv().is_err());
-}
-
 #[test]
 fn a_certificate_counts_whatever_a_clock_says() {
     let world = World::new(|_| {});
@@ -511,103 +399,4 @@ fn a_certificate_counts_whatever_a_clock_says() {
         let sound = knock(from, to);
         assert!(sound.is_ok(), "{from} to {to}: {sound:?}");
     }
-}
-
-/// With a ticket of an earlier connection a client could send requests before the handshake, and whoever
-/// records its first packets could send them again.
-#[test]
-fn nothing_is_said_before_the_handshake_is_over() {
-    let world = World::new(|_| {});
-    let config = bare::quic(world.tls(Some("eve"), CLIENT));
-    let endpoint = world.runtime.block_on(async { Endpoint::client(any_port()).unwrap() });
-    for _ in 0..2 {
-        let early = world.runtime.block_on(async {
-            let connecting =
-                endpoint.connect_with(config.clone(), world.server.addr, identity::SERVER_NAME).unwrap();
-            match connecting.into_0rtt() {
-                Ok(_) => true,
-                Err(connecting) => {
-                    let connection = connecting.await.unwrap();
-                    // Long enough for a ticket to arrive, if one were sent.
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                    connection.close(0_u32.into(), b"");
-                    false
-                }
-            }
-        });
-        assert!(!early, "the server handed out a ticket and takes early data");
-    }
-}
-
-/// A connection stays where it was made: whoever shows up from another address with its packets is not
-/// answered there.
-#[test]
-fn a_connection_does_not_move() {
-    let world = World::new(|plan| plan.limits.idle = 2 * plan.limits.keep_alive);
-    let config = bare::quic(world.tls(Some("eve"), CLIENT));
-    let closed = world.runtime.block_on(async {
-        let endpoint = Endpoint::client(any_port()).unwrap();
-        let connection = endpoint.connect_with(config, world.server.addr, identity::SERVER_NAME).unwrap();
-        let connection = connection.await.unwrap();
-        let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&frame(HELLO, b"hi")).await.unwrap();
-        let mut answer = [0; 16];
-        recv.read_exact(&mut answer).await.unwrap();
-        endpoint.rebind(UdpSocket::bind(any_port()).unwrap()).unwrap();
-        send.write_all(&frame(REQUEST, b"from elsewhere")).await.unwrap();
-        tokio::time::timeout(PATIENCE, connection.closed()).await
-    });
-    let end = closed.expect("the server hears nothing more of it").to_string();
-    assert!(end == "timed out" || end == "reset by peer", "{end}");
-}
-
-/// A middleman in front of the server, who sends every packet of the client twice: once more at the end, all
-/// together, from an address of his own too.
-#[test]
-fn packets_that_are_played_again_do_nothing() {
-    let world = World::new(|_| {});
-    let server = world.server.addr;
-    let (front, back) = (UdpSocket::bind(any_port()).unwrap(), UdpSocket::bind(any_port()).unwrap());
-    let middle = front.local_addr().unwrap();
-    let stop = Arc::new(AtomicBool::new(false));
-    for socket in [&front, &back] {
-        socket.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-    }
-    let middleman = std::thread::spawn({
-        let stop = stop.clone();
-        move || {
-            let (mut kept, mut client, mut buffer) = (Vec::new(), None, vec![0; 65_536]);
-            while !stop.load(Ordering::SeqCst) {
-                if let Ok((length, from)) = front.recv_from(&mut buffer) {
-                    client = Some(from);
-                    kept.push(buffer[..length].to_vec());
-                    back.send_to(&buffer[..length], server).unwrap();
-                    back.send_to(&buffer[..length], server).unwrap();
-                }
-                if let (Ok(length), Some(client)) = (back.recv(&mut buffer), client) {
-                    let _ = front.send_to(&buffer[..length], client);
-                }
-            }
-            let elsewhere = UdpSocket::bind(any_port()).unwrap();
-            for packet in &kept {
-                back.send_to(packet, server).unwrap();
-                elsewhere.send_to(packet, server).unwrap();
-            }
-            kept.len()
-        }
-    });
-    let eve = Identity::load(&world.dir.path().join("eve")).unwrap();
-    let (connection, heard) = connect(&world.runtime, eve, middle).unwrap();
-    for number in 0..50 {
-        let words = Bytes::from(format!("request {number}"));
-        connection.send(std::slice::from_ref(&words)).unwrap();
-        assert_eq!(heard.recv_timeout(PATIENCE).unwrap(), Heard::Reply(words), "once, in order");
-    }
-    stop.store(true, Ordering::SeqCst);
-    let packets = middleman.join().unwrap();
-    assert!(packets >= 50, "only {packets} packets went through the middle");
-    assert!(heard.recv_timeout(Duration::from_millis(300)).is_err(), "a packet counted twice");
-    assert_eq!(world.server.peers.stats().client_connections, 1);
-    assert!(world.knock(Some("eve"), CLIENT).is_ok());
-    assert!(world.server.dead.try_recv().is_err());
 }

@@ -77,3 +77,264 @@ fn calls_that_are_dropped_early_leave_a_silent_server_too() {
     machine.read(ms(410), ms(5_000), Query::Len, Reads::Newest);
     sent(&mut machine, B);
 }
+
+#[test]
+fn a_redirect_is_followed_under_the_same_number() {
+    let mut machine = connected();
+    let call = machine.write(ms(10), ms(1_000), put("x"));
+    let first = sent(&mut machine, A);
+    let leader = Some((NodeId(2), address(2)));
+    respond(&mut machine, 11, A, first.id, Err(Refusal::NotLeader { leader }));
+    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+    machine.link_up(ms(12), B);
+    let second = sent(&mut machine, B);
+    assert_eq!(number(&second), number(&first));
+    assert_ne!(second.id, first.id);
+    done(&mut machine, 13, B, second.id);
+    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    // The leader is remembered.
+    machine.write(ms(14), ms(1_000), put("y"));
+    sent(&mut machine, B);
+}
+
+#[test]
+fn a_lost_connection_asks_the_next_server_under_the_same_number() {
+    let mut machine = connected();
+    let call = machine.write(ms(10), ms(1_000), put("x"));
+    let first = sent(&mut machine, A);
+    machine.link_down(ms(20), A);
+    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+    machine.link_up(ms(21), B);
+    let again = sent(&mut machine, B);
+    assert_eq!(number(&again), number(&first));
+    done(&mut machine, 22, B, again.id);
+    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+}
+
+#[test]
+fn silence_leaves_a_leader_that_is_cut_off_and_a_late_answer_still_counts() {
+    let mut machine = connected();
+    let call = machine.write(ms(10), ms(5_000), put("x"));
+    let first = sent(&mut machine, A);
+    let wake = machine.wake_at().expect("an attempt is timed");
+    machine.tick(wake);
+    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+    done(&mut machine, 2_000, A, first.id);
+    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+}
+
+#[test]
+fn a_silent_leader_is_not_returned_to_on_the_word_of_others() {
+    let mut machine = connected();
+    machine.link_up(ms(5), B);
+    machine.write(ms(10), ms(5_000), put("x"));
+    sent(&mut machine, A);
+    machine.tick(ms(310));
+    let second = sent(&mut machine, B);
+    let old = Some((NodeId(1), address(1)));
+    respond(&mut machine, 311, B, second.id, Err(Refusal::NotLeader { leader: old }));
+    machine.tick(ms(340));
+    assert_eq!(machine.outputs(), vec![Output::Connect(ServerId(2))], "A was silent, B does not lead");
+}
+
+#[test]
+fn a_slow_leader_that_answers_others_is_given_time() {
+    let mut machine = connected();
+    machine.write(ms(10), ms(5_000), put("slow"));
+    sent(&mut machine, A);
+    machine.write(ms(200), ms(5_000), put("quick"));
+    let quick = sent(&mut machine, A);
+    done(&mut machine, 300, A, quick.id);
+    machine.outputs();
+    machine.tick(ms(310));
+    assert!(machine.outputs().is_empty(), "A has answered within the last 300 ms");
+    machine.tick(ms(600));
+    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+}
+
+#[test]
+fn connecting_is_staggered() {
+    let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
+    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
+    assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
+    machine.tick(ms(99));
+    assert!(machine.outputs().is_empty());
+    assert_eq!(machine.wake_at(), Some(ms(100)));
+    machine.tick(ms(100));
+    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+    machine.link_up(ms(110), B);
+    sent(&mut machine, B);
+}
+
+#[test]
+fn a_redirect_to_the_own_node_stays_in_the_process() {
+    let mut machine = Machine::new(vec![local(), remote(2)], 4);
+    machine.link_up(ms(0), B);
+    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
+    let request = sent(&mut machine, A);
+    let leader = Some((NodeId(2), address(2)));
+    respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
+    let request = sent(&mut machine, B);
+    let leader = Some((NodeId(1), address(1)));
+    respond(&mut machine, 2, B, request.id, Err(Refusal::NotLeader { leader }));
+    sent(&mut machine, A);
+}
+
+/// Each call ends before the silence is long enough to speak against the server; a second one does not wait
+/// there again.
+#[test]
+fn calls_with_short_deadlines_leave_a_silent_server_too() {
+    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
+    assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
+    machine.link_up(ms(0), A);
+    machine.link_up(ms(0), B);
+    sent(&mut machine, A);
+    machine.tick(ms(200));
+    let short = machine.read(ms(200), ms(400), Query::Len, Reads::Newest);
+    let outputs = machine.outputs();
+    assert!(matches!(outputs.as_slice(), [Output::Finish(..), Output::Send(A, _)]), "{outputs:?}");
+    machine.tick(ms(400));
+    assert_eq!(ended(&mut machine, short), Ending::NoAnswer);
+    machine.read(ms(400), ms(600), Query::Len, Reads::Newest);
+    sent(&mut machine, B);
+}
+
+#[test]
+fn silence_is_not_counted_from_one_connection_to_the_next() {
+    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let first = machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
+    assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
+    machine.link_up(ms(0), A);
+    sent(&mut machine, A);
+    machine.link_down(ms(10), A);
+    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+    machine.connect_failed(ms(20), B, "refused".into());
+    machine.tick(ms(200));
+    ended(&mut machine, first);
+    machine.link_up(ms(60_000), A);
+    machine.read(ms(60_000), ms(60_020), Query::Len, Reads::Newest);
+    sent(&mut machine, A);
+    machine.tick(ms(60_020));
+    machine.outputs();
+    machine.read(ms(60_030), ms(60_050), Query::Len, Reads::Newest);
+    sent(&mut machine, A);
+}
+
+#[test]
+fn who_could_not_connect_is_told_why() {
+    let mut machine = Machine::new(vec![remote(1)], 4);
+    let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
+    machine.outputs();
+    machine.connect_failed(ms(5), A, "unknown authority".into());
+    machine.tick(ms(100));
+    assert_eq!(ended(&mut machine, call), Ending::Unreached("unknown authority".into()));
+}
+
+#[test]
+fn a_refusal_says_more_than_a_later_silence() {
+    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
+    machine.connect_failed(ms(5), A, Unreached { why: "revoked".into(), cause: Cause::Refusal });
+    machine.connect_failed(ms(9), B, "no answer".into());
+    machine.outputs();
+    machine.tick(ms(100));
+    assert_eq!(ended(&mut machine, call), Ending::Unreached("revoked".into()));
+}
+
+/// Another user's nodes, say: waiting would not help.
+#[test]
+fn who_is_a_stranger_to_all_servers_is_told_at_once() {
+    let stranger = || Unreached { why: "it belongs to another cluster".into(), cause: Cause::Stranger };
+    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    for round in 0..2 {
+        let at = round * 1_000;
+        let call = machine.read(ms(at), ms(at + 900), Query::Len, Reads::Newest);
+        assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
+        machine.connect_failed(ms(at + 5), A, stranger());
+        assert_eq!(machine.outputs(), vec![Output::Connect(B)], "the other one may be no stranger");
+        machine.connect_failed(ms(at + 10), B, stranger());
+        assert_eq!(ended(&mut machine, call), Ending::Unreached(stranger().why));
+    }
+}
+
+/// Members call each other by addresses that this clerk cannot reach. It knows them by others.
+#[test]
+fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
+    for refuses in [true, false] {
+        let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
+        let call = machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
+        let hint = Refusal::NotLeader { leader: Some((NodeId(3), address(99))) };
+        let mut asked = 0;
+        for now in 0..1_000 {
+            machine.tick(ms(now));
+            for output in machine.outputs() {
+                match output {
+                    Output::Connect(server) if server.0 < 3 => machine.link_up(ms(now), server),
+                    // Nobody says no, or nobody says anything.
+                    Output::Connect(server) if refuses => {
+                        machine.connect_failed(ms(now), server, "refused".into());
+                    }
+                    Output::Connect(_) => {}
+                    Output::Send(ServerId(2), request) => {
+                        let found = Ok(Answer::Len { index: Index(1), pairs: 3 });
+                        respond(&mut machine, now, ServerId(2), request.id, found);
+                    }
+                    Output::Send(server, request) => {
+                        asked += 1;
+                        respond(&mut machine, now, server, request.id, Err(hint.clone()));
+                    }
+                    Output::Finish(id, ending) => {
+                        assert_eq!(
+                            (id, ending),
+                            (call, Ending::Done(Answer::Len { index: Index(1), pairs: 3 }))
+                        );
+                        assert!(asked < 10, "the others were asked {asked} times");
+                        asked = u64::MAX;
+                    }
+                }
+            }
+        }
+        assert_eq!(asked, u64::MAX, "found within a second");
+    }
+}
+
+#[test]
+fn a_leader_out_of_reach_is_named() {
+    let mut machine = Machine::new(vec![remote(1)], 4);
+    let call = machine.write(ms(0), ms(300), put("x"));
+    let at = address(99);
+    for now in 0..=300 {
+        machine.tick(ms(now));
+        for output in machine.outputs() {
+            match output {
+                Output::Connect(A) => machine.link_up(ms(now), A),
+                Output::Connect(server) => machine.connect_failed(ms(now), server, "no answer".into()),
+                Output::Send(_, request) => {
+                    let refusal = Refusal::NotLeader { leader: Some((NodeId(2), at)) };
+                    respond(&mut machine, now, A, request.id, Err(refusal));
+                }
+                Output::Finish(id, ending) => {
+                    let why = "no answer".into();
+                    assert_eq!((id, ending), (call, Ending::LeaderUnreached { leader: 2, address: at, why }));
+                    return;
+                }
+            }
+        }
+    }
+    panic!("it never ended");
+}
+
+#[test]
+fn the_end_of_an_older_connection_leaves_the_new_one_alone() {
+    let mut state = State::new(Machine::new(vec![remote(1)], 4));
+    state.link_up(ms(1), A, Connection { link: Link::Local(Arc::new(Nowhere)), generation: 2 });
+    state.link_lost(ms(2), A, Some(1));
+    state.machine.read(ms(3), ms(1_000), Query::Len, Reads::Newest);
+    assert!(state.links[0].is_some());
+    sent(&mut state.machine, A);
+    state.link_lost(ms(4), A, Some(2));
+    assert!(state.links[0].is_none());
+    state.machine.tick(ms(104));
+    assert_eq!(state.machine.outputs(), vec![Output::Connect(A)]);
+}

@@ -10,4 +10,5 @@ mod noise;
 mod random;
 mod script;
 mod scripts;
+mod trace;
 mod units;

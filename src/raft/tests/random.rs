@@ -280,7 +280,7 @@ fn calm(cluster: &mut Cluster, changes: bool) {
     let states: Vec<_> =
         cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.status()).collect();
     let rosters = cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.roster());
-    let rosters: Vec<_> = rosters.map(|roster| super::script::describe_roster(roster)).collect();
+    let rosters: Vec<_> = rosters.map(|roster| super::trace::describe_roster(roster)).collect();
     panic!("no rest after the storm: {rosters:?} {states:#?}");
 }
 

@@ -1,0 +1,96 @@
+//! Offers of snapshots that break off, or are not what they say.
+
+use super::*;
+
+const SNAPSHOT_OFFER: u8 = 4;
+const SNAPSHOT_ACCEPT: u8 = 5;
+
+/// Remembers only whether it was told that the body is whole.
+struct Finished(Arc<AtomicBool>);
+
+impl SnapshotWriter for Finished {
+    fn chunk(&mut self, _: Bytes) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>) -> Result<(), String> {
+        self.0.store(true, Ordering::SeqCst);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_snapshot_of_another_length_than_announced_is_not_kept() {
+    for (sent, expected) in [(99, "1 bytes fewer"), (101, "more bytes"), (100, "")] {
+        let finished = Arc::new(AtomicBool::new(false));
+        let writer = finished.clone();
+        let world = World::new(|plan| {
+            plan.snapshot = Box::new(move |offer| {
+                assert_eq!((offer.length, &offer.announcement[..]), (100, &b"index 7"[..]));
+                Ok(SnapshotAccept { offset: 0, writer: Box::new(Finished(writer.clone())) })
+            });
+        });
+        let connection = world.knock(Some("n1"), PEER).unwrap();
+        world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
+        world.server.connected();
+        let answer = world.runtime.block_on(async {
+            let (mut send, mut recv) = connection.open_bi().await.unwrap();
+            let offer = [&100_u64.to_le_bytes()[..], b"index 7"].concat();
+            send.write_all(&frame(SNAPSHOT_OFFER, &offer)).await.unwrap();
+            let mut accepted = [0; 24];
+            recv.read_exact(&mut accepted).await.unwrap();
+            assert_eq!(accepted[..], frame(SNAPSHOT_ACCEPT, &0_u64.to_le_bytes()));
+            send.write_all(&vec![0; sent]).await.unwrap();
+            send.finish().unwrap();
+            recv.read_to_end(1000).await.unwrap()
+        });
+        assert!(String::from_utf8_lossy(&answer).contains(expected), "{sent}: {answer:?}");
+        assert_eq!(finished.load(Ordering::SeqCst), sent == 100, "{sent} of 100 bytes");
+    }
+}
+
+/// A sender may give up, so an offer that is cut or stalls costs no connection; but it is counted, however
+/// often.
+#[test]
+fn an_offer_that_breaks_off_is_counted() {
+    let world = World::new(|plan| plan.limits.snapshot_stall = Duration::from_millis(300));
+    let connection = world.knock(Some("n1"), PEER).unwrap();
+    world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
+    world.server.connected();
+    let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
+    let refused = || world.server.peers.stats().snapshots_refused;
+    world.say_all(&connection, &offer[..20]);
+    eventually("one that is cut", || refused() == 1);
+    world.say(&connection, &offer[..20]);
+    eventually("one that stalls", || refused() == 2);
+    world.say_all(&connection, b"");
+    eventually("one that never began", || refused() == 3);
+    assert!(connection.close_reason().is_none(), "{:?}", connection.close_reason());
+    assert_eq!(world.server.peers.stats().malformed, 0);
+}
+
+/// What a member says where a snapshot's offer belongs.
+#[test]
+fn a_malformed_offer_costs_a_peer_the_connection() {
+    let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
+    let mut flipped = offer.clone();
+    flipped[20] ^= 1;
+    let mut huge = offer.clone();
+    huge[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
+    let cases = [
+        ("checksum", flipped),
+        ("4294967295 bytes", huge),
+        ("offer without a length", frame(SNAPSHOT_OFFER, b"short")),
+        ("kind", frame(KIND, b"vote")),
+    ];
+    for (words, bytes) in cases {
+        let world = World::new(|_| {});
+        let connection = world.knock(Some("n1"), PEER).unwrap();
+        world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
+        world.server.connected();
+        world.say_all(&connection, &bytes);
+        let end = world.end(&connection);
+        assert!(says(&end, words), "{words}: {end}");
+        eventually("it is counted", || world.server.peers.stats().malformed == 1);
+    }
+}

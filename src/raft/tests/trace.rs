@@ -1,0 +1,150 @@
+//! The words in which a script's trace tells what a core said and asked for.
+
+use std::fmt::Write as _;
+
+use raftmap_storage::types::{Entry, HardState, NodeId};
+
+use super::cluster::Cluster;
+use crate::raft::entry::{self, Kind};
+use crate::raft::message::AppendOutcome;
+use crate::raft::roster::{Member, Role, Roster};
+use crate::raft::{Append, Body, Forgot, Known, Message, Ready, RoleKind, SoftState};
+
+pub(super) fn role(role: RoleKind) -> &'static str {
+    match role {
+        RoleKind::Follower => "follower",
+        RoleKind::PreCandidate => "pre-candidate",
+        RoleKind::Candidate => "candidate",
+        RoleKind::Leader => "leader",
+    }
+}
+
+pub(super) fn describe(message: &Message) -> String {
+    let answer = |granted: &bool| if *granted { "granted" } else { "refused" };
+    let body = match &message.body {
+        Body::PreVote { last } => format!("PreVote last={last}"),
+        Body::PreVoteReply { granted } => format!("PreVoteReply {}", answer(granted)),
+        Body::Vote { last, transfer } => {
+            format!("Vote last={last}{}", if *transfer { " transfer" } else { "" })
+        }
+        Body::VoteReply { granted } => format!("VoteReply {}", answer(granted)),
+        Body::Append(Append { number, prev, commit, entries }) => {
+            format!("Append number={number} prev={prev} commit={commit} [{}]", describe_entries(entries))
+        }
+        Body::AppendReply(AppendOutcome::Accepted { matched, full }) => {
+            format!("Accepted matched={matched}{}", if *full { " full" } else { "" })
+        }
+        Body::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
+            let conflict = conflict.map_or(String::new(), |conflict| format!(" conflict={conflict}"));
+            format!("Rejected number={number} prev={prev} last={last}{conflict}")
+        }
+        Body::Heartbeat { commit, round } => format!("Heartbeat commit={commit} round={round}"),
+        Body::HeartbeatReply { round, stuck } => {
+            format!("HeartbeatReply round={round}{}", if *stuck { " stuck" } else { "" })
+        }
+        Body::InstallSnapshot { snapshot, roster: _ } => {
+            format!("InstallSnapshot {}", snapshot.position)
+        }
+        Body::TimeoutNow => "TimeoutNow".into(),
+        Body::Call { start } => format!("Call start={}", start.count),
+        Body::Greeting(greeting) => {
+            let known = greeting.known.map_or(String::new(), |Known { followed, term, voted, held }| {
+                let followed = if followed { " followed" } else { "" };
+                format!(" knows{followed} term={term} voted={voted} held={held}")
+            });
+            format!("Greeting start={} last={}{known}", greeting.to.count, greeting.last)
+        }
+    };
+    format!("t{} {body}", message.term)
+}
+
+fn describe_entries(entries: &[Entry]) -> String {
+    entries.iter().map(describe_entry).collect::<Vec<_>>().join(" ")
+}
+
+/// Voters, others, and behind a bar the voters that are on their way out: `n1 n2 n4? | n1 n2 n3`.
+pub(super) fn describe_roster(roster: &Roster) -> String {
+    let member = |(id, member): (&NodeId, &Member)| match member.role {
+        Role::Voter => format!("n{id}"),
+        Role::Learner => format!("(n{id})"),
+        Role::Joining { instead_of: None } => format!("n{id}?"),
+        Role::Joining { instead_of: Some(other) } => format!("n{id}?n{other}"),
+    };
+    let mut words: Vec<String> = roster.members.iter().map(member).collect();
+    if roster.is_joint() {
+        words.push("|".into());
+        words.extend(roster.outgoing.keys().map(|id| format!("n{id}")));
+    }
+    words.join(" ")
+}
+
+fn describe_entry(entry: &Entry) -> String {
+    let what = match entry::kind(&entry.payload) {
+        Ok(Kind::NoOp) => "no-op".into(),
+        Ok(Kind::Bootstrap) => "bootstrap".into(),
+        Ok(Kind::Roster) => describe_roster(&Roster::decode(&entry.payload).unwrap()),
+        Ok(Kind::Command) => {
+            let body = String::from_utf8_lossy(&entry.payload[1..]).into_owned();
+            body.trim_end_matches('.').to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    if what == entry.position.to_string() { what } else { format!("{}:{what}", entry.position) }
+}
+
+impl Cluster {
+    /// What a `Ready` asks of its host, except for the messages: those are told when they arrive.
+    pub(super) fn tell(&mut self, id: NodeId, ready: &Ready) {
+        if let Some((_, batch)) = &ready.batch {
+            let mut line = format!("n{id} writes");
+            if let Some(HardState { term, vote }) = batch.hard_state {
+                let vote = vote.map_or("none".into(), |vote| format!("n{vote}"));
+                write!(line, " term={term} vote={vote}").unwrap();
+            }
+            if let Some(truncate) = batch.truncate {
+                write!(line, " truncate={truncate}").unwrap();
+            }
+            if !batch.entries.is_empty() {
+                write!(line, " [{}]", describe_entries(&batch.entries)).unwrap();
+            }
+            if let Some(mark) = batch.snapshot {
+                let reset = if mark.reset { " reset" } else { "" };
+                write!(line, " snapshot={}{reset}", mark.snapshot.position).unwrap();
+            }
+            self.say(line);
+        }
+        if let Some(snapshot) = ready.restore {
+            self.say(format!("n{id} restores {}", snapshot.position));
+        }
+        if !ready.committed.is_empty() {
+            self.say(format!("n{id} applies [{}]", describe_entries(&ready.committed)));
+        }
+        for (read, index) in &ready.reads {
+            self.say(format!("n{id} answers read {} at {index}", read.0));
+        }
+        for read in &ready.reads_failed {
+            self.say(format!("n{id} fails read {}", read.0));
+        }
+        for peer in &ready.snapshots_wanted {
+            self.say(format!("n{id} wants a snapshot sent to n{}", peer.id));
+        }
+        if let Some(index) = ready.truncated_from {
+            self.say(format!("n{id} may have replaced entries from {index}"));
+        }
+        for regression in &ready.regressions {
+            let (acknowledged, shown) = (regression.acknowledged, regression.shown);
+            self.say(format!("n{id} sees n{} show {shown} after {acknowledged}", regression.peer));
+        }
+        if let Some(Forgot { by, loss }) = ready.forgot {
+            self.say(format!("n{id} hears of n{by}: {loss}"));
+        }
+        if let Some(SoftState { term, leader, role: kind }) = ready.status {
+            let follows = match (kind, leader) {
+                (RoleKind::Leader, _) => String::new(),
+                (_, Some(leader)) => format!(" of n{leader}"),
+                (_, None) => " of nobody".into(),
+            };
+            self.say(format!("n{id} is {}{follows} in t{term}", role(kind)));
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! What the core knows of its disk.
+
+use super::*;
+
+#[test]
+fn disk_counts_only_what_is_synced_and_still_stands() {
+    let mut log = log(&[1, 1, 1], 1000);
+    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    let (first, batch) = disk.take_batch(IN_TERM_1, &log, 0).unwrap();
+    assert_eq!((first, indexes(&batch.entries)), (BatchNumber(1), vec![1, 2, 3]));
+    assert!(disk.take_batch(IN_TERM_1, &log, 0).is_none(), "nothing new");
+    // While that is on its way, its last two entries are replaced.
+    log.truncate(Index(1));
+    disk.truncated(Position::new(1, 1));
+    log.append(filled(2, 2, 10));
+    disk.hard_state_changed();
+    let (second, batch) = disk.take_batch(IN_TERM_1, &log, 0).unwrap();
+    assert_eq!((batch.truncate, indexes(&batch.entries)), (Some(Position::new(1, 1)), vec![2]));
+    disk.synced(first, &mut Vec::new());
+    assert_eq!(disk.durable(), Index(1));
+    disk.check_invariants(&log, Term(2));
+    disk.synced(second, &mut Vec::new());
+    assert_eq!(disk.durable(), Index(2));
+}
+
+#[test]
+fn disk_truncates_to_the_lowest_end_and_not_what_it_never_had() {
+    let mut log = log(&[1, 1, 1, 1], 1000);
+    let mut disk = Disk::new(Term(1), Index(0), Index(3));
+    let hard_state = HardState::default();
+    log.truncate(Index(3)); // entry 4 was never handed out
+    disk.truncated(Position::new(3, 1));
+    assert!(!disk.has_batch(&log));
+    log.truncate(Index(1));
+    disk.truncated(Position::new(1, 1));
+    log.append(filled(2, 2, 10));
+    log.truncate(Index(1));
+    disk.truncated(Position::new(1, 1));
+    log.append(filled(2, 3, 10));
+    let (_, batch) = disk.take_batch(hard_state, &log, 0).unwrap();
+    assert_eq!(batch.truncate, Some(Position::new(1, 1)));
+    assert_eq!(batch.entries.len(), 1);
+    assert_eq!(batch.entries[0].position, Position::new(2, 3));
+}
+
+#[test]
+fn disk_is_stuck_after_its_time_and_not_before() {
+    let log = log(&[1], 1000);
+    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    assert!(!disk.is_stuck(1000, 10), "nothing is on its way");
+    let (number, _) = disk.take_batch(HardState::default(), &log, 5).unwrap();
+    assert!(!disk.is_stuck(15, 10));
+    assert!(disk.is_stuck(16, 10));
+    disk.answered(16, 1000);
+    assert!(!disk.is_stuck(26, 10), "a part of it is durable: the disk is at work");
+    assert!(disk.is_stuck(27, 10));
+    disk.synced(number, &mut Vec::new());
+    assert!(!disk.is_stuck(1000, 10));
+}
+
+#[test]
+fn disk_remembers_no_more_of_a_hang_than_counts() {
+    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    disk.take_batch(HardState::default(), &log(&[1], 1000), 0).unwrap();
+    disk.answered(6_000, 67);
+    assert_eq!(disk.slowest(), 67);
+}
+
+/// A disk that hangs does not gather messages for ever.
+#[test]
+fn disk_holds_back_so_many_messages_until_its_newest_batch_is_durable() {
+    let mut disk = Disk::new(Term(1), Index(0), Index(0));
+    let mut leaving = Vec::new();
+    let mut say = |disk: &mut Disk, count| {
+        let body = Body::VoteReply { granted: false };
+        let message = Outbound { to: NodeId(2), message: Message { term: Term(1), body } };
+        (0..count).for_each(|_| disk.hold_back(message.clone()));
+        disk.release(&mut leaving);
+        std::mem::take(&mut leaving).len()
+    };
+    assert_eq!(say(&mut disk, 1), 1, "nothing is on its way");
+    let (first, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
+    assert_eq!(say(&mut disk, 2), 0);
+    disk.ask();
+    let (second, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
+    assert_eq!(say(&mut disk, 5_000), 0);
+    disk.check_invariants(&log(&[1], 1000), Term(1));
+    disk.synced(first, &mut leaving);
+    assert_eq!(std::mem::take(&mut leaving).len(), 2);
+    disk.synced(second, &mut leaving);
+    assert_eq!(leaving.len(), 4_094);
+}
+
+#[test]
+fn disk_marks_the_newest_snapshot_only() {
+    let log = log(&[1, 1, 1], 1000);
+    let mut disk = Disk::new(Term(1), Index(0), Index(3));
+    let snapshot = |index| SnapshotId { position: Position::new(index, 1), length: 0, digest: [0; 32] };
+    let mark = |index| SnapshotMark { snapshot: snapshot(index), reset: false };
+    assert!(disk.mark(mark(2)));
+    assert!(!disk.mark(mark(2)));
+    assert!(!disk.mark(mark(1)));
+    let (number, batch) = disk.take_batch(HardState::default(), &log, 0).unwrap();
+    assert_eq!(batch.snapshot, Some(mark(2)));
+    assert_eq!(disk.synced(number, &mut Vec::new()), Some(snapshot(2)));
+}

@@ -1,0 +1,92 @@
+//! The log in memory.
+
+use super::*;
+
+#[test]
+fn log_knows_its_terms() {
+    let log = log(&[1, 1, 4, 4, 5], 1000);
+    let check = |index, first, term| {
+        assert_eq!(log.term_at(Index(index)), Some(Term(term)));
+        assert_eq!(log.first_of_term(Index(index)), Some(Index(first)));
+    };
+    check(1, 1, 1);
+    check(2, 1, 1);
+    check(3, 3, 4);
+    check(4, 3, 4);
+    check(5, 5, 5);
+    assert_eq!(log.term_at(Index(6)), None);
+    let check = |term, last| assert_eq!(log.last_not_above(Term(term)), Index(last), "term {term}");
+    check(0, 0);
+    check(1, 2);
+    check(3, 2);
+    check(4, 4);
+    check(9, 5);
+}
+
+#[test]
+fn log_counts_its_bytes_through_every_change() {
+    let mut log = log(&[1, 1, 2, 2, 2], 1000);
+    let frame = frame_len(10);
+    assert_eq!(log.bytes(), 5 * frame);
+    log.truncate(Index(4));
+    assert_eq!(log.bytes(), 4 * frame);
+    log.compact(Index(3), 0);
+    assert_eq!(log.bytes(), frame);
+    log.check_invariants();
+    log.compact(Index(2), 0); // late news of an older one
+    assert_eq!(log.bytes(), frame);
+    assert_eq!(log.payload_bytes(Index(1), Index(9)), 40);
+    log.reset(Position::new(9, 3));
+    assert_eq!((log.bytes(), log.last()), (0, Position::new(9, 3)));
+    log.append(filled(10, 3, 10));
+    log.check_invariants();
+}
+
+#[test]
+fn log_gives_up_only_what_can_be_read_elsewhere() {
+    let mut log = log(&[1, 1, 1, 1, 1], 25);
+    let mut store = Store((1..=5).map(|index| filled(index, 1, 10)).collect());
+    let read = |log: &Log, from, store: &mut dyn OlderEntries| {
+        let read = log.read(Index(from), Index(5), limits(9, 1000), store);
+        read.map(|entries| indexes(&entries.unwrap()))
+    };
+    assert_eq!(read(&log, 1, &mut NoStore).unwrap(), [1, 2, 3, 4, 5]);
+    log.seal(Index(2));
+    log.check_invariants();
+    assert!(read(&log, 2, &mut NoStore).is_err());
+    assert_eq!(read(&log, 3, &mut NoStore).unwrap(), [3, 4, 5]);
+    // Older and newer entries never share an answer.
+    assert_eq!(read(&log, 1, &mut store).unwrap(), [1, 2]);
+    // What is below the snapshot leaves for good.
+    log.compact(Index(4), 0);
+    log.check_invariants();
+    assert_eq!(log.base(), Position::new(3, 1));
+    assert_eq!(log.term_at(Index(2)), None);
+}
+
+#[test]
+fn log_reads_within_limits_and_at_least_one() {
+    let log = log(&[1, 1, 1, 1, 1], 1000);
+    let check = |from, through, limits, expected: &[u64]| {
+        let read = log.read(Index(from), Index(through), limits, &mut NoStore).unwrap().unwrap();
+        assert_eq!(indexes(&read), expected, "{from}..={through} within {limits:?}");
+    };
+    check(1, 5, limits(3, 1000), &[1, 2, 3]);
+    check(1, 5, limits(9, 20), &[1, 2]);
+    check(1, 5, limits(9, 29), &[1, 2]);
+    check(1, 5, limits(9, 1), &[1]);
+    check(4, 5, limits(9, 1000), &[4, 5]);
+    check(2, 3, limits(9, 1000), &[2, 3]);
+}
+
+#[test]
+fn log_refuses_what_the_store_should_not_have_given() {
+    let mut log = log(&[1, 1, 1, 1, 1], 0);
+    log.seal(Index(5));
+    let read = |mut store: Store| log.read(Index(1), Index(5), limits(9, 1000), &mut store);
+    assert!(matches!(read(Store(Vec::new())), Err(ReadError::Missing { from: Index(1) })));
+    assert!(matches!(read(Store(vec![filled(2, 1, 10)])), Err(ReadError::Mismatch { .. })));
+    assert!(matches!(read(Store(vec![filled(1, 2, 10)])), Err(ReadError::Mismatch { .. })));
+    let gap = Store(vec![filled(1, 1, 10), filled(3, 1, 10)]);
+    assert!(matches!(read(gap), Err(ReadError::Mismatch { wanted: Index(2), .. })));
+}

@@ -1,0 +1,163 @@
+//! Violations of each rule, planted to see it red.
+
+use super::*;
+
+/// Each of these lines, put in that file, is found; and the file's neighbour may have it.
+#[track_caller]
+pub(crate) fn red(rule: impl Fn(&Source) -> Vec<String>, file: &str, code: &str) {
+    assert!(!rule(&Source::new(file, code)).is_empty(), "not found in {file}: {code}");
+}
+
+#[track_caller]
+pub(crate) fn green(rule: impl Fn(&Source) -> Vec<String>, file: &str, code: &str) {
+    assert_eq!(rule(&Source::new(file, code)), Vec::<String>::new(), "{file}: {code}");
+}
+
+fn pure(source: &Source) -> Vec<String> {
+    purity(source, &["tokio".into(), "rand".into(), "imbl".into(), "bytes".into()])
+}
+
+#[test]
+fn planted_imports_are_found() {
+    for code in [
+        "use crate::kv::Command;",
+        "use super::kv;",
+        "fn f() { crate::node::open::open() }",
+        "use crate::{config, raft::Raft};",
+        "use crate as ours;",
+        "use super::*;",
+        "use crate::net;",
+        "use raftmap_storage::{types::Index, Wal};",
+        "use raftmap_storage as disk;",
+        "extern crate raftmap_net;",
+        "type X = ::raftmap_net::Peers;",
+        "#[cfg(test)] mod tests { use crate::wire::peer; }",
+    ] {
+        red(arrows, "src/raft/mod.rs", code);
+    }
+    red(arrows, "src/kv/pairs.rs", "use super::super::raft::Raft;");
+    red(arrows, "src/kv/pairs.rs", "#[serde(with = \"crate::wire::octets\")] struct X;");
+    red(arrows, "src/codec.rs", "use crate::kv::Command;");
+    red(arrows, "src/clerk/mod.rs", "use crate::node::Node;");
+    red(arrows, "src/clerk/mod.rs", "use raftmap_storage::Wal;");
+    red(arrows, "src/node/mod.rs", "use crate::cli::calls;");
+    red(arrows, "src/cli/serve.rs", "use raftmap_storage::Wal;");
+    red(arrows, "src/cli/serve.rs", "use raftmap::{Node, node::Host};");
+    red(arrows, "examples/embedded.rs", "fn f(x: raftmap::raft::Raft) {}");
+    red(arrows, "storage/src/wal.rs", "use raftmap_net::Peers;");
+    red(arrows, "net/src/lib.rs", "use raftmap_storage::types::Term;");
+    red(arrows, "src/kv/mod.rs", "use crate::mapreduce::Job;");
+    red(arrows, "src/mapreduce/store.rs", "use crate::clerk::Clerk;");
+    red(arrows, "src/newcomer.rs", "");
+
+    green(
+        arrows,
+        "src/raft/mod.rs",
+        "use raftmap_storage::types::{Index, Term}; use self::log::Log; use super::raft;",
+    );
+    green(
+        arrows,
+        "src/raft/log.rs",
+        "use super::error::E; mod tests { use super::super::Ready; } // crate::kv::X",
+    );
+    green(arrows, "src/kv/mod.rs", "use crate::codec::CodecError; use std::collections::BTreeMap;");
+    green(arrows, "src/cli/serve.rs", "use raftmap::{Node, storage::os::OsFs}; use crate::cli::exit;");
+    green(arrows, "storage/src/wal.rs", "use crate::types::Term;");
+}
+
+#[test]
+fn planted_impurities_are_found() {
+    for code in [
+        "use std::time::Instant;",
+        "use std::{time::{Duration, SystemTime}};",
+        "use std::time;",
+        "use std::collections::*;",
+        "let now = std::time::Instant::now();",
+        "use core::hash::BuildHasher;",
+        "use std::collections::HashMap;",
+        "let order = HashMap::new();",
+        "std::thread::spawn(f)",
+        "use std::fs::File;",
+        "std::env::var(\"X\")",
+        "use rand::random;",
+        "tokio::spawn(f)",
+        "use imbl::HashMap;",
+        "async fn f() {}",
+        "f().await",
+        "thread_local! { static X: u8 = 0 }",
+        "mod tests { use std::thread::sleep; }",
+    ] {
+        red(pure, "src/raft/log.rs", code);
+        red(pure, "src/node/replica.rs", code);
+        green(pure, "src/node/mod.rs", code);
+        green(pure, "src/raft/tests/files.rs", code);
+    }
+    green(
+        pure,
+        "src/kv/pairs.rs",
+        "use imbl::{OrdMap, ordmap}; use bytes::Bytes; use std::time::Duration; // Instant",
+    );
+    red(denies_the_lists, "src/raft/mod.rs", "#![deny(missing_docs)]");
+    green(denies_the_lists, "src/raft/mod.rs", "#![deny(clippy::disallowed_methods, missing_docs)]");
+}
+
+#[test]
+fn planted_climbers_are_found() {
+    red(fences, "src/wire/mod.rs", "fn f() { bincode::serde::encode(x) }");
+    red(fences, "src/node/links.rs", "use quinn::Connection;");
+    red(fences, "src/node/links.rs", "use {std::fmt, quinn as q};");
+    red(fences, "storage/src/sealed.rs", "use memmap2::Mmap;");
+    red(fences, "storage/src/os.rs", "use fs2::FileExt;");
+    red(fences, "src/lib.rs", "clap::Command");
+    green(fences, "storage/src/os.rs", "fs2::FileExt::lock(&file)");
+    green(fences, "net/src/tls.rs", "use quinn::Connection;");
+    red(naming, "storage/src/boots.rs", "temp.persist(path)");
+    red(naming, "storage/src/boots.rs", "temp.persist(&path.join(a, b),)");
+    red(naming, "storage/src/boots.rs", "use tempfile::NamedTempFile as T; T::persist(temp, path)");
+    green(naming, "storage/src/boots.rs", "fs.persist(temp, &path)");
+    green(naming, "storage/src/boots.rs", "fs.persist((a, b), &path.join(x)); self.persisted = true");
+    green(naming, NAMING, "temp.persist(path)");
+}
+
+#[test]
+fn planted_words_are_found() {
+    for code in [
+        "fn f() { unsafe { g() } }",
+        "unsafe impl Send for X {}",
+        "#[test] #[ignore] fn f() {}",
+        "#[ignore = \"slow\"] fn f() {}",
+        "#[cfg_attr(miri, ignore)] fn f() {}",
+        "fn f() { todo!() }",
+        "fn f() { unimplemented!(\"later\") }",
+        "include!(\"other.rs\");",
+        "#[path = \"other.rs\"] mod x;",
+    ] {
+        red(words, "storage/src/wal.rs", code);
+    }
+    green(words, UNSAFE, "let map = unsafe { f() };");
+    green(
+        words,
+        "src/a.rs",
+        "#![deny(unsafe_code)] // unsafe, todo!()\nfn ignore(path: X) { path == todo; [ignore] }",
+    );
+    green(words, "src/a.rs", "const HELP: &str = \"#[ignore] unsafe todo!()\"; include_str!(\"x\")");
+}
+
+#[test]
+fn planted_text_is_found() {
+    for word in FORBIDDEN_TEXT {
+        assert_eq!(text("a.md", &format!("one\ntwo {word} three")).len(), 1, "{word}");
+    }
+    assert_eq!(text("a.rs", &"x\n".repeat(LINES_MAX)), Vec::<String>::new());
+    assert_eq!(text("a.rs", &"x\n".repeat(LINES_MAX + 1)).len(), 1);
+}
+
+#[test]
+fn manifests_are_read() {
+    let names = packages(
+        "[package]\nname = \"x\"\n[dependencies]\na-b = \"1\"\n# c = 1\n[dev-dependencies]\nd.workspace = true\n[x]\ne = 1",
+    );
+    assert_eq!(names, ["a_b", "d"]);
+    assert_eq!(manifest("Cargo.toml", "x = { package = \"bincode\" }").len(), 1);
+    assert_eq!(manifest("Cargo.toml", "[package]\nx = { path = \"x\" }").len(), 0);
+}
