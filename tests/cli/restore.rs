@@ -86,6 +86,7 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
     );
     let done = restore(&["--accept-lost-writes"]).code(0);
     assert!(done.text().starts_with("node 1 begins era 1 at entry 42949"), "{done:?}");
+    assert!(["stop all old members", "--join"].iter().all(|step| done.text().contains(step)), "{done:?}");
     assert_eq!([1, 2].map(|id| files(&cluster.node_dir(id))), before, "the sources are as they were");
     let again = restore(&["--accept-lost-writes"]).code(5);
     assert!(again.stderr.contains("has a log already"), "{again:?}");
