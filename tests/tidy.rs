@@ -1,6 +1,6 @@
 //! The house rules that no compiler holds: who may import whom, what must be absent where, and how long a
-//! file may be. docs/internals/absences.md says why. A rule's tables and the violations planted to test it
-//! are in `tidy/rules.rs`.
+//! file may be. docs/internals/absences.md says why. The rules' tables are in `tidy/rules.rs`, the violations
+//! planted to test them in `tidy/planted.rs`.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends there")]
 

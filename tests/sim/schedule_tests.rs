@@ -108,18 +108,27 @@ fn majorities_that_stand_still_by_turns() {
     }
 }
 
-/// Its network still answers: once its inbox is full, everybody hears that it is busy.
+/// Its loop waits for a sync, and its network still answers: once its inbox is full, everybody hears that it is busy.
 #[test]
-fn clients_leave_a_leader_whose_loop_hangs() {
+fn clients_leave_a_follower_that_hangs_with_its_disk() {
     for seed in SEEDS {
-        let mut setup = Setup { safety: LONG, ..three(seed) };
-        (setup.inbox.clients, setup.load.keeps_up) = (1, false);
+        let mut setup = Setup { safety: LONG, dozes: true, syncs: vec![millis(1) / 5; 3], ..three(seed) };
+        (setup.inbox.clients, setup.load.clients, setup.load.filler) = (1, 12, 0);
         let mut world = World::new(setup);
-        run(&mut world, Duration::from_secs(2));
-        let (leader, hung) = (world.leader().expect("a leader"), world.now);
-        world.nodes[leader].life.as_mut().expect("it runs").paused = Some(Vec::new());
+        run(&mut world, Duration::from_secs(5));
+        let leader = world.leader().expect("a leader");
+        let follower = usize::from(leader == 0);
+        world.nodes[follower].slowness = 1_000_000;
+        step_until(&mut world, |world| {
+            world.nodes[follower].life.as_ref().is_some_and(|life| life.waits_for_disk)
+        });
+        // New clerks begin anywhere. One that opens a session turns from any refusal.
+        world.setup.load.reads = 1_000;
+        (0..30).for_each(|_| world.restart_client());
+        let hung = world.now;
         run_for(&mut world, Duration::from_secs(4));
         assert!(world.last_done.iter().all(|done| *done > hung), "seed {seed}: {:?}", world.last_done);
+        assert!(world.trace.marks.contains_key("a clerk left a server that stayed busy"), "seed {seed}");
     }
 }
 
