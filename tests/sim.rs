@@ -401,3 +401,9 @@ fn a_member_that_has_moved_calls_a_voter_that_leaves() {
 fn members_may_take_long_to_catch_up() {
     assert_eq!(World::attempt(Setup::draw(15_046_837)).err().map(|failure| failure.what), None);
 }
+
+/// Its refusals from before a restart arrive behind newer acknowledgements.
+#[test]
+fn a_member_that_was_restarted_is_not_said_to_have_lost_entries() {
+    assert_eq!(World::attempt(Setup::draw(16_010_907)).err().map(|failure| failure.what), None);
+}

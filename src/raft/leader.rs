@@ -306,10 +306,8 @@ impl Leader {
             return;
         }
         let Some(peer) = self.peers.get_mut(&seat.id) else { return };
-        let mut new = Progress::new(end_for(core, peer), window(core), core.now);
-        new.has_vote = peer.has_vote;
-        new.called(seat.disk, core.now);
-        *peer = new;
+        peer.begin_anew(end_for(core, peer), window(core), core.now);
+        peer.called(seat.disk, core.now);
     }
 
     /// What each disk that follows has shown to hold since it called, also one that is in doubt now.
@@ -328,9 +326,7 @@ impl Leader {
         }
         let Some(peer) = self.peers.get_mut(&seat.id) else { return };
         if peer.disk().is_some_and(|disk| disk != seat.disk) {
-            let has_vote =
-                std::mem::replace(peer, Progress::new(core.committed, window(core), core.now)).has_vote;
-            peer.has_vote = has_vote;
+            peer.begin_anew(core.committed, window(core), core.now);
         }
         peer.heard(seat.disk, core.now);
         peer.has_nothing();

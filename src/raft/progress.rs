@@ -152,6 +152,12 @@ impl Progress {
         }
     }
 
+    /// Forgets what the follower has shown. Appends are numbered on: a late refusal of an earlier one must not pass
+    /// for the answer to a new one.
+    pub(super) fn begin_anew(&mut self, last: Index, window: Limits, now: u64) {
+        *self = Self { appends: self.appends, has_vote: self.has_vote, ..Self::new(last, window, now) };
+    }
+
     /// An answer came from the member on `disk`.
     pub(super) fn heard(&mut self, disk: DiskId, now: u64) {
         self.called(disk, now);
