@@ -43,8 +43,9 @@ impl Raft {
         match body {
             Body::PreVote { .. } => core.send(from, Body::PreVoteReply { granted: false }),
             Body::Vote { .. } => core.send(from, Body::VoteReply { granted: false }),
-            Body::Append(Append { number, prev, .. }) => {
-                let (number, prev, last) = (*number, prev.index, core.log.last().index);
+            Body::Append(Append { prev, .. }) => {
+                // Its sender may lead again, and have given the same number to another append: this one nobody gives.
+                let (number, prev, last) = (u64::MAX, prev.index, core.log.last().index);
                 let outcome = AppendOutcome::Rejected { number, prev, last, conflict: None };
                 core.send(from, Body::AppendReply(outcome));
             }

@@ -36,6 +36,7 @@ pub(super) fn describe(message: &Message) -> String {
         }
         Body::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
             let conflict = conflict.map_or(String::new(), |conflict| format!(" conflict={conflict}"));
+            let number = if *number == u64::MAX { "none".into() } else { number.to_string() };
             format!("Rejected number={number} prev={prev} last={last}{conflict}")
         }
         Body::Heartbeat { commit, round } => format!("Heartbeat commit={commit} round={round}"),
