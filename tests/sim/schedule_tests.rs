@@ -114,6 +114,8 @@ fn clients_leave_a_follower_that_hangs_with_its_disk() {
     for seed in SEEDS {
         let mut setup = Setup { safety: LONG, dozes: true, syncs: vec![millis(1) / 5; 3], ..three(seed) };
         (setup.inbox.clients, setup.load.clients, setup.load.filler) = (1, 12, 0);
+        // A connection that breaks, or a session that is opened, leads away by itself.
+        (setup.net.broken, setup.recipes) = (0, false);
         let mut world = World::new(setup);
         run(&mut world, Duration::from_secs(5));
         let leader = world.leader().expect("a leader");
@@ -122,12 +124,12 @@ fn clients_leave_a_follower_that_hangs_with_its_disk() {
         step_until(&mut world, |world| {
             world.nodes[follower].life.as_ref().is_some_and(|life| life.waits_for_disk)
         });
-        // New clerks begin anywhere. One that opens a session turns from any refusal.
+        // New clerks begin anywhere.
         world.setup.load.reads = 1_000;
         (0..30).for_each(|_| world.restart_client());
-        let hung = world.now;
-        run_for(&mut world, Duration::from_secs(4));
-        assert!(world.last_done.iter().all(|done| *done > hung), "seed {seed}: {:?}", world.last_done);
+        let late = world.now + Duration::from_secs(3);
+        run(&mut world, late + Duration::from_secs(4));
+        assert!(world.last_done.iter().all(|done| *done > late), "seed {seed}: {:?}", world.last_done);
         assert!(world.trace.marks.contains_key("a clerk left a server that stayed busy"), "seed {seed}");
     }
 }
