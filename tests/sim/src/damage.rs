@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::node::open;
+use raftmap::node::replica::Input;
+use raftmap::raft::ReadError;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 
 use crate::atlas::{Harm, Verdict, copies_left, majority, permits, spoiled, verdict};
@@ -71,6 +73,19 @@ impl World {
         self.nodes[at].excuse.harmed = true;
         let misread = Fault { on: Some(Op::Map), after: 0, effect: Effect::Misread(seed), lasting: false };
         self.nodes[at].disk.fail(misread);
+    }
+
+    /// Until the faults end, a harmed disk gives nothing back that its snapshot stands for. One wrong bit is there
+    /// too seldom for a soak to meet it.
+    pub fn as_read_back(&self, at: usize, input: Input) -> Input {
+        let node = &self.nodes[at];
+        let (Input::OlderRead(Ok(entries)), Some(life)) = (&input, &node.life) else { return input };
+        let snapshot = life.replica.raft().snapshot_index();
+        let trails = entries.first().is_some_and(|entry| entry.position.index <= snapshot);
+        match trails && node.excuse.harmed && self.calm.is_none() {
+            true => Input::OlderRead(Err(ReadError::store("a sector cannot be read"))),
+            false => input,
+        }
     }
 
     /// What a crash leaves of a node's disk. Where that would be more harm than the atlas permits, the cache

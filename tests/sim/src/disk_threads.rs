@@ -258,6 +258,7 @@ impl World {
             self.begin_errand(at);
         }
         if let Some(input) = input {
+            let input = self.as_read_back(at, input);
             self.push(at, input);
         }
     }
