@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use raftmap::{Clerk, ConnectOptions, Keys, NodeStatus, Scan};
 
-use super::contents::Value;
+use super::fixtures::contents::Value;
 
 /// What nodes are given to find their feet, on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -78,10 +78,6 @@ impl Cluster {
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = u64> + use<> {
         1..=self.kind.nodes
-    }
-
-    pub(crate) fn kind(&self) -> Kind {
-        self.kind
     }
 
     pub(crate) fn directory(&self, id: u64) -> PathBuf {

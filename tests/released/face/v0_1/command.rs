@@ -4,8 +4,8 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Kind, Program};
-use crate::directories;
+use super::super::cluster::{Cluster, Kind, Program};
+use super::super::fixtures::v0_1 as directories;
 
 /// Every command with its flags.
 const FLAGS: &[(&str, &str)] = &[

@@ -1,7 +1,7 @@
 //! How the directories in `directories.tar` were made. With commit 095f30b's command, and GNU tar:
 //!
 //! ```text
-//! RELEASED=path/to/that/raftmap cargo test -p raftmap --test released make
+//! RELEASED=path/to/that/raftmap cargo test -p raftmap --test released v0_1::make
 //! ```
 //!
 //! writes the archive and `contents.txt` anew. Without `RELEASED` the same is done in a temporary folder by this version,
@@ -10,15 +10,14 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use raftmap::wire::client::Answer;
 use raftmap::{Compared, Reply};
 
-use super::asker;
-use super::cluster::{Cluster, Kind, Program};
-use super::contents::{self, Append, Contents};
-use super::directories::{self, KINDS};
+use super::super::asker;
+use super::super::cluster::{Cluster, Kind, Program};
+use super::super::fixtures::contents::{self, Append, Contents};
+use super::super::fixtures::{self, v0_1::KINDS};
 
 /// Beyond three quarters of the bound of `snapshot` and `members`.
 const ROUNDS: usize = 30;
@@ -35,9 +34,8 @@ async fn make() {
     }
     assert_eq!(contents::read(&contents::write(&all)), all);
     if released.is_some() {
-        let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-        fs::write(here.join("contents.txt"), contents::write(&all)).unwrap();
-        pack(folder.path(), &here.join("directories.tar"));
+        let names = ["development", "development-client", "secrets", "log", "snapshot", "members"];
+        fixtures::save(fixtures::v0_1::RELEASE, folder.path(), &names, &all);
     }
 }
 
@@ -82,7 +80,7 @@ async fn fill(folder: &Path, kind: Kind, program: &Program) -> Contents {
     let (mut sessions, mut appends) = (Vec::new(), Vec::new());
     sessions.push(session(&cluster, &mut appends).await);
 
-    let zeros = directories::zeros(kind);
+    let zeros = fixtures::v0_1::zeros(kind);
     for round in 0..ROUNDS {
         clerk
             .put(format!("large/{}", round % 5), [vec![0; zeros], format!("{round}").into_bytes()].concat())
@@ -119,17 +117,4 @@ async fn session(cluster: &Cluster, appends: &mut Vec<Append>) -> u64 {
         }
     }
     session
-}
-
-/// Without the zeros, which are most of a log's files: tar leaves them out where a file has holes.
-fn pack(folder: &Path, archive: &Path) {
-    let holes = tempfile::tempdir().unwrap();
-    let copy = ["--recursive", "--preserve=mode", "--sparse=always"];
-    let copied = Command::new("cp").args(copy).arg(folder.join(".")).arg(holes.path()).status().unwrap();
-    let mut tar = Command::new("tar");
-    tar.args(["--create", "--format=gnu", "--sparse", "--hole-detection=raw", "--sort=name"]);
-    tar.args(["--owner=0", "--group=0", "--numeric-owner", "--mtime=@0", "--exclude=*.log"]);
-    tar.arg("--file").arg(archive).arg("--directory").arg(holes.path());
-    let packed = tar.args(["development", "development-client", "secrets"]).args(KINDS.map(|kind| kind.name));
-    assert!(copied.success() && packed.status().unwrap().success());
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::client;
 use super::cluster::{Cluster, PATIENCE, Program};
-use super::directories::{self, KINDS};
+use super::fixtures::v0_1::{KINDS, unpack};
 
 /// Who stands for election well before the others, whose settings are the usual ones.
 const EAGER: &[&str] = &["--heartbeat", "40ms", "--election-min", "160ms", "--election-max", "170ms"];
@@ -26,7 +26,7 @@ async fn members_are_upgraded_and_taken_back_under_load() {
         return;
     };
     let (old, new) = (Program::at(place.join("raftmap")), Program::new());
-    let folder = directories::unpack();
+    let folder = unpack();
     let mut upgrade = Upgrade::begin(folder.path(), &old, &place.join("client")).await;
     for program in [&new, &old] {
         for id in 1..=3 {
@@ -46,7 +46,7 @@ async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
         return;
     };
     let (old, new) = (Program::at(place.join("raftmap")), Program::new());
-    let folder = directories::unpack();
+    let folder = unpack();
     let mut upgrade = Upgrade::begin(folder.path(), &old, &place.join("client")).await;
     let cluster = &mut upgrade.cluster;
     for id in 1..=3 {
@@ -77,7 +77,7 @@ async fn a_directory_that_is_emptied_during_an_upgrade_has_no_vote_before_it_is_
         return;
     };
     let (old, new) = (Program::at(place.join("raftmap")), Program::new());
-    let folder = directories::unpack();
+    let folder = unpack();
     let mut cluster = Cluster::new(folder.path(), KINDS[2]);
     cluster.start_all(&old);
     cluster.settle().await;

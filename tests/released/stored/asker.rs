@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::cluster::{Cluster, PATIENCE};
-use super::contents::Append;
+use super::fixtures::contents::Append;
 
 struct Replies(mpsc::UnboundedSender<Bytes>);
 

@@ -1,0 +1,66 @@
+//! Directories that commit 095f30b wrote, opened by this version: everything is there as it was written, writes go on,
+//! and a second start finds it all again. `make` says what is in them and how they were made.
+
+mod make;
+
+use std::fs;
+
+use super::checks::{sessions_are_known, verify, write_on};
+use super::cluster::{Cluster, Kind, Program};
+use super::fixtures::v0_1::{KINDS, contents_of, unpack, zeros};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_in_several_files_opens_whole() {
+    opens_whole(KINDS[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_and_the_entries_behind_it_open_whole() {
+    opens_whole(KINDS[1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directories_of_three_members_open_whole() {
+    opens_whole(KINDS[2]).await;
+}
+
+/// A node and its clients look where the first version's did: those of the same authority are believed.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_development_identity_is_found_where_it_was() {
+    for (variable, place) in [("HOME", ".local/state/raftmap/dev"), ("XDG_STATE_HOME", "raftmap/dev")] {
+        let folder = unpack();
+        let place = folder.path().join(place);
+        fs::create_dir_all(place.parent().unwrap()).unwrap();
+        fs::rename(folder.path().join("development"), place).unwrap();
+        let mut cluster = Cluster::new(folder.path(), KINDS[0]);
+        cluster.start_in(
+            1,
+            &[("RAFTMAP_DEV_DIR", ""), ("XDG_STATE_HOME", ""), (variable, folder.path().to_str().unwrap())],
+        );
+        cluster.settle().await;
+        assert_eq!(cluster.pairs().await, contents_of(KINDS[0]).pairs, "{variable}");
+    }
+}
+
+async fn opens_whole(kind: Kind) {
+    let (folder, written) = (unpack(), contents_of(kind));
+    let mut cluster = Cluster::new(folder.path(), kind);
+    verify(&cluster);
+
+    cluster.start_all(&Program::new());
+    cluster.settle().await;
+    assert_eq!(cluster.pairs().await, written.pairs);
+    sessions_are_known(&cluster, &written).await;
+    assert_eq!(cluster.pairs().await, written.pairs, "nothing was done twice");
+    let mut now = written.clone();
+    write_on(&cluster, &mut now, zeros(kind)).await;
+
+    cluster.ids().for_each(|id| cluster.kill(id));
+    cluster.start_all(&Program::new());
+    cluster.settle().await;
+    assert_eq!(cluster.pairs().await, now.pairs, "after another start");
+    sessions_are_known(&cluster, &written).await;
+    cluster.wait_equal().await;
+    cluster.stop_all();
+    verify(&cluster);
+}
