@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raftmap::Command;
-use raftmap::kv::{SessionId, Write};
-use raftmap::net::{ClientEndpoint, Identity, Limits, ReplyHandler};
+use raftmap::kv::{SessionId, Transact, Write};
+use raftmap::net::{ClientConnection, ClientEndpoint, Identity, Limits, ReplyHandler};
 use raftmap::wire::client::{Answer, Ask, ClientHello, Refusal, Request, decode_response, encode_request};
+use raftmap::{Command, Condition, Transacted, Transaction, Undone};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::cluster::{Cluster, PATIENCE};
-use super::fixtures::contents::Append;
+use super::fixtures::contents::{Append, Commit};
 
 struct Replies(mpsc::UnboundedSender<Bytes>);
 
@@ -24,45 +24,86 @@ impl ReplyHandler for Replies {
     fn closed(&mut self, _reason: String) {}
 }
 
-/// Asks whoever leads, until there is an answer that stands.
-async fn ask(cluster: &Cluster, body: Ask) -> Result<Answer, Refusal> {
-    let begun = Instant::now();
-    loop {
-        let leader = cluster.settle().await;
-        match ask_once(cluster, cluster.addresses()[leader as usize - 1], body.clone()).await {
-            None | Some(Err(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Busy)) => {
-                assert!(begun.elapsed() < PATIENCE, "no answer to {body:?}\n{}", cluster.logs());
-            }
-            Some(answer) => return answer,
+pub(crate) struct Asker<'a> {
+    cluster: &'a Cluster,
+    /// To the last known leader. It is kept, because handshakes are slow in a debug build.
+    link: Option<Link>,
+}
+
+struct Link {
+    connection: ClientConnection,
+    replies: mpsc::UnboundedReceiver<Bytes>,
+    _endpoint: ClientEndpoint,
+}
+
+impl<'a> Asker<'a> {
+    pub(crate) fn new(cluster: &'a Cluster) -> Self {
+        Self { cluster, link: None }
+    }
+
+    /// A session, by its number.
+    pub(crate) async fn open(&mut self) -> u64 {
+        match self.ask(Ask::Open).await {
+            Ok(Answer::Opened { session }) => session.0,
+            other => panic!("{other:?}"),
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
 
-/// `None`: the connection did not stand, or not for long enough.
-async fn ask_once(cluster: &Cluster, server: SocketAddr, body: Ask) -> Option<Result<Answer, Refusal>> {
-    let identity = Identity::load(&cluster.identity()).unwrap();
-    let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
-    let (sender, mut replies) = mpsc::unbounded_channel();
-    let hello = ClientHello::OURS.encode().unwrap();
-    let connection = endpoint.connect(server, hello, Replies(sender), PATIENCE).await.ok()?;
-    connection.send(&[encode_request(&Request { id: 7, body }).unwrap()]).ok()?;
-    let response = decode_response(&replies.recv().await?).unwrap();
-    assert_eq!(response.id, 7);
-    Some(response.body)
-}
-
-/// A session, by its number.
-pub(crate) async fn open(cluster: &Cluster) -> u64 {
-    match ask(cluster, Ask::Open).await {
-        Ok(Answer::Opened { session }) => session.0,
-        other => panic!("{other:?}"),
+    /// Executed now or before; numbers below `acked_below` were answered.
+    pub(crate) async fn append(&mut self, append: &Append, acked_below: u64) -> Result<Answer, Refusal> {
+        let Append { session, sequence, key, value, version: _, length: _ } = append.clone();
+        let command = Command::Append { key: key.into(), value: value.into() };
+        self.ask(Ask::Write(Write { session: SessionId(session), sequence, acked_below, command })).await
     }
-}
 
-/// Executed now or before; numbers below `acked_below` were answered.
-pub(crate) async fn append(cluster: &Cluster, append: &Append, acked_below: u64) -> Result<Answer, Refusal> {
-    let Append { session, sequence, key, value, version: _, length: _ } = append.clone();
-    let command = Command::Append { key: key.into(), value: value.into() };
-    ask(cluster, Ask::Write(Write { session: SessionId(session), sequence, acked_below, command })).await
+    /// Sends `commit`'s transaction, executed now or before, and returns `commit` with the index and reply that came back.
+    pub(crate) async fn commit(&mut self, commit: &Commit, acked_below: u64) -> Commit {
+        let Commit { session, sequence, present, counter, index: _, reply: _ } = commit.clone();
+        let transaction = Transaction::new().when(Condition::present(present)).add(counter, 7);
+        let transact = Transact { session: SessionId(session), sequence, acked_below, transaction };
+        let answer = self.ask(Ask::Transact(transact)).await;
+        let Ok(Answer::Transacted { index, result }) = answer else { panic!("{commit:?}: {answer:?}") };
+        let reply = match result {
+            Ok(Transacted::Done { version, number }) => format!("done {version} {number}"),
+            Ok(Transacted::Unmet { condition, current }) => format!("unmet {condition} {current}"),
+            Err(Undone { step, why }) => format!("aborted {step} {why:?}"),
+        };
+        Commit { index: index.0, reply, ..commit.clone() }
+    }
+
+    /// Asks the leader, until there is an answer that stands.
+    async fn ask(&mut self, body: Ask) -> Result<Answer, Refusal> {
+        let begun = Instant::now();
+        loop {
+            match self.ask_once(body.clone()).await {
+                None | Some(Err(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Busy)) => {
+                    assert!(begun.elapsed() < PATIENCE, "no answer to {body:?}\n{}", self.cluster.logs());
+                }
+                Some(answer) => return answer,
+            }
+            self.link = None;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// `None`: the connection did not stand, or not for long enough.
+    async fn ask_once(&mut self, body: Ask) -> Option<Result<Answer, Refusal>> {
+        if self.link.is_none() {
+            self.link = self.connect(self.cluster.address(self.cluster.settle().await)).await;
+        }
+        let link = self.link.as_mut()?;
+        link.connection.send(&[encode_request(&Request { id: 7, body }).unwrap()]).ok()?;
+        let response = decode_response(&link.replies.recv().await?).unwrap();
+        assert_eq!(response.id, 7);
+        Some(response.body)
+    }
+
+    async fn connect(&self, server: SocketAddr) -> Option<Link> {
+        let identity = Identity::load(&self.cluster.identity()).unwrap();
+        let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
+        let (sender, replies) = mpsc::unbounded_channel();
+        let hello = ClientHello::OURS.encode().unwrap();
+        let connection = endpoint.connect(server, hello, Replies(sender), PATIENCE).await.ok()?;
+        Some(Link { connection, replies, _endpoint: endpoint })
+    }
 }

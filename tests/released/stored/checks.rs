@@ -5,8 +5,8 @@ use std::time::Duration;
 use raftmap::wire::client::Answer;
 use raftmap::{Compared, Reply};
 
-use super::asker;
-use super::cluster::{Cluster, Program};
+use super::asker::Asker;
+use super::cluster::{Cluster, PATIENCE, Program};
 use super::fixtures::contents::{Append, Contents};
 
 /// `log verify` and `log dump` are content with every directory.
@@ -22,20 +22,26 @@ pub(super) fn verify(cluster: &Cluster) {
 /// Every session is open, and every write whose reply is kept is answered as it was, and not done again.
 pub(super) async fn sessions_are_known(cluster: &Cluster, written: &Contents) {
     let leader = cluster.settle().await;
-    let status = cluster.status(leader).await.unwrap();
+    let status = cluster
+        .answer(async |options| raftmap::admin::status(cluster.address(leader), options, PATIENCE).await)
+        .await;
     assert!(status.sessions >= written.sessions.len() as u64, "{status:?}");
+    let mut asker = Asker::new(cluster);
     for append in &written.appends {
         let Append { version, length, .. } = *append;
-        let answer = asker::append(cluster, append, 2).await;
+        let answer = asker.append(append, 2).await;
         let reply = Reply::Append { version, length };
         assert!(
             matches!(&answer, Ok(Answer::Written { index, reply: found }) if index.0 == version && *found == reply),
             "{append:?}: {answer:?}"
         );
     }
+    for commit in &written.commits {
+        assert_eq!(asker.commit(commit, 2).await, *commit);
+    }
     for session in &written.sessions {
         let known = written.appends.iter().find(|append| append.session == *session).unwrap();
-        let settled = asker::append(cluster, &Append { sequence: 1, ..known.clone() }, 2).await;
+        let settled = asker.append(&Append { sequence: 1, ..known.clone() }, 2).await;
         assert!(settled.is_err(), "{settled:?}");
     }
 }

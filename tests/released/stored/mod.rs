@@ -2,6 +2,8 @@
 
 mod asker;
 mod checks;
+mod steps;
 mod v0_1;
+mod v0_2;
 
 use super::{cluster, fixtures};

@@ -1,0 +1,57 @@
+//! The steps that the making of every release's fixture has in common.
+
+use std::fs;
+use std::path::Path;
+
+use raftmap::wire::client::Answer;
+use raftmap::{Clerk, Compared, Reply};
+
+use super::asker::Asker;
+use super::cluster::Program;
+use super::fixtures::contents::Append;
+
+/// Makes an authority, the identities of nodes 1 to `nodes` and a client's, in `secrets`.
+pub(super) fn issue_identities(folder: &Path, program: &Program, nodes: u64) {
+    let path = |name: &str| folder.join(name).display().to_string();
+    fs::create_dir(folder.join("secrets")).unwrap();
+    let authority = path("secrets/cluster");
+    program.run(["cert", "new-cluster", "--out", &authority], 0);
+    for id in 1..=nodes {
+        let out = path(&format!("secrets/node-{id}"));
+        program.run(["cert", "node", "--cluster", &authority, "--id", &id.to_string(), "--out", &out], 0);
+    }
+    program.run(
+        ["cert", "client", "--cluster", &authority, "--name", "test", "--out", &path("secrets/client")],
+        0,
+    );
+}
+
+/// Puts, deletes and compare-and-puts.
+pub(super) async fn write_basics(clerk: &Clerk) {
+    clerk.put("color", "green").await.unwrap();
+    clerk.put("gone", "soon").await.unwrap();
+    assert!(clerk.delete("gone").await.unwrap());
+    let version = clerk.put("compared", "one").await.unwrap();
+    assert!(matches!(clerk.compare_and_put("compared", version, "two").await, Ok(Compared::Swapped { .. })));
+    assert!(matches!(clerk.compare_and_put("compared", 0, "three").await, Ok(Compared::Mismatch { .. })));
+    clerk.put("empty", "").await.unwrap();
+}
+
+/// A session with three writes, of which the client acknowledges the first: two replies are kept.
+pub(super) async fn session(asker: &mut Asker<'_>, appends: &mut Vec<Append>) -> u64 {
+    let session = asker.open().await;
+    for sequence in 1..=3 {
+        let (key, value) = (format!("session/{session}"), format!("{sequence};"));
+        let mut append = Append { session, sequence, key, value, version: 0, length: 0 };
+        let Ok(Answer::Written { reply: Reply::Append { version, length }, .. }) =
+            asker.append(&append, sequence.min(2)).await
+        else {
+            panic!("not appended: {append:?}")
+        };
+        (append.version, append.length) = (version, length);
+        if sequence > 1 {
+            appends.push(append);
+        }
+    }
+    session
+}
