@@ -1,12 +1,10 @@
-//! What was released stays: commit 095f30b's data directories open whole, its members and clients work beside new ones,
-//! and programs written for it keep compiling and keep their meaning.
+//! Compatibility with the releases 0.1.0 (commit 095f30b) and 0.2.0 (commit f761a9e): what they stored opens whole, and
+//! programs written against them keep compiling and working. The rolling upgrades are a test target of their own, `upgrades.rs`.
 //!
 //! | file       | its job                                                   |
 //! |------------|-----------------------------------------------------------|
 //! | `stored`   | what each release stored, opened by this build            |
 //! | `face`     | programs that use everything that each release had public |
-//! | `rolling`  | members and clients of two builds in one cluster          |
-//! | `client`   | such a client                                             |
 //! | `fixtures` | the files that the releases wrote                         |
 //! | `cluster`  | nodes of any build, as processes                          |
 
@@ -14,13 +12,10 @@
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
-    clippy::print_stdout,
     reason = "a test that cannot go on has failed"
 )]
 
-mod client;
 mod cluster;
 mod face;
 mod fixtures;
-mod rolling;
 mod stored;

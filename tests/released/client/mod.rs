@@ -1,0 +1,6 @@
+//! The clients that load a cluster during an upgrade. Each release's workload runs twice: in the test's process with this
+//! build's library, and in `program.rs` with the library of that release.
+
+pub(crate) mod v0_1;
+pub(crate) mod v0_2;
+mod writes;
