@@ -168,6 +168,16 @@ fn what_the_pages_name_is_there() {
     none(pages::quotes(&files, page("docs/troubleshooting.md")));
 }
 
+/// A released version keeps its number for good, so the manifest has the one that the changelog is still adding to.
+#[test]
+fn one_version_names_one_program() {
+    let version = env!("CARGO_PKG_VERSION");
+    let mut headings = include_str!("../CHANGELOG.md").lines().filter_map(|line| line.strip_prefix("## ["));
+    assert_eq!(headings.next().and_then(|heading| Some(heading.split_once(']')?.0)), Some(version));
+    assert!(headings.all(|heading| !heading.starts_with(version)), "{version} was released already");
+    assert!(include_str!("../README.md").contains(&format!("version {version}")), "README names another");
+}
+
 #[test]
 fn modules_list_their_files() {
     none(pages::lists(&files()));

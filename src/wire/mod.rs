@@ -28,7 +28,7 @@ use crate::codec::{self, CodecError};
 
 /// Frame kind of a message between members ([`peer`]).
 pub const KIND_RAFT: u8 = 16;
-/// Frame kind of a call or a greeting, which have the same format: version 0.1 ignores it.
+/// Frame kind of a call or a greeting, which have the same format: version 0.1.0 ignores it.
 pub const KIND_GREETING: u8 = 17;
 
 /// Why bytes from the network were refused. The connection they came on is closed.

@@ -216,5 +216,5 @@ fn what_cannot_be_asked_for_is_refused_in_words() {
     assert!(refused.stderr.contains("raftmap cert client"), "{refused:?}");
     let help = run(&["help"]).code(0);
     assert!(help.text().contains("Exit codes:") && help.text().contains("raftmap demo"), "{help:?}");
-    run(&["--version"]).code(0);
+    assert_eq!(run(&["--version"]).code(0).text(), concat!("raftmap ", env!("CARGO_PKG_VERSION"), "\n"));
 }

@@ -56,7 +56,7 @@ fn class(message: &Message) -> Class {
     }
 }
 
-/// What version 0.1 does not know comes in frames that it ignores.
+/// What version 0.1.0 does not know comes in frames that it ignores.
 fn kind(message: &Message) -> u8 {
     match message.body {
         Body::Call { .. } | Body::Greeting(_) => KIND_GREETING,

@@ -51,7 +51,7 @@ async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
     );
 }
 
-/// Nobody there remembers its disk: neither the released version, nor this one beside a log of that.
+/// Nobody there remembers its disk: neither 0.1.0, nor this one beside a log of that.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_is_emptied_during_an_upgrade_has_no_vote_before_it_is_filled() {
     let (old, new) = (RELEASE.server(), Program::new());

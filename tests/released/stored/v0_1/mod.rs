@@ -24,7 +24,7 @@ async fn the_directories_of_three_members_open_whole() {
     opens_whole(KINDS[2]).await;
 }
 
-/// A node and its clients look where the first version's did: those of the same authority are believed.
+/// A node and its clients look where those of 0.1.0 did: those of the same authority are believed.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_development_identity_is_found_where_it_was() {
     for (variable, place) in [("HOME", ".local/state/raftmap/dev"), ("XDG_STATE_HOME", "raftmap/dev")] {
