@@ -408,7 +408,11 @@ impl Leader {
             assert_eq!(core.log.term_at(self.first), Some(core.term()), "6: our no-op at {}", self.first);
         }
         self.peers.values().for_each(|peer| peer.check_invariants(last));
-        assert!(self.peers.keys().eq(&core.others()), "11: {:?}", self.peers.keys());
+        // Without building a set: the simulator checks this after every input.
+        let others = || core.roster().named().map(|(id, _)| id).filter(|id| **id != core.config.id);
+        let same = others().all(|id| self.peers.contains_key(id))
+            && self.peers.keys().all(|peer| others().any(|id| id == peer));
+        assert!(same, "11: {:?}", self.peers.keys());
         changes::check_invariants(core, self.first);
     }
 }

@@ -7,6 +7,7 @@
 //! real page cache does.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -163,12 +164,17 @@ impl Inode {
     /// What readers see and the disk does not hold, from the first such byte to the last.
     pub(super) fn unsynced(&self) -> Vec<u8> {
         let sectors: BTreeSet<u64> = self.dirty.keys().chain(&self.lost).copied().collect();
-        let bytes = |sector: &u64| self.cached.sector(*sector).into_iter().zip(self.durable.sector(*sector));
-        let bytes: Vec<(u8, u8)> = sectors.iter().flat_map(bytes).collect();
-        let differs = |(seen, held): &(u8, u8)| seen != held;
-        let first = bytes.iter().position(differs).unwrap_or(bytes.len());
-        let end = bytes.iter().rposition(differs).map_or(first, |last| last + 1);
-        bytes[first..end].iter().map(|(seen, _)| *seen).collect()
+        let (mut seen, mut held) = (Vec::new(), Vec::new());
+        for sector in sectors {
+            seen.extend_from_slice(&self.cached.sector(sector));
+            held.extend_from_slice(&self.durable.sector(sector));
+        }
+        seen[differing(&seen, &held)].to_vec()
+    }
+
+    /// Whether the cache may show anything that the disk does not hold.
+    pub(super) fn has_unsynced(&self) -> bool {
+        !self.dirty.is_empty() || !self.lost.is_empty()
     }
 
     pub(super) fn settle_length(&mut self) {
@@ -357,6 +363,25 @@ impl Disk {
     pub(super) fn evict_some(&mut self, random: &mut Random) {
         self.inodes.values_mut().filter(|_| random.one_in(2)).for_each(Inode::evict);
     }
+}
+
+/// From the first byte in which two runs of sectors differ to the last. The simulator asks after every sync, so equal
+/// bytes are passed over a block at a time.
+fn differing(one: &[u8], other: &[u8]) -> Range<usize> {
+    const BLOCK: usize = 32;
+    let blocks = || one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);
+    let (Some(first), Some(last)) = (blocks().position(|(a, b)| a != b), blocks().rposition(|(a, b)| a != b))
+    else {
+        return 0..0;
+    };
+    let (mut start, mut end) = (first * BLOCK, (last + 1) * BLOCK);
+    while one[start] == other[start] {
+        start += 1;
+    }
+    while one[end - 1] == other[end - 1] {
+        end -= 1;
+    }
+    start..end
 }
 
 fn pick<T: Copy>(from: &[T], random: &mut Random) -> Option<T> {

@@ -262,9 +262,13 @@ impl ModelFs {
     /// such byte to the last, without the sectors between them that are synced.
     pub fn unsynced(&self, which: impl Fn(&Path) -> bool) -> Vec<Vec<u8>> {
         let state = self.state();
-        let named = state.disk.names.iter().filter(|(path, _)| which(path));
-        let files = named.filter_map(|(_, name)| state.disk.inodes.get(&name.current?));
-        files.map(Inode::unsynced).filter(|bytes| !bytes.is_empty()).collect()
+        let files = state
+            .disk
+            .names
+            .iter()
+            .filter_map(|(path, name)| Some((path, state.disk.inodes.get(&name.current?)?)));
+        let dirty = files.filter(|(path, inode)| inode.has_unsynced() && which(path));
+        dirty.map(|(_, inode)| inode.unsynced()).filter(|bytes| !bytes.is_empty()).collect()
     }
 
     /// From now on calls are remembered for [`ModelFs::trace`].

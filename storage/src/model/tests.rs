@@ -44,6 +44,17 @@ fn each_unsynced_sector_goes_its_own_way() {
 }
 
 #[test]
+fn unsynced_bytes_reach_from_the_first_that_differs_to_the_last() {
+    for (offset, length) in [(0, 1), (31, 2), (33, 5), (SECTOR - 1, 2), (7, SECTOR + 40)] {
+        let fs = disk(3 * SECTOR);
+        write(&fs, &vec![2; length], offset as u64);
+        assert_eq!(fs.unsynced(|_| true), [vec![2; length]], "at {offset}");
+        write(&fs, &vec![1; length], offset as u64);
+        assert_eq!(fs.unsynced(|_| true).len(), 0, "written back at {offset}");
+    }
+}
+
+#[test]
 fn what_is_synced_stays() {
     let fs = disk(SECTOR);
     let file = write(&fs, &[2; SECTOR], 0);

@@ -271,7 +271,8 @@ fn place(
 ) -> Result<bool, StoreError> {
     let length = bytes.len();
     let end = offset + length as u64;
-    bytes.resize(length + (end.next_multiple_of(PAGE) - end) as usize, 0);
+    // Not `resize`, which an unoptimised build does byte by byte.
+    bytes.extend_from_slice(&[0; PAGE as usize][..(end.next_multiple_of(PAGE) - end) as usize]);
     let written = write_all_at(file, bytes, offset);
     bytes.truncate(length);
     match written {
