@@ -1,5 +1,7 @@
 //! The command as people use it: real processes, real disks, real QUIC. What is asked of it here: its words
 //! and exit codes, and that nothing acknowledged is lost whatever is done to its processes and files.
+//!
+//! These tests end within seconds. The longer ones are in `tests/slow`, which shares the helpers.
 
 #![allow(
     clippy::unwrap_used,
@@ -11,22 +13,16 @@
 
 mod alone;
 mod check;
+#[allow(dead_code, reason = "tests/slow uses the rest")]
 mod cluster;
-mod commands;
 mod crash;
-mod damage;
-mod demo;
 mod descriptors;
 mod examples;
-mod failing;
-mod lab;
 mod load;
-mod members;
+mod mapreduce;
 mod offline;
-mod readers;
-mod redis;
-mod restore;
+#[allow(dead_code, reason = "tests/slow uses the rest")]
+mod single;
 mod told;
-mod torture;
 mod transactions;
 mod transfer;

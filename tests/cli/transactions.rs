@@ -106,7 +106,7 @@ fn neither_the_lock_nor_its_command_outlives_the_other() {
     use std::io::{BufRead, BufReader};
     use std::process::Stdio;
 
-    let alone = super::examples::Alone::start(&[]);
+    let alone = super::single::Alone::start(&[]);
     let lock = |words: &[&str]| {
         let mut command = raftmap(&["lock", "--servers", &alone.address]);
         command.args(words).stdin(Stdio::null()).stdout(Stdio::piped());

@@ -1,15 +1,11 @@
 //! What reads and writes leave behind in a server's memory, counted by the allocator: the memory tests of the
 //! course's single-node key-value lab, by their names there. Values are at most 1 MiB here, so ten of them
-//! stand for one of its 10 MiB. What sessions cost by themselves is in `session_memory`. And what a whole
+//! stand for one of its 10 MiB. What sessions cost by themselves is in `sessions`. And what a whole
 //! cluster holds when a load is over.
 
-#![allow(clippy::expect_used, clippy::panic, reason = "a test that cannot go on has failed")]
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use peak_alloc::PeakAlloc;
 use raftmap::kv::{
     Command, Limits, LogTime, Outcome, Owner, Proposal, Request, Restore, SessionId, StateMachine, Write,
 };
@@ -26,19 +22,12 @@ use raftmap_sim::setup::{Faults, Setup};
 use raftmap_sim::tap::{SCRIPT, Tap};
 use raftmap_sim::world::World;
 
-#[global_allocator]
-static HEAP: PeakAlloc = PeakAlloc;
+use crate::{HEAP, alone};
 
 const MIB: usize = 1 << 20;
 const MANY: u64 = 100_000;
 /// Whatever is not per client or value.
 const SLACK: usize = 256 * 1_024;
-
-/// One test at a time: the heap is everybody's.
-fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn heap_since(before: usize) -> usize {
     HEAP.current_usage().saturating_sub(before)

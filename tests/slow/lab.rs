@@ -1,7 +1,7 @@
 //! Some of the course's service tests, by their names there, on real processes: real disks, real QUIC,
 //! SIGKILL, and for the bad network a relay in front of every node. What clients saw is
 //! judged by the checkers that `raftmap demo` uses. All of them, with all their numbers, are in
-//! `tests/lab.rs`; the times here are short, and the course's where `LAB_SEEDS` is set.
+//! `tests/lab`; the times here are short, and the course's where `LAB_SEEDS` is set.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -138,7 +138,7 @@ async fn speed_3a() {
 impl Workload {
     async fn run(self, name: &str) {
         let mut dice = Dice::new();
-        println!("LAB_SEED={} cargo test --test cli lab::{name}", dice.0);
+        println!("LAB_SEED={} cargo test --test slow lab::{name}", dice.0);
         let bound = BOUND.to_string();
         let mut more = PATIENT.to_vec();
         more.extend(self.bounded.then_some(["--max-raft-state", &bound]).into_iter().flatten());

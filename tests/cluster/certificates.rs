@@ -1,7 +1,5 @@
 //! Certificates exchanged under a running cluster, by the commands that docs/certificates.md names.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on ends there")]
-
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;

@@ -1,7 +1,5 @@
 //! The map embedded in this process: three nodes over real QUIC and real logs, and one node alone.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on ends there")]
-
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;

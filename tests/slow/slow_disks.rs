@@ -1,7 +1,5 @@
 //! Disks that are healthy and slow, and moments in which a system is short of something: nodes go on.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on ends there")]
-
 use std::error::Error;
 use std::io;
 use std::path::Path;

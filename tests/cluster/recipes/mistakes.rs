@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::{Clerk, Error, Keys, Pair, Scan, Transacted, Transaction};
 
-use crate::following::{Cluster, soon};
+use super::following::{Cluster, soon};
 
 const TTL: Duration = Duration::from_secs(20);
 

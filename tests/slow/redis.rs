@@ -10,7 +10,7 @@ use std::time::Duration;
 use raftmap::storage::model::Random;
 
 use super::cluster::{Cluster, Ended, raftmap, run};
-use super::examples::{Alone, Running};
+use super::single::{Alone, Running};
 
 const SPEAKS: &str = "speaks the Redis protocol on 127.0.0.1:";
 
@@ -127,7 +127,7 @@ fn replies_are_those_of_a_real_server() {
         assert_eq!(
             ours.ask(&lines),
             theirs.ask(&lines),
-            "{lines:?}: RAFTMAP_SEED={seed} cargo test --test cli redis::replies"
+            "{lines:?}: RAFTMAP_SEED={seed} cargo test --test slow redis::replies"
         );
     }
 }

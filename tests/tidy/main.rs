@@ -1,18 +1,13 @@
 //! The house rules that no compiler holds: who may import whom, what must be absent where, and how long a
-//! file may be. docs/internals/absences.md says why. The rules' tables are in `tidy/rules.rs`, the violations
-//! planted to test them in `tidy/planted.rs`.
+//! file may be. docs/internals/absences.md says why. The rules' tables are in `rules.rs`, the violations
+//! planted to test them in `planted.rs`.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends there")]
 
-#[path = "tidy/absent.rs"]
 mod absent;
-#[path = "tidy/faults.rs"]
 mod faults;
-#[path = "tidy/pages.rs"]
 mod pages;
-#[path = "tidy/rules.rs"]
 mod rules;
-#[path = "tidy/scan.rs"]
 mod scan;
 
 use std::fs;
@@ -54,7 +49,7 @@ fn sources() -> Vec<Source> {
     let sources: Vec<_> = rust.map(|(path, content)| Source::new(path, content)).collect();
     // A rule over no file holds always.
     for path in
-        ["src/raft/mod.rs", "src/kv/mod.rs", "storage/src/os/map.rs", "net/src/tls.rs", "tests/tidy.rs"]
+        ["src/raft/mod.rs", "src/kv/mod.rs", "storage/src/os/map.rs", "net/src/tls.rs", "tests/tidy/main.rs"]
     {
         assert!(sources.iter().any(|source| source.path == path), "{path} was not found");
     }
@@ -172,10 +167,11 @@ fn what_the_pages_name_is_there() {
 #[test]
 fn one_version_names_one_program() {
     let version = env!("CARGO_PKG_VERSION");
-    let mut headings = include_str!("../CHANGELOG.md").lines().filter_map(|line| line.strip_prefix("## ["));
+    let mut headings =
+        include_str!("../../CHANGELOG.md").lines().filter_map(|line| line.strip_prefix("## ["));
     assert_eq!(headings.next().and_then(|heading| Some(heading.split_once(']')?.0)), Some(version));
     assert!(headings.all(|heading| !heading.starts_with(version)), "{version} was released already");
-    assert!(include_str!("../README.md").contains(&format!("version {version}")), "README names another");
+    assert!(include_str!("../../README.md").contains(&format!("version {version}")), "README names another");
 }
 
 #[test]

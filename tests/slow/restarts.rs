@@ -1,7 +1,5 @@
 //! Nodes over real disks and QUIC, stopped in order and started again while a client writes.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
-
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;

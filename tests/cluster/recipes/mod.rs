@@ -1,7 +1,5 @@
 //! What people build with the map, by many clients at once.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
-
 mod following;
 mod mistakes;
 #[cfg(feature = "json")]

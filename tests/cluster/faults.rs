@@ -1,7 +1,5 @@
 //! A node whose disk fails or fills up: what it says, what it still does, and what is there afterwards.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on ends there")]
-
 use std::error::Error;
 use std::time::Duration;
 

@@ -1,15 +1,12 @@
-//! What sessions and images cost in memory, counted by the allocator. One test: another one beside it would
-//! be counted along.
+//! What sessions and images cost in memory, counted by the allocator.
 
 use bytes::Bytes;
-use peak_alloc::PeakAlloc;
 use raftmap::kv::{
     Command, Limits, LogTime, Outcome, Owner, Proposal, Request, SessionId, StateMachine, Write,
 };
 use raftmap_storage::types::Position;
 
-#[global_allocator]
-static HEAP: PeakAlloc = PeakAlloc;
+use crate::{HEAP, alone};
 
 const SESSIONS: u64 = 100_000;
 const BYTES_PER_SESSION: usize = 200;
@@ -30,6 +27,7 @@ fn run(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
 
 #[test]
 fn idle_sessions_are_small_and_images_are_free() {
+    let _alone = alone();
     let mut map = StateMachine::new(Limits::default());
     let empty = HEAP.current_usage();
     let each = || (HEAP.current_usage() - empty) / SESSIONS as usize;

@@ -1,8 +1,6 @@
 //! What is bounded stays bounded: the log at its smallest and while a member is down, snapshots to one that
 //! fell behind, and what happens at each limit.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on ends there")]
-
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;

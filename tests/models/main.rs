@@ -19,21 +19,13 @@
     reason = "all of this is a test, also what stands outside of #[test] functions"
 )]
 
-#[path = "models/changes.rs"]
 mod changes;
-#[path = "models/disk.rs"]
 mod disk;
-#[path = "models/elections.rs"]
 mod elections;
-#[path = "models/entries.rs"]
 mod entries;
-#[path = "models/rest.rs"]
 mod rest;
-#[path = "models/rules.rs"]
 mod rules;
-#[path = "models/starts.rs"]
 mod starts;
-#[path = "models/world.rs"]
 mod world;
 
 use rules::Rule::{self, *};

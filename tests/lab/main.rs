@@ -36,27 +36,15 @@
     reason = "all of this is a test, also what stands outside of #[test] functions"
 )]
 
-#[path = "lab/agreement.rs"]
 mod agreement;
-#[path = "lab/clerks.rs"]
 mod clerks;
-#[path = "lab/cluster.rs"]
 mod cluster;
-#[path = "lab/commands.rs"]
 mod commands;
-#[path = "lab/compaction.rs"]
 mod compaction;
-#[path = "lab/election.rs"]
 mod election;
-#[path = "lab/persistence.rs"]
 mod persistence;
-#[path = "lab/rsm.rs"]
 mod rsm;
-#[path = "lab/scripted.rs"]
 mod scripted;
-#[path = "lab/seeds.rs"]
 mod seeds;
-#[path = "lab/service.rs"]
 mod service;
-#[path = "lab/workload.rs"]
 mod workload;

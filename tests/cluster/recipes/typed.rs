@@ -4,7 +4,7 @@ use futures_core::Stream;
 use raftmap::TypedError;
 use serde::{Deserialize, Serialize};
 
-use crate::following::{Cluster, soon};
+use super::following::{Cluster, soon};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Reading {

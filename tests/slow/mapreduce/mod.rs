@@ -1,0 +1,14 @@
+//! `raftmap mapreduce` under faults, judged as in `tests/cli/mapreduce`.
+//!
+//! | file     | what it asks                                                                 |
+//! |----------|------------------------------------------------------------------------------|
+//! | `kills`  | SIGKILL for every process, one by one and all at once; more with `LAB_SEEDS` |
+//! | `faults` | full disks, files that cannot be read, folders that are taken                |
+
+mod faults;
+mod kills;
+#[path = "../../cli/mapreduce/place.rs"]
+#[allow(dead_code, reason = "tests/cli uses the rest")]
+mod place;
+#[path = "../../cli/mapreduce/sequential.rs"]
+mod sequential;
