@@ -146,7 +146,7 @@ fn quiet_worlds() {
     assert!(elected <= tally.worlds + 2, "{elected} elections in {} worlds", tally.worlds);
 }
 
-/// The seeds whose worlds are made twice, and the test that says their hashes in another process.
+/// The seeds whose worlds are made twice, and the variable that makes a process the second one.
 const TWICE: std::ops::Range<u64> = 1_000..1_010;
 const HASHES: &str = "SIM_HASHES";
 
@@ -159,8 +159,11 @@ fn hashes() -> Vec<u64> {
 #[test]
 fn one_seed_makes_one_world() {
     let one = hashes();
+    if std::env::var_os(HASHES).is_some() {
+        return println!("hashes: {one:?}");
+    }
     let this = std::env::current_exe().expect("this test's own file");
-    let words = ["--exact", "hashes_of_this_process", "--nocapture", "--test-threads=1"];
+    let words = ["--exact", "one_seed_makes_one_world", "--nocapture", "--test-threads=1"];
     let other =
         std::process::Command::new(this).args(words).env(HASHES, "1").output().expect("a second process");
     let said = String::from_utf8_lossy(&other.stdout);
@@ -169,14 +172,6 @@ fn one_seed_makes_one_world() {
     assert_eq!(line, format!("{one:?}"), "seeds {TWICE:?}");
     let different: BTreeSet<u64> = one.iter().copied().collect();
     assert_eq!(different.len(), one.len(), "other seeds make other worlds");
-}
-
-/// The second process of the test above; alone it has nothing to say.
-#[test]
-fn hashes_of_this_process() {
-    if std::env::var_os(HASHES).is_some() {
-        println!("hashes: {:?}", hashes());
-    }
 }
 
 /// The history of a world in a file is the history that was judged, for whoever reads it.

@@ -1,8 +1,12 @@
 //! SIGKILL on a real process that writes to a real disk: whatever it was told is durable is there afterwards.
 
-#![expect(clippy::unwrap_used, reason = "a test's helper fails like the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a helper of the test, which reads what it prints"
+)]
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -21,11 +25,8 @@ fn open_dir(dir: &Path) -> (Wal<OsFs>, Recovered) {
 }
 
 /// The process that is killed: it writes until then, one entry a batch, each with a new vote now and then.
-/// Without the variable it is not one, and does nothing.
-#[test]
-fn victim() {
-    let Some(dir) = std::env::var_os(DIR) else { return };
-    let (mut wal, recovered) = open_dir(Path::new(&dir));
+fn victim(dir: &Path) {
+    let (mut wal, recovered) = open_dir(dir);
     let term = recovered.hard_state.term.next();
     for number in 1.. {
         let hard_state = (number == 1).then_some(HardState { term, vote: Some(NodeId(term.0)) });
@@ -38,17 +39,20 @@ fn victim() {
                 wal.chore_done(chore.run().unwrap()).unwrap();
             }
         }
-        writeln!(std::io::stdout(), "durable {} {}", position.index, position.term).unwrap();
+        println!("durable {} {}", position.index, position.term);
     }
 }
 
 #[test]
 fn a_killed_process_loses_nothing_that_it_was_told() {
+    if let Some(dir) = std::env::var_os(DIR) {
+        return victim(Path::new(&dir));
+    }
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("log");
     for round in 1..=ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "victim", "--nocapture"])
+            .args(["--exact", "a_killed_process_loses_nothing_that_it_was_told", "--nocapture"])
             .env(DIR, &dir)
             .stdout(Stdio::piped())
             .spawn()

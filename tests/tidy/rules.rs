@@ -421,7 +421,7 @@ pub(crate) fn words(source: &Source) -> Vec<String> {
         let smuggled = token.text == "include" && source.reads(at + 1, &["!"])
             || source.reads(at, &["path", "="])
                 && in_attribute(source, at)
-                && !within_any(&source.path, &["tests", "src/cli"]);
+                && !within_any(&source.path, &["tests", "net/tests", "src/cli"]);
         if unfinished || ignored || unsafe_code || smuggled {
             found.push(source.at(token.line, &format!("`{}`", token.text)));
         }

@@ -146,22 +146,18 @@ fn away_from_loopback_an_identity_is_needed_and_it_must_be_the_right_one() {
     assert!(matches!(refusal, IdentityError::WrongRole { .. }), "{refusal}");
 }
 
-/// Run as a process of its own by the test below.
-#[test]
-fn development_identity_child() {
-    if std::env::var_os("RAFTMAP_DEV_DIR_CHILD").is_some() {
-        let identity = Identity::resolve(None, any_port(), &Role::Node(1)).unwrap();
-        println!("cluster={} fingerprint={:?}", identity.cluster(), identity.fingerprint());
-    }
-}
-
+/// Runs itself three times more, at once.
 #[test]
 fn processes_that_race_share_one_development_identity() {
+    if std::env::var_os("RAFTMAP_DEV_DIR_CHILD").is_some() {
+        let identity = Identity::resolve(None, any_port(), &Role::Node(1)).unwrap();
+        return println!("cluster={} fingerprint={:?}", identity.cluster(), identity.fingerprint());
+    }
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().join("dev");
     let start = |_| {
         Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "identity::development_identity_child", "--nocapture"])
+            .args(["--exact", "identity::processes_that_race_share_one_development_identity", "--nocapture"])
             .env("RAFTMAP_DEV_DIR", &place)
             .env("RAFTMAP_DEV_DIR_CHILD", "1")
             .stdout(std::process::Stdio::piped())
@@ -182,15 +178,12 @@ fn processes_that_race_share_one_development_identity() {
 
 /// Run as a process of its own by the test below: without a home directory, and without room for temporary
 /// files.
-#[test]
-fn homeless_child() {
-    let Some(data) = std::env::var_os("RAFTMAP_HOMELESS_CHILD") else { return };
+fn homeless_child(data: &Path) {
     let refusal = dev_identity(&Role::Client("app".into())).unwrap_err();
     let words = format!("{refusal}: {}", std::error::Error::source(&refusal).unwrap());
     let home = std::env::var("RAFTMAP_HOMELESS_WORDS").unwrap();
     assert!(words.contains(&home) && words.contains("RAFTMAP_DEV_DIR"), "{words}");
-    let start =
-        |id: u64| dev_identity_beside(&Path::new(&data).join(id.to_string()), &Role::Node(id)).unwrap();
+    let start = |id: u64| dev_identity_beside(&data.join(id.to_string()), &Role::Node(id)).unwrap();
     let nodes = [start(1), start(2), start(1)];
     assert_eq!(nodes[0].cluster(), nodes[1].cluster());
     assert_eq!(nodes[0].fingerprint(), nodes[2].fingerprint());
@@ -199,6 +192,9 @@ fn homeless_child() {
 
 #[test]
 fn without_a_home_directory_nodes_keep_their_identity_beside_the_data() {
+    if let Some(data) = std::env::var_os("RAFTMAP_HOMELESS_CHILD") {
+        return homeless_child(Path::new(&data));
+    }
     homeless(Path::new("/dev/null"), "/dev/null/.local/state/raftmap/dev");
     // Root could make it, and every later user would take it for a home.
     let (dir, words) = (tempfile::tempdir().unwrap(), "this user has no home directory");
@@ -210,7 +206,11 @@ fn homeless(home: &Path, words: &str) {
     let data = tempfile::tempdir().unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap());
     child
-        .args(["--exact", "identity::homeless_child", "--nocapture"])
+        .args([
+            "--exact",
+            "identity::without_a_home_directory_nodes_keep_their_identity_beside_the_data",
+            "--nocapture",
+        ])
         .env("RAFTMAP_HOMELESS_CHILD", data.path())
         .env("RAFTMAP_HOMELESS_WORDS", words);
     child.env("HOME", home).env("TMPDIR", "/dev/null");

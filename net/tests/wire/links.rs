@@ -74,37 +74,6 @@ fn a_name_is_resolved_before_each_dial() {
     assert_eq!((one.connected().0, two.connected().0), (2, 1));
 }
 
-/// Runs itself once more where a file of its own stands in for the system's list of hosts.
-#[test]
-fn a_name_that_leads_elsewhere_is_followed() {
-    let Some(hosts) = std::env::var_os("OWN_HOSTS") else {
-        let hosts = tempfile::NamedTempFile::new().unwrap();
-        let apart = |line: &str| {
-            let mut command = std::process::Command::new("unshare");
-            command.args(["--map-root-user", "--mount", "sh", "-c"]).env("OWN_HOSTS", hosts.path());
-            command.arg(format!("mount --bind \"$OWN_HOSTS\" /etc/hosts && {line}"));
-            command.arg(std::env::current_exe().unwrap()).output()
-        };
-        if !apart("true").is_ok_and(|ended| ended.status.success()) {
-            return println!("skipped: no namespace for mounts can be made here");
-        }
-        let ended = apart("\"$0\" --exact links::a_name_that_leads_elsewhere_is_followed").unwrap();
-        return assert!(String::from_utf8_lossy(&ended.stdout).contains("ok. 1 passed"), "{ended:?}");
-    };
-    let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_addr().port());
-    let one = Plan::new(node(&authority, 1), any_port(), &[]).start(&runtime);
-    for host in [2, 3] {
-        let addr = SocketAddr::from(([127, 0, 0, host], port));
-        std::fs::write(&hosts, format!("{} two.test\n", addr.ip())).unwrap();
-        // It is told of nobody, and so has to be found.
-        let two = Plan::new(node(&authority, 2), addr, &[]).start(&runtime);
-        if host == 2 {
-            one.peers.set(peers(&[(2, &[format!("two.test:{port}")])]));
-        }
-        assert_eq!(two.connected().0, 1);
-    }
-}
-
 #[test]
 fn the_larger_id_dials_where_the_smaller_one_does_not() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());

@@ -216,7 +216,7 @@ fn a_file_that_cannot_be_written_ends_the_worker_and_not_the_job() {
     job.check();
 }
 
-/// A real one, as root: a few megabytes for the node, its files and the results.
+/// A real one, in a mount namespace: a few megabytes for the node, its files and the results.
 #[test]
 fn a_full_disk_is_named_and_the_job_goes_on_when_there_is_room() {
     let mut job = Job::new("full/results", "cat; seq 1000000 1080000", "wc -l");
@@ -226,16 +226,16 @@ fn a_full_disk_is_named_and_the_job_goes_on_when_there_is_room() {
     let script = "mkdir full && mount -t tmpfs -o size=4m none full || exit 99
         \"$@\"; echo \"first $?\" >&2; find full -name 'mr-*.*' >&2
         mount -o remount,size=500m full; \"$@\"; echo \"then $?\" >&2; cat full/results/mr-out-* | wc -l";
-    machine.args(["-m", "sh", "-c", script, "sh"]).arg(run.get_program()).args(run.get_args());
+    machine
+        .args(["--map-root-user", "--mount", "sh", "-c", script, "sh"])
+        .arg(run.get_program())
+        .args(run.get_args());
     machine.current_dir(job.dir.path()).stdin(Stdio::null());
     for (name, value) in run.get_envs().filter_map(|(name, value)| Some((name, value?))) {
         machine.env(name, value);
     }
     let ended = end(machine);
-    if ended.code != Some(0) || ended.stderr.contains("Operation not permitted") {
-        println!("only root can make a small disk: {ended:?}");
-        return;
-    }
+    assert_eq!(ended.code, Some(0), "this test needs `unshare --map-root-user --mount`: {ended:?}");
     let (first, then) = ended.stderr.split_once("first 4\n").unwrap_or_else(|| panic!("{ended:?}"));
     assert!(first.contains("No space left"), "{ended:?}");
     assert!(!then.contains("mr-"), "nothing half written is left: {ended:?}");

@@ -1,16 +1,13 @@
-//! `serve --redis`: bare bytes, the same commands beside a real `redis-server`, and others' clients. What is not
-//! installed is left out in words, unless `RAFTMAP_REDIS_TOOLS` says that all of it is.
+//! `serve --redis`: bare bytes here, and a real Redis server and real clients in `tools`.
+
+mod tools;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::os::unix::net::UnixStream;
-use std::process::Command;
 use std::time::Duration;
 
-use raftmap::storage::model::Random;
-
-use super::cluster::{Cluster, Ended, raftmap, run};
-use super::single::{Alone, Running};
+use super::cluster::{Cluster, Ended, raftmap};
+use super::single::Alone;
 
 const SPEAKS: &str = "speaks the Redis protocol on 127.0.0.1:";
 
@@ -20,19 +17,6 @@ fn start(more: &[&str]) -> (Alone, String) {
     let port = alone.node.says(SPEAKS);
     alone.call(&["touch", "ready", "--for", "1s"]).code(1);
     (alone, port)
-}
-
-fn installed(program: &str, args: &[&str]) -> bool {
-    let is = Command::new(program).args(args).output().is_ok_and(|output| output.status.success());
-    assert!(is || std::env::var_os("RAFTMAP_REDIS_TOOLS").is_none(), "{program} {args:?} fails");
-    if !is {
-        println!("left out: {program} {args:?} fails");
-    }
-    is
-}
-
-fn tool(program: &str, args: &[&str]) -> Ended {
-    Ended::of(Command::new(program).args(args).output().unwrap())
 }
 
 struct Client<S = TcpStream>(BufReader<S>);
@@ -72,63 +56,6 @@ impl<S: Read + Write> Client<S> {
     fn check(&mut self, lines: &str, begins: &str) {
         let replies = self.ask(lines);
         assert!(replies.starts_with(begins), "{lines:?}: {replies}");
-    }
-}
-
-/// `K`, `V`, `N` and `T` stand for a key, a value, a number and a time.
-const COMMANDS: &str = "GET K;MGET K K;STRLEN K;GETRANGE K N N;EXISTS K K;TYPE K;SET K V;SET K V NX;SET K V xx get;\
-    SET K V NX GET;SET K V EX T;SET K V KEEPTTL;SET K V NX XX;SET K V EX T KEEPTTL;SET K V EX;SETNX K V;SETEX K T V;\
-    PSETEX K T V;MSET K V K V;MSET K V K;MSETNX K V K V;GETSET K V;GETDEL K;GETEX K;GETEX K PERSIST;GETEX K PX T;\
-    APPEND K V;SETRANGE K 3 V;SETRANGE K -1 V;INCR K;DECR K;INCRBY K N;DECRBY K N;DEL K;UNLINK K K;RENAME K K;\
-    RENAMENX K K;COPY K K;COPY K K REPLACE;EXPIRE K T;PEXPIRE K T NX;EXPIRE K T XX;EXPIRE K T GT LT;EXPIREAT K 1;\
-    PERSIST K;PERSIST K;TTL none;GET;PING;ECHO V;SELECT 0";
-
-fn draw(random: &mut Random) -> String {
-    let mut pick = |from: &'static str| {
-        from.split(';').nth(random.below(from.split(';').count() as u64) as usize).unwrap()
-    };
-    let words = pick(COMMANDS).split(' ').map(|word| match word {
-        "K" => pick("a;b;c"),
-        "V" => pick(r#"1;-5;9223372036854775807;word;"";"\x00\r\n";007;+1"#),
-        "N" => pick("0;1;3;-1;-2;-100;100;x;9223372036854775807;-9223372036854775808"),
-        "T" => pick("1000000;2000000;0;-1;x"),
-        word => word,
-    });
-    words.collect::<Vec<_>>().join(" ")
-}
-
-#[test]
-fn replies_are_those_of_a_real_server() {
-    if !installed("redis-server", &["--version"]) {
-        return;
-    }
-    let (alone, port) = start(&[]);
-    let socket = alone.dir.path().join("socket");
-    let mut real = Command::new("redis-server");
-    let real = Running::start(
-        real.args(["--port", "0", "--save", "", "--unixsocket"]).arg(&socket).current_dir(&alone.dir),
-    );
-    real.says("eady to accept connections");
-    let (mut ours, mut theirs) =
-        (connect(&port), Client(BufReader::new(UnixStream::connect(socket).unwrap())));
-    let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let mut random = Random::new(seed);
-    for turn in 0..1_500 {
-        if turn == 1_000 {
-            assert_eq!(ours.ask("HELLO 3")[..2], theirs.ask("HELLO 3")[..2]);
-        }
-        let some = [(); 3].map(|()| draw(&mut random)).join("\n");
-        let lines = match random.below(16) {
-            0..4 => format!("MULTI\n{some}\nEXEC"),
-            4 => format!("SET a 1\nWATCH a\nSET {} 2\nMULTI\n{some}\nEXEC", ["a", "b"][turn % 2]),
-            5 => "DBSIZE\nKEYS [^b-z]\nKEYS *\\b*\nKEYS ??\nMULTI\nMULTI\nWATCH a\nDISCARD\nEXEC".into(),
-            _ => some,
-        };
-        assert_eq!(
-            ours.ask(&lines),
-            theirs.ask(&lines),
-            "{lines:?}: RAFTMAP_SEED={seed} cargo test --test slow redis::replies"
-        );
     }
 }
 
@@ -210,46 +137,6 @@ fn strangers_need_a_password_and_beyond_loopback_tls() {
     client.check("AUTH root sesame", "-WRONGPASS");
     client.check("AUTH sesam", "-WRONGPASS");
     client.check("AUTH sesame\nDBSIZE\nRESET\nDBSIZE", "+OK :0 +RESET -NOAUTH");
-
-    if installed("redis-cli", &["--version"]) {
-        run(&["cert", "new-cluster", "--out", &path("ca")]).code(0);
-        run(&["cert", "node", "--cluster", &path("ca"), "--id", "1", "--out", &path("tls")]).code(0);
-        let (_alone, port) = start(&["--redis-tls", &path("tls")]);
-        let ping =
-            |more: &[&str]| tool("redis-cli", &[&["-p", &port], more, &["PING"]].concat()).text() == "PONG\n";
-        let tls = [
-            "--tls",
-            "--cacert",
-            &path("tls/ca.pem"),
-            "--cert",
-            &path("tls/cert.pem"),
-            "--key",
-            &path("tls/key.pem"),
-        ];
-        assert_eq!([ping(&[]), ping(&tls[..3]), ping(&tls)], [false, false, true]);
-    }
-}
-
-#[test]
-fn clients_of_others_work() {
-    let (_alone, port) = start(&[]);
-    if installed("redis-cli", &["--version"]) {
-        assert_eq!(tool("redis-cli", &["-3", "-p", &port, "SET", "cli", "1"]).code(0).text(), "OK\n");
-        assert_eq!(tool("redis-cli", &["-p", &port, "--scan"]).code(0).text(), "cli\n");
-        // redis#7310: it asks for settings first.
-        let tests = "ping,set,get,incr,mset";
-        let measured =
-            tool("redis-benchmark", &["-p", &port, "-t", tests, "-n", "200", "-c", "4", "-P", "4", "--csv"])
-                .code(0);
-        assert_eq!((measured.text().lines().count(), &*measured.stderr), (7, ""));
-    }
-    let python = std::env::var("PYTHON").unwrap_or("python3".into());
-    if installed(&python, &["-c", "import redis"]) {
-        tool(&python, &["-c", include_str!("redis_client.py"), &port]).code(0);
-    }
-    if installed("ruby", &["-e", "require 'redis'"]) {
-        tool("ruby", &["-e", include_str!("redis_client.rb"), &port]).code(0);
-    }
 }
 
 #[test]

@@ -1,0 +1,50 @@
+//! A host name whose address changes. The test needs a mount namespace, which not every machine grants, so it is
+//! not part of `cargo test`: `.ci/run` runs it.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "helpers of tests fail like tests"
+)]
+
+#[path = "wire/support.rs"]
+#[allow(dead_code, reason = "the tests of `wire` use the rest")]
+mod support;
+
+use std::net::SocketAddr;
+
+use raftmap_net::Authority;
+
+use support::{Plan, any_port, free_addr, node, runtime};
+
+/// Runs itself once more where a file of its own stands in for the system's list of hosts.
+#[test]
+fn a_name_that_leads_elsewhere_is_followed() {
+    let Some(hosts) = std::env::var_os("OWN_HOSTS") else {
+        let hosts = tempfile::NamedTempFile::new().unwrap();
+        let apart = |line: &str| {
+            let mut command = std::process::Command::new("unshare");
+            command.args(["--map-root-user", "--mount", "sh", "-c"]).env("OWN_HOSTS", hosts.path());
+            command.arg(format!("mount --bind \"$OWN_HOSTS\" /etc/hosts && {line}"));
+            command.arg(std::env::current_exe().unwrap()).output()
+        };
+        let probe = apart("true");
+        let works = probe.as_ref().is_ok_and(|ended| ended.status.success());
+        assert!(works, "this test needs `unshare --map-root-user --mount`: {probe:?}");
+        let ended = apart("\"$0\" --exact a_name_that_leads_elsewhere_is_followed").unwrap();
+        return assert!(String::from_utf8_lossy(&ended.stdout).contains("ok. 1 passed"), "{ended:?}");
+    };
+    let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_addr().port());
+    let one = Plan::new(node(&authority, 1), any_port(), &[]).start(&runtime);
+    for host in [2, 3] {
+        let addr = SocketAddr::from(([127, 0, 0, host], port));
+        std::fs::write(&hosts, format!("{} two.test\n", addr.ip())).unwrap();
+        // It is told of nobody, and so has to be found.
+        let two = Plan::new(node(&authority, 2), addr, &[]).start(&runtime);
+        if host == 2 {
+            one.peers.set([(2, vec![format!("two.test:{port}").into()])].into());
+        }
+        assert_eq!(two.connected().0, 1);
+    }
+}
