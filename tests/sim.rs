@@ -5,8 +5,8 @@
 //! First everything goes wrong that the seed allows, and nothing may ever be false. Then the faults stop, and
 //! within bounded time everything must come right. What clients saw is judged at the end.
 //!
-//! A failure prints the command that shows it again: `SIM_SEED=n cargo test --test sim NAME`; with
-//! `SIM_SHRINK=1` also the least of it that still fails. `SIM_SEEDS=n` runs more.
+//! A failure prints the command that shows it again: `RAFTMAP_SEED=n cargo test --test sim NAME`; with
+//! `RAFTMAP_SHRINK=1` also the least of it that still fails. `RAFTMAP_SEEDS=n` runs more.
 
 #![allow(
     clippy::panic,

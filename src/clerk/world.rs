@@ -189,7 +189,7 @@ impl World {
     }
 
     fn replay(&self) -> String {
-        format!("replay with CLERK_SEED={} cargo test -p raftmap --lib clerk::world:", self.seed)
+        format!("replay with RAFTMAP_SEED={} cargo test -p raftmap --lib clerk::world:", self.seed)
     }
 
     fn pass_time(&mut self) {
@@ -538,7 +538,7 @@ fn restored(map: &StateMachine) -> StateMachine {
 
 #[test]
 fn no_call_is_told_anything_that_is_not_so() {
-    let one = std::env::var("CLERK_SEED").ok().and_then(|seed| seed.parse().ok());
+    let one = std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = one.map_or(SEEDS, |seed| seed..=seed);
     let (mut done, mut not_done, mut unsaid) = (0, 0, 0);
     let (mut found, mut missed) = (0, 0);

@@ -7,7 +7,7 @@
 //! members alone. The six come by turns, in a new order each time, so each run has them all.
 //!
 //! Under every tenth seed, 9 and 19 and so on, an iteration takes 20 seconds, so that the history is a minute
-//! long: with `LAB_SEEDS=10` and more, not in an ordinary run.
+//! long: with `RAFTMAP_SEEDS=10` and more, not in an ordinary run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

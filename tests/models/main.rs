@@ -7,8 +7,8 @@
 //! each rule is needed: without it, a world breaks.
 //!
 //! ```sh
-//! MODEL_SEED=17 cargo test --test models members_change -- --nocapture     # tells one world's story
-//! MODEL_WORLDS=100000 cargo test --test models                             # more worlds, and rules that are seldom missed
+//! RAFTMAP_SEED=17 cargo test --test models members_change -- --nocapture     # tells one world's story
+//! RAFTMAP_SEEDS=100000 cargo test --test models                             # more worlds, and rules that are seldom missed
 //! ```
 
 #![allow(
@@ -31,7 +31,7 @@ mod world;
 use rules::Rule::{self, *};
 use world::{Fault, World};
 
-/// Worlds of each kind, unless `MODEL_WORLDS` says more.
+/// Worlds of each kind, unless `RAFTMAP_SEEDS` says more.
 const WORLDS: u64 = 3_000;
 
 fn number(name: &str) -> Option<u64> {
@@ -39,7 +39,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn worlds() -> u64 {
-    number("MODEL_WORLDS").unwrap_or(WORLDS)
+    number("RAFTMAP_SEEDS").unwrap_or(WORLDS)
 }
 
 /// The first world that breaks a promise without these rules, and which.
@@ -49,7 +49,7 @@ fn first_broken(worlds: u64, fault: Fault, without: &'static [Rule]) -> Option<(
 
 #[track_caller]
 fn all_hold(test: &str, fault: Fault) {
-    if let Some(seed) = number("MODEL_SEED") {
+    if let Some(seed) = number("RAFTMAP_SEED") {
         let mut world = World::new(seed, fault, &[]);
         world.story = Some(Vec::new());
         let end = world.run();
@@ -57,7 +57,7 @@ fn all_hold(test: &str, fault: Fault) {
         return assert_eq!(end, Ok(()));
     }
     if let Some((seed, broken)) = first_broken(worlds(), fault, &[]) {
-        panic!("{broken}\nits story: MODEL_SEED={seed} cargo test --test models {test} -- --nocapture");
+        panic!("{broken}\nits story: RAFTMAP_SEED={seed} cargo test --test models {test} -- --nocapture");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Some of the course's service tests, by their names there, on real processes: real disks, real QUIC,
 //! SIGKILL, and for the bad network a relay in front of every node. What clients saw is
 //! judged by the checkers that `raftmap demo` uses. All of them, with all their numbers, are in
-//! `tests/lab`; the times here are short, and the course's where `LAB_SEEDS` is set.
+//! `tests/lab`; the times here are short, and the course's where `RAFTMAP_EXHAUSTIVE` is set.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -70,9 +70,9 @@ impl Length {
     const FULL: Self =
         Self { iterations: 3, iteration: Duration::from_secs(5), whole: Duration::from_secs(1) };
 
-    /// What there is time for, or all of it where `LAB_SEEDS` asks for a long run.
+    /// What there is time for, or all of it where `RAFTMAP_EXHAUSTIVE` asks for a long run.
     fn of(workload: Workload) -> Self {
-        if std::env::var_os("LAB_SEEDS").is_some() {
+        if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() {
             return Self::FULL;
         }
         // The second iteration begins with what the crash left. Partitions take a second each.
@@ -110,11 +110,11 @@ async fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b() {
 }
 
 /// One operation after the other. Whoever commits by heartbeats alone takes a second for each here, and
-/// misses both limits: the course's mean, where `LAB_SEEDS` is set, and one that tests beside this one leave
+/// misses both limits: the course's mean, where `RAFTMAP_EXHAUSTIVE` is set, and one that tests beside this one leave
 /// time for.
 #[tokio::test(flavor = "multi_thread")]
 async fn speed_3a() {
-    let (count, mean_max) = match std::env::var_os("LAB_SEEDS") {
+    let (count, mean_max) = match std::env::var_os("RAFTMAP_EXHAUSTIVE") {
         Some(_) => (1_000, Duration::from_micros(33_300)),
         None => (250, Duration::from_millis(150)),
     };
@@ -138,7 +138,7 @@ async fn speed_3a() {
 impl Workload {
     async fn run(self, name: &str) {
         let mut dice = Dice::new();
-        println!("LAB_SEED={} cargo test --test slow lab::{name}", dice.0);
+        println!("RAFTMAP_SEED={} cargo test --test slow lab::{name}", dice.0);
         let bound = BOUND.to_string();
         let mut more = PATIENT.to_vec();
         more.extend(self.bounded.then_some(["--max-raft-state", &bound]).into_iter().flatten());
@@ -309,13 +309,14 @@ impl Board {
     }
 }
 
-/// Chance: another one in each run, or `LAB_SEED`'s. Processes are not repeated by it, but what is done to
+/// Chance: another one in each run, or `RAFTMAP_SEED`'s. Processes are not repeated by it, but what is done to
 /// them is.
 struct Dice(u64);
 
 impl Dice {
     fn new() -> Self {
-        let seed = std::env::var("LAB_SEED").ok().map(|seed| seed.parse().expect("LAB_SEED is a number"));
+        let seed =
+            std::env::var("RAFTMAP_SEED").ok().map(|seed| seed.parse().expect("RAFTMAP_SEED is a number"));
         let any =
             || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| u64::from(time.subsec_nanos()));
         Self(seed.unwrap_or_else(any))
@@ -346,7 +347,7 @@ impl Client {
 
     /// Calls until it is told to stop: half of them append, as in the course, to keys that all share.
     async fn work(mut self, board: Arc<Board>) -> History {
-        let breath = if std::env::var_os("LAB_SEEDS").is_some() { Duration::ZERO } else { BREATH };
+        let breath = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { Duration::ZERO } else { BREATH };
         while !board.stop.load(Ordering::Relaxed) {
             self.number += 1;
             let key = self.dice.draw(self.keys.into());

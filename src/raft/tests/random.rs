@@ -47,7 +47,7 @@ fn each_world(world: impl FnMut(u64)) {
     if let Ok(seed) = std::env::var("RAFTMAP_SEED") {
         return [seed.parse().unwrap()].into_iter().for_each(world);
     }
-    let worlds = std::env::var("RAFTMAP_WORLDS").map_or(WORLDS, |worlds| worlds.parse().unwrap());
+    let worlds = std::env::var("RAFTMAP_SEEDS").map_or(WORLDS, |worlds| worlds.parse().unwrap());
     (0..worlds).for_each(world);
 }
 

@@ -19,7 +19,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Whether there is time for the course's own numbers.
 pub(crate) fn at_length() -> bool {
-    std::env::var_os("LAB_SEEDS").is_some()
+    std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some()
 }
 
 /// A command that `sh` can sleep for: the course's time, or a tenth of it.

@@ -131,7 +131,7 @@ mod tests {
 
     const FAILED: &str = "\nrunning 2 tests\ntest a::fine ... ok\ntest a::b ... FAILED\n\nfailures:\n\n\
         ---- a::b stdout ----\n\nthread '<unnamed>' (7) panicked at tests/x.rs:3:4:\nentry 5 is lost\n\
-        SIM_SEED=12 cargo test --test sim b\n\nfailures:\n    a::b\n";
+        RAFTMAP_SEED=12 cargo test --test sim b\n\nfailures:\n    a::b\n";
 
     #[test]
     fn a_failure_is_read() {

@@ -13,28 +13,21 @@ struct Binary {
     package: &'static str,
     /// The test target; none: the library's unit tests.
     test: Option<&'static str>,
-    /// The variable that says how many seeds; empty where it takes none.
-    seeds: &'static str,
 }
 
-const fn binary(
-    name: &'static str,
-    package: &'static str,
-    test: Option<&'static str>,
-    seeds: &'static str,
-) -> Binary {
-    Binary { name, package, test, seeds }
+const fn binary(name: &'static str, package: &'static str, test: Option<&'static str>) -> Binary {
+    Binary { name, package, test }
 }
 
 const BINARIES: &[Binary] = &[
-    binary("lib", "raftmap", None, "RAFTMAP_WORLDS"),
-    binary("sim", "raftmap", Some("sim"), "SIM_SEEDS"),
-    binary("lab", "raftmap", Some("lab"), "LAB_SEEDS"),
-    binary("cluster", "raftmap", Some("cluster"), ""),
-    binary("hostile", "raftmap", Some("hostile"), ""),
-    binary("storage", "raftmap-storage", None, ""),
-    binary("crash", "raftmap-storage", Some("crash"), ""),
-    binary("wire", "raftmap-net", Some("wire"), ""),
+    binary("lib", "raftmap", None),
+    binary("sim", "raftmap", Some("sim")),
+    binary("lab", "raftmap", Some("lab")),
+    binary("cluster", "raftmap", Some("cluster")),
+    binary("hostile", "raftmap", Some("hostile")),
+    binary("storage", "raftmap-storage", None),
+    binary("crash", "raftmap-storage", Some("crash")),
+    binary("wire", "raftmap-net", Some("wire")),
 ];
 
 fn find(name: &str) -> Result<&'static Binary, String> {
@@ -101,11 +94,8 @@ impl Suites {
         let (executable, folder) =
             self.built.get(suite.binary).ok_or_else(|| format!("{} was not built", suite.binary))?;
         let mut command = Command::new(executable);
-        command.current_dir(folder).arg(&suite.filter).env_remove("SIM_SEED").env_remove("RAFTMAP_SEED");
-        let variable = find(suite.binary)?.seeds;
-        if let (Some(seeds), false) = (suite.seeds, variable.is_empty()) {
-            command.env(variable, seeds.to_string());
-        }
+        command.current_dir(folder).arg(&suite.filter).env_remove("RAFTMAP_SEED").env_remove("RAFTMAP_SEEDS");
+        command.envs(suite.seeds.map(|seeds| ("RAFTMAP_SEEDS", seeds.to_string())));
         Ok(command)
     }
 }

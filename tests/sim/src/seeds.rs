@@ -14,19 +14,19 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// Runs seeds from 0 on until `count` of them count, or those that `SIM_SEED` or `SIM_SEEDS` ask for.
+/// Runs seeds from 0 on until `count` of them count, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
 ///
 /// # Panics
-/// When one fails, with everything that was drawn and the commands that show it again; with `SIM_SHRINK` set,
+/// When one fails, with everything that was drawn and the commands that show it again; with `RAFTMAP_SHRINK` set,
 /// also the least of it that still fails. And when too many seeds show nothing.
 pub fn seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) -> Tally {
-    let (first, end) = match (number("SIM_SEED"), number("SIM_SEEDS")) {
+    let (first, end) = match (number("RAFTMAP_SEED"), number("RAFTMAP_SEEDS")) {
         (Some(seed), _) => (seed, seed + 1),
         (None, Some(seeds)) => (0, seeds),
         // One in ten may show nothing, as in a long run.
         (None, None) => (0, count * 10 / 9),
     };
-    let fixed = number("SIM_SEED").or(number("SIM_SEEDS")).is_some();
+    let fixed = number("RAFTMAP_SEED").or(number("RAFTMAP_SEEDS")).is_some();
     let (failed, tally) = (AtomicBool::new(false), Mutex::new(Tally { next: first, ..Tally::default() }));
     let next = || {
         let mut tally = hold(&tally);
@@ -59,8 +59,8 @@ pub fn seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) -> Tal
 /// Everything about a failure, and the commands for more.
 fn tell(test: &str, setup: Setup, failure: &Failure) {
     eprintln!("{}{}", failure.story, failure.what);
-    eprintln!("SIM_SEED={} cargo test --test sim {test}", setup.seed);
-    if std::env::var_os("SIM_SHRINK").is_some()
+    eprintln!("RAFTMAP_SEED={} cargo test --test sim {test}", setup.seed);
+    if std::env::var_os("RAFTMAP_SHRINK").is_some()
         && let Some(shrunk) = Shrink::run(setup)
     {
         shrunk.print();

@@ -2,7 +2,7 @@
 //!
 //! | file     | what it asks                                                                 |
 //! |----------|------------------------------------------------------------------------------|
-//! | `kills`  | SIGKILL for every process, one by one and all at once; more with `LAB_SEEDS` |
+//! | `kills`  | SIGKILL for every process, one by one and all at once; more with `RAFTMAP_EXHAUSTIVE` |
 //! | `faults` | full disks, files that cannot be read, folders that are taken                |
 
 mod faults;
