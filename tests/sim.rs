@@ -5,7 +5,7 @@
 //! First everything goes wrong that the seed allows, and nothing may ever be false. Then the faults stop, and
 //! within bounded time everything must come right. What clients saw is judged at the end.
 //!
-//! A failure prints the command that shows it again: `RAFTMAP_SEED=n cargo test --test sim NAME`; with
+//! A failure prints the command that shows it again: `RAFTMAP_SEED=n cargo slow --test sim NAME`; with
 //! `RAFTMAP_SHRINK=1` also the least of it that still fails. `RAFTMAP_SEEDS=n` runs more.
 
 #![allow(
@@ -28,7 +28,7 @@ use raftmap_sim::less::Less;
 use raftmap_sim::life::Crash;
 use raftmap_sim::marks;
 use raftmap_sim::net;
-use raftmap_sim::seeds::seeds;
+use raftmap_sim::seeds::{drawn, seeds};
 use raftmap_sim::setup::{Faults, Net, Sabotage, Setup};
 use raftmap_sim::shrink::Shrink;
 use raftmap_sim::world::{Event, Report, World};
@@ -38,11 +38,6 @@ mod schedule_tests;
 
 /// Worlds that must count.
 const ENOUGH: u64 = 200;
-
-/// One seed of four draws protocols too: in most of those worlds members come and go, and no disk is harmed.
-fn drawn(seed: u64) -> Setup {
-    if seed % 4 == 3 { Setup::draw(seed) } else { Setup::fixed(seed) }
-}
 
 #[test]
 fn random_worlds() {

@@ -4,7 +4,7 @@
 //! replicas, logs on model disks, clerks, in the world of `tests/sim`. A crash here is a kill or a power cut,
 //! and everything that the world checks after each event is checked here too.
 //!
-//! Each test runs with four seeds, or as many as `RAFTMAP_SEEDS` says: a hundred at night
+//! Each test runs with one seed, or as many as `RAFTMAP_SEEDS` says: four in `.ci/run`, a hundred at night
 //! (docs/internals/testing.md). A failure prints the one command that shows it again:
 //! `RAFTMAP_SEED=n cargo test --test lab NAME`.
 //!

@@ -1,13 +1,13 @@
 //! Each test under several seeds.
 
-/// Seeds of a test in an ordinary run.
-const USUAL: u64 = 4;
+/// Seeds of a test in `cargo test`; `.ci/run` asks for four.
+const USUAL: u64 = 1;
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// Runs `test` with seeds 0 to 3, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
+/// Runs `test` with seed 0, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
 pub(crate) fn each_seed(name: &str, test: impl Fn(u64)) {
     let seeds = match number("RAFTMAP_SEED") {
         Some(seed) => seed..seed + 1,

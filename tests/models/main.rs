@@ -7,8 +7,8 @@
 //! each rule is needed: without it, a world breaks.
 //!
 //! ```sh
-//! RAFTMAP_SEED=17 cargo test --test models members_change -- --nocapture     # tells one world's story
-//! RAFTMAP_SEEDS=100000 cargo test --test models                             # more worlds, and rules that are seldom missed
+//! RAFTMAP_SEED=17 cargo slow --test models members_change -- --nocapture     # tells one world's story
+//! RAFTMAP_SEEDS=100000 cargo slow --test models                             # more worlds, and rules that are seldom missed
 //! ```
 
 #![allow(
@@ -57,7 +57,7 @@ fn all_hold(test: &str, fault: Fault) {
         return assert_eq!(end, Ok(()));
     }
     if let Some((seed, broken)) = first_broken(worlds(), fault, &[]) {
-        panic!("{broken}\nits story: RAFTMAP_SEED={seed} cargo test --test models {test} -- --nocapture");
+        panic!("{broken}\nits story: RAFTMAP_SEED={seed} cargo slow --test models {test} -- --nocapture");
     }
 }
 

@@ -138,7 +138,7 @@ async fn speed_3a() {
 impl Workload {
     async fn run(self, name: &str) {
         let mut dice = Dice::new();
-        println!("RAFTMAP_SEED={} cargo test --test slow lab::{name}", dice.0);
+        println!("RAFTMAP_SEED={} cargo slow --test slow lab::{name}", dice.0);
         let bound = BOUND.to_string();
         let mut more = PATIENT.to_vec();
         more.extend(self.bounded.then_some(["--max-raft-state", &bound]).into_iter().flatten());

@@ -9,9 +9,11 @@ mod faults;
 mod pages;
 mod rules;
 mod scan;
+mod tiers;
 
 use std::fs;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use rules::Source;
 
@@ -43,7 +45,13 @@ fn collect(root: &Path, folder: &Path, found: &mut Vec<(String, String)>) {
     }
 }
 
-fn sources() -> Vec<Source> {
+/// Every Rust file, read once for all tests.
+fn sources() -> &'static [Source] {
+    static SOURCES: OnceLock<Vec<Source>> = OnceLock::new();
+    SOURCES.get_or_init(read_sources)
+}
+
+fn read_sources() -> Vec<Source> {
     let files = files();
     let rust = files.iter().filter(|(path, _)| path.ends_with(".rs"));
     let sources: Vec<_> = rust.map(|(path, content)| Source::new(path, content)).collect();
@@ -161,6 +169,11 @@ fn what_the_pages_name_is_there() {
     none(pages::suites(&files, page("docs/internals/testing.md")));
     none(pages::examples(&files));
     none(pages::quotes(&files, page("docs/troubleshooting.md")));
+}
+
+#[test]
+fn every_suite_runs_in_a_tier() {
+    none(tiers::left_out(&files()));
 }
 
 /// A released version keeps its number for good, so the manifest has the one that the changelog is still adding to.

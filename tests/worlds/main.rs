@@ -1,5 +1,5 @@
-//! The simulator in seconds: its parts (`parts`) and each check of its watcher (`watch`). `tests/sim.rs` has
-//! the long runs.
+//! The simulator in seconds: a few random worlds, its parts (`parts`), and each check of its watcher
+//! (`watch`). `tests/sim.rs` has the long runs.
 
 #![allow(
     clippy::unwrap_used,
@@ -11,3 +11,11 @@
 
 mod parts;
 mod watch;
+
+use raftmap_sim::seeds::{drawn, seeds};
+
+/// The first worlds of `random_worlds` in `tests/sim.rs`, so a failure is replayed by that name.
+#[test]
+fn a_sample_of_random_worlds() {
+    seeds("random_worlds", 12, drawn).print();
+}

@@ -14,6 +14,12 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
+/// The random world of a test's seed. One seed of four draws protocols too: in most of those worlds members
+/// come and go, and no disk is harmed.
+pub fn drawn(seed: u64) -> Setup {
+    if seed % 4 == 3 { Setup::draw(seed) } else { Setup::fixed(seed) }
+}
+
 /// Runs seeds from 0 on until `count` of them count, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
 ///
 /// # Panics
@@ -59,7 +65,7 @@ pub fn seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) -> Tal
 /// Everything about a failure, and the commands for more.
 fn tell(test: &str, setup: Setup, failure: &Failure) {
     eprintln!("{}{}", failure.story, failure.what);
-    eprintln!("RAFTMAP_SEED={} cargo test --test sim {test}", setup.seed);
+    eprintln!("RAFTMAP_SEED={} cargo slow --test sim {test}", setup.seed);
     if std::env::var_os("RAFTMAP_SHRINK").is_some()
         && let Some(shrunk) = Shrink::run(setup)
     {

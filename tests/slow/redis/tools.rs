@@ -71,7 +71,7 @@ fn replies_are_those_of_a_real_server() {
         assert_eq!(
             ours.ask(&lines),
             theirs.ask(&lines),
-            "{lines:?}: RAFTMAP_SEED={seed} cargo test --test slow redis::tools::replies"
+            "{lines:?}: RAFTMAP_SEED={seed} cargo slow --test slow redis::tools::replies"
         );
     }
 }
