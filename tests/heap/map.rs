@@ -22,7 +22,7 @@ use raftmap_sim::setup::{Faults, Setup};
 use raftmap_sim::tap::{SCRIPT, Tap};
 use raftmap_sim::world::World;
 
-use crate::{HEAP, alone};
+use crate::counted::{HEAP, ran_in_own_process};
 
 const MIB: usize = 1 << 20;
 const MANY: u64 = 100_000;
@@ -62,7 +62,9 @@ fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: C
 /// Of all values that were put, the last one is there.
 #[test]
 fn mem_put_2() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let mut map = StateMachine::new(Limits::default());
     let sessions: Vec<SessionId> = (0..10).map(|_| open(&mut map)).collect();
     let before = HEAP.current_usage();
@@ -79,9 +81,11 @@ fn mem_put_2() {
 /// Of what an append replaced nothing is there; the course allows one old value for each client.
 #[test]
 fn mem_append_2() {
+    if ran_in_own_process() {
+        return;
+    }
     const CLIENTS: usize = 10;
     const APPENDS: usize = 8;
-    let _alone = alone();
     let mut map = StateMachine::new(Limits::default());
     let sessions: Vec<SessionId> = (0..CLIENTS).map(|_| open(&mut map)).collect();
     let part = MIB / CLIENTS / APPENDS;
@@ -100,7 +104,9 @@ fn mem_append_2() {
 /// A client that has put something costs at most 200 bytes, whatever it put.
 #[test]
 fn mem_put_many_clients() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let mut map = StateMachine::new(Limits::default());
     let before = HEAP.current_usage();
     for _ in 0..MANY {
@@ -124,7 +130,9 @@ fn put(session: SessionId, sequence: u64, key: u64, value: Bytes) -> Proposal {
 /// What pairs of 16 and 256 bytes take besides themselves, put in any order, and restored.
 #[test]
 fn pairs_take_little_more_than_their_data() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let data = MANY as usize * (16 + 256);
     let mut before = HEAP.current_usage();
     let mut map = StateMachine::new(Limits::default());
@@ -153,7 +161,9 @@ fn pairs_take_little_more_than_their_data() {
 /// A value goes from its entry into the memory of the one before, and nothing else is allocated for it.
 #[test]
 fn a_put_over_a_value_as_long_allocates_nothing() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let limits = Limits::default();
     let mut map = StateMachine::new(limits);
     let session = open(&mut map);
@@ -252,7 +262,9 @@ fn read(world: &mut World, clients: u64) {
 /// What was read is not kept for those who may ask again.
 #[test]
 fn mem_get_2() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let mut world = server();
     read(&mut world, 100);
     let before = HEAP.current_usage();
@@ -266,7 +278,9 @@ fn mem_get_2() {
 /// A client that only reads leaves nothing at all.
 #[test]
 fn mem_get_many_clients() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let mut world = server();
     read(&mut world, 1_000);
     let before = HEAP.current_usage();
@@ -318,7 +332,9 @@ async fn burst(nodes: &mut Vec<Node>, config: &NodeConfig) -> Result<(), Box<dyn
 /// somebody.
 #[test]
 fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let dir = tempfile::tempdir().expect("a directory");
     let peers = raftmap::free_addresses(3).expect("ports");
     let configs: Vec<NodeConfig> = peers

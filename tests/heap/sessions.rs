@@ -6,7 +6,7 @@ use raftmap::kv::{
 };
 use raftmap_storage::types::Position;
 
-use crate::{HEAP, alone};
+use crate::counted::{HEAP, ran_in_own_process};
 
 const SESSIONS: u64 = 100_000;
 const BYTES_PER_SESSION: usize = 200;
@@ -27,7 +27,9 @@ fn run(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
 
 #[test]
 fn idle_sessions_are_small_and_images_are_free() {
-    let _alone = alone();
+    if ran_in_own_process() {
+        return;
+    }
     let mut map = StateMachine::new(Limits::default());
     let empty = HEAP.current_usage();
     let each = || (HEAP.current_usage() - empty) / SESSIONS as usize;
