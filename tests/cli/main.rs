@@ -16,13 +16,8 @@ mod check;
 #[allow(dead_code, reason = "tests/slow uses the rest")]
 mod cluster;
 mod crash;
-mod descriptors;
 mod examples;
 mod load;
 mod mapreduce;
-mod offline;
 #[allow(dead_code, reason = "tests/slow uses the rest")]
 mod single;
-mod told;
-mod transactions;
-mod transfer;

@@ -1,4 +1,4 @@
-//! What the map (`map`) and its sessions (`sessions`) take of the heap, counted by the allocator.
+//! What the map takes of the heap, counted by the allocator. Sessions and whole clusters are in `tests/slow`.
 
 #![allow(
     clippy::expect_used,
@@ -9,4 +9,3 @@
 
 mod counted;
 mod map;
-mod sessions;

@@ -16,5 +16,5 @@ mod initials;
 mod links;
 mod peers;
 mod relay;
-mod snapshots;
+#[allow(dead_code, reason = "the tests of `slow` use the rest")]
 mod support;

@@ -24,6 +24,7 @@ const BINARIES: &[Binary] = &[
     binary("sim", "raftmap", Some("sim")),
     binary("lab", "raftmap", Some("lab")),
     binary("cluster", "raftmap", Some("cluster")),
+    binary("slow", "raftmap", Some("slow")),
     binary("hostile", "raftmap", Some("hostile")),
     binary("storage", "raftmap-storage", None),
     binary("crash", "raftmap-storage", Some("crash")),

@@ -1,22 +1,10 @@
-//! A host name whose address changes. The test needs a mount namespace, which not every machine grants, so it is
-//! not part of `cargo test`: `.ci/run` runs it.
-
-#![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "helpers of tests fail like tests"
-)]
-
-#[path = "wire/support.rs"]
-#[allow(dead_code, reason = "the tests of `wire` use the rest")]
-mod support;
+//! A host name whose address changes. The test needs a mount namespace.
 
 use std::net::SocketAddr;
 
 use raftmap_net::Authority;
 
-use support::{Plan, any_port, free_addr, node, runtime};
+use crate::support::{Plan, any_port, free_addr, node, runtime};
 
 /// Runs itself once more where a file of its own stands in for the system's list of hosts.
 #[test]
@@ -32,7 +20,7 @@ fn a_name_that_leads_elsewhere_is_followed() {
         let probe = apart("true");
         let works = probe.as_ref().is_ok_and(|ended| ended.status.success());
         assert!(works, "this test needs `unshare --map-root-user --mount`: {probe:?}");
-        let ended = apart("\"$0\" --exact a_name_that_leads_elsewhere_is_followed").unwrap();
+        let ended = apart("\"$0\" --exact hosts::a_name_that_leads_elsewhere_is_followed").unwrap();
         return assert!(String::from_utf8_lossy(&ended.stdout).contains("ok. 1 passed"), "{ended:?}");
     };
     let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_addr().port());
