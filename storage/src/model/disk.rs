@@ -335,8 +335,8 @@ impl Disk {
                     part(b"none");
                     continue;
                 };
-                part(&inode.cached.to_vec());
-                part(&inode.durable.to_vec());
+                part(&inode.cached.fingerprint());
+                part(&inode.durable.fingerprint());
                 part(&[u8::from(inode.dirty_length)]);
                 for (sector, versions) in &inode.dirty {
                     part(&sector.to_le_bytes());

@@ -1,7 +1,7 @@
 //! A file's bytes, in pages that copies share until one of them is written: a disk is copied often and
 //! changed little.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::disk::{SECTOR, Sector};
 
@@ -10,8 +10,15 @@ const PAGE: usize = 4_096;
 /// See the module's description. Bytes of the last page beyond the length are 0.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
-    pages: Vec<Arc<[u8; PAGE]>>,
+    pages: Vec<Arc<Page>>,
     length: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Page {
+    bytes: [u8; PAGE],
+    /// Of `bytes`, once it was asked for: the copies that share the page share the work.
+    hash: OnceLock<blake3::Hash>,
 }
 
 impl Image {
@@ -27,7 +34,7 @@ impl Image {
     pub(super) fn grow(&mut self, length: usize) {
         let pages = length.div_ceil(PAGE);
         if pages > self.pages.len() {
-            self.pages.resize(pages, Arc::new([0; PAGE]));
+            self.pages.resize(pages, Arc::new(Page { bytes: [0; PAGE], hash: OnceLock::new() }));
         }
         self.length = self.length.max(length);
     }
@@ -40,8 +47,10 @@ impl Image {
             let (part, rest) = left.split_at(left.len().min(PAGE - at % PAGE));
             let range = at % PAGE..at % PAGE + part.len();
             let page = &mut self.pages[at / PAGE];
-            if page[range.clone()] != *part {
-                Arc::make_mut(page)[range].copy_from_slice(part);
+            if page.bytes[range.clone()] != *part {
+                let page = Arc::make_mut(page);
+                page.bytes[range].copy_from_slice(part);
+                page.hash.take();
                 changed = true;
             }
             (at, left) = (at + part.len(), rest);
@@ -56,7 +65,7 @@ impl Image {
         while done < length {
             let at = offset + done;
             let part = (length - done).min(PAGE - at % PAGE);
-            buf[done..done + part].copy_from_slice(&self.pages[at / PAGE][at % PAGE..at % PAGE + part]);
+            buf[done..done + part].copy_from_slice(&self.pages[at / PAGE].bytes[at % PAGE..at % PAGE + part]);
             done += part;
         }
         length
@@ -64,9 +73,18 @@ impl Image {
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.pages.len() * PAGE);
-        self.pages.iter().for_each(|page| bytes.extend_from_slice(&**page));
+        self.pages.iter().for_each(|page| bytes.extend_from_slice(&page.bytes));
         bytes.truncate(self.length);
         bytes
+    }
+
+    /// Equal for equal bytes.
+    pub(super) fn fingerprint(&self) -> Vec<u8> {
+        let mut fingerprint = (self.length as u64).to_le_bytes().to_vec();
+        for page in &self.pages {
+            fingerprint.extend_from_slice(page.hash.get_or_init(|| blake3::hash(&page.bytes)).as_bytes());
+        }
+        fingerprint
     }
 
     /// A sector, zeros where the file has ended.

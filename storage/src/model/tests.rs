@@ -55,6 +55,16 @@ fn unsynced_bytes_reach_from_the_first_that_differs_to_the_last() {
 }
 
 #[test]
+fn a_fingerprint_follows_a_page_that_was_hashed_before() {
+    let fs = disk(SECTOR);
+    let before = fs.fingerprint();
+    write(&fs, &[2], 7).sync_data().unwrap();
+    assert_ne!(fs.fingerprint(), before);
+    write(&fs, &[1], 7).sync_data().unwrap();
+    assert_eq!(fs.fingerprint(), before);
+}
+
+#[test]
 fn what_is_synced_stays() {
     let fs = disk(SECTOR);
     let file = write(&fs, &[2; SECTOR], 0);
