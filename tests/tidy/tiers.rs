@@ -2,6 +2,9 @@
 
 type File = (String, String);
 
+/// The examples of the docs, as the name of a suite.
+const DOC: &str = "--doc";
+
 /// The suites with `test = false` that no command of the two scripts names.
 pub(crate) fn left_out(files: &[File]) -> Vec<String> {
     let scripts = files.iter().filter(|(path, _)| path == ".ci/run" || path == ".ci/full");
@@ -18,13 +21,15 @@ fn runs_tests(line: &str) -> bool {
 }
 
 fn suites_named(line: &str) -> impl Iterator<Item = &str> {
-    line.split("--test ").skip(1).filter_map(|rest| rest.split_whitespace().next())
+    let named = line.split("--test ").skip(1).filter_map(|rest| rest.split_whitespace().next());
+    named.chain(line.contains(" --doc").then_some(DOC))
 }
 
 fn not_by_default(manifest: &str) -> impl Iterator<Item = &str> {
     let tables = manifest.split("\n[").filter(|table| table.starts_with("[test]]"));
     let left_out = tables.filter(|table| table.lines().any(|line| line == "test = false"));
-    left_out.filter_map(|table| table.split_once("name = \"")?.1.split('"').next())
+    let named = left_out.filter_map(|table| table.split_once("name = \"")?.1.split('"').next());
+    named.chain(manifest.contains("\ndoctest = false").then_some(DOC))
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The rare things that a world can meet. What stands here and is never met in a long run makes the run red:
 //! then a branch is not tested, whatever its tests say.
 
-/// The worlds of an ordinary `cargo test` meet them. Sorted.
+/// The 200 worlds of `random_worlds` meet them. Sorted.
 pub const USUAL: &[&str] = &[
     "a bad link doubled a message",
     "a call ended as unknown",
