@@ -8,10 +8,15 @@ use tokio::sync::mpsc;
 
 use crate::clerk::ConnectOptions;
 use crate::clerk::link::{Connector, Handed, Link, Listener};
+use crate::clerk::servers::Cause;
 use crate::error::{Error, Result};
 use crate::wire::WireError;
 use crate::wire::client::{Answer, Ask, Figures, NodeStatus, Request, Response};
 use crate::wire::members::{About, Members};
+
+/// Handshakes before a server's refusal is believed. A server also breaks off one that takes too long, as it does on
+/// a busy machine.
+const HANDSHAKES_MAX: u32 = 5;
 
 /// The status of the node at `server`.
 ///
@@ -105,8 +110,16 @@ impl Conversation {
     ) -> Result<Self> {
         let (sender, answers) = mpsc::unbounded_channel();
         let connector = Connector::new(endpoint);
-        let link = connector.connect(server, timeout, Answers(sender)).await;
-        let link = link.map_err(|failure| Error::Unreachable { server, why: failure.why })?;
+        let mut handshakes = 1;
+        let link = loop {
+            match connector.connect(server, timeout, Answers(sender.clone())).await {
+                Ok(link) => break link,
+                Err(failure) if failure.cause == Cause::Refusal && handshakes < HANDSHAKES_MAX => {
+                    handshakes += 1
+                }
+                Err(failure) => return Err(Error::Unreachable { server, why: failure.why }),
+            }
+        };
         Ok(Self { server, timeout, link, _connector: connector, answers, asked: 0 })
     }
 

@@ -236,7 +236,7 @@ impl Cluster {
         raftmap::admin::status(self.addresses[&id], &self.options(), Duration::from_secs(1)).await.ok()
     }
 
-    /// What `ask` returns once it succeeds. Calls of `admin` do not connect again when a handshake times out on a busy machine.
+    /// What `ask` returns once it succeeds. A node may not listen yet, or be held up on a busy machine.
     pub(crate) async fn answer<T>(&self, ask: impl AsyncFn(&ConnectOptions) -> raftmap::Result<T>) -> T {
         let begun = Instant::now();
         loop {

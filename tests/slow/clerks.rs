@@ -86,6 +86,27 @@ async fn a_server_that_is_slow_to_greet_is_reached() -> Result<(), Box<dyn Error
     Ok(())
 }
 
+/// The server gives a handshake half a second, and breaks off the first one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_connects_again_after_a_handshake_that_took_too_long() -> Result<(), Box<dyn Error>> {
+    let (dir, address) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
+    let node = Node::start(NodeConfig::new(1, dir.path(), address)).await?;
+    let relay = Relay::bind(([127, 0, 0, 1], 0).into(), address, 1).await?;
+    relay.set_back(Weather { delay: Duration::from_millis(700), ..Weather::default() });
+    let heal = async {
+        while node.net_stats().is_some_and(|stats| stats.refused == 0) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        relay.set_back(Weather::default());
+    };
+    let (options, timeout) = (ConnectOptions::default(), Duration::from_secs(20));
+    let asked = raftmap::admin::status(relay.address(), &options, timeout);
+    let (status, healed) = tokio::join!(asked, tokio::time::timeout(timeout, heal));
+    healed.map_err(|_| "no handshake was broken off")?;
+    assert_eq!(status?.id.0, 1);
+    Ok(())
+}
+
 /// Each clerk appends tokens of its own, by turns; which of them were acknowledged.
 async fn write(clerks: &[Clerk], round: &str) -> Vec<String> {
     let mut acknowledged = Vec::new();

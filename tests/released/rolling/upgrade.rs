@@ -107,13 +107,13 @@ impl Upgrade {
             }
         }
         let (servers, identity) = (self.cluster.servers(), self.cluster.identity().display().to_string());
-        for program in [&self.old, &Program::new()] {
+        for (program, is_released) in [(&self.old, true), (&Program::new(), false)] {
             for call in [["put", "color", "red"].as_slice(), &["get", "color"], &["status"], &["scan", "lar"]]
             {
                 let args = ["--servers", &servers, "--identity", &identity, "--timeout", "20s"];
                 let run = || program.command().args(call).args(args).output().unwrap();
-                // `status` does not connect again when a handshake times out on a busy machine.
-                let tries = if call == ["status"] { 5 } else { 1 };
+                // The `status` of 0.1.0 and 0.2.0 does not connect again when a handshake times out on a busy machine.
+                let tries = if is_released && call == ["status"] { 5 } else { 1 };
                 let failed: Vec<_> =
                     (0..tries).map(|_| run()).take_while(|ended| !ended.status.success()).collect();
                 assert!(failed.len() < tries, "{call:?}: {failed:?}");
