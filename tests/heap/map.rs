@@ -287,5 +287,3 @@ fn mem_get_many_clients() {
     println!("{held} bytes after {MANY} clients have read");
     assert!(held < 10 * MANY as usize, "{held} bytes for {MANY} clients");
 }
-
-// ---- A cluster under load, and after it ----

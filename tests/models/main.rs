@@ -39,7 +39,9 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn worlds() -> u64 {
-    number("RAFTMAP_SEEDS").unwrap_or(WORLDS)
+    let worlds = number("RAFTMAP_SEEDS").unwrap_or(WORLDS);
+    assert!(worlds > 0, "no seed, no test");
+    worlds
 }
 
 /// The first world that breaks a promise without these rules, and which.

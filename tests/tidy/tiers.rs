@@ -5,14 +5,21 @@ type File = (String, String);
 /// The examples of the docs, as the name of a suite.
 const DOC: &str = "--doc";
 
-/// The suites with `test = false` that no command of the two scripts names.
+/// Packages of tools whose libraries are tested from outside: no tier runs unit tests of theirs.
+const WITHOUT_UNIT_TESTS: &[&str] = &["tests/sim/src/", "tests/fuzz/src/"];
+
+/// The tests that `cargo test` leaves out and no command of the two scripts names.
 pub(crate) fn left_out(files: &[File]) -> Vec<String> {
     let scripts = files.iter().filter(|(path, _)| path == ".ci/run" || path == ".ci/full");
     let lines = scripts.flat_map(|(_, script)| script.lines());
     let run: Vec<&str> = lines.filter(|line| runs_tests(line)).flat_map(suites_named).collect();
     let manifests = files.iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
     let suites = manifests.flat_map(|(_, manifest)| not_by_default(manifest));
-    suites.filter(|name| !run.contains(name)).map(|name| format!("no tier runs the suite `{name}`")).collect()
+    let tools =
+        files.iter().filter(|(path, _)| WITHOUT_UNIT_TESTS.iter().any(|place| path.starts_with(place)));
+    let units = tools.filter(|(_, code)| code.contains("#[test]")).map(|(path, _)| path.as_str());
+    let lost = suites.filter(|name| !run.contains(name)).chain(units);
+    lost.map(|name| format!("no tier runs the tests of `{name}`")).collect()
 }
 
 /// A comment runs nothing, and neither does a line that only builds or lints.
@@ -21,13 +28,18 @@ fn runs_tests(line: &str) -> bool {
 }
 
 fn suites_named(line: &str) -> impl Iterator<Item = &str> {
-    let named = line.split("--test ").skip(1).filter_map(|rest| rest.split_whitespace().next());
+    let rests = ["--test ", "--example "].into_iter().flat_map(|option| line.split(option).skip(1));
+    let named = rests.filter_map(|rest| rest.split_whitespace().next());
     named.chain(line.contains(" --doc").then_some(DOC))
 }
 
 fn not_by_default(manifest: &str) -> impl Iterator<Item = &str> {
-    let tables = manifest.split("\n[").filter(|table| table.starts_with("[test]]"));
-    let left_out = tables.filter(|table| table.lines().any(|line| line == "test = false"));
+    let has =
+        |table: &str, kind, setting| table.starts_with(kind) && table.lines().any(|line| line == setting);
+    // The examples with tests are the programs of the tools, which are no default members of the workspace.
+    let left_out = manifest.split("\n[").filter(move |table| {
+        has(table, "[test]]", "test = false") || has(table, "[example]]", "test = true")
+    });
     let named = left_out.filter_map(|table| table.split_once("name = \"")?.1.split('"').next());
     named.chain(manifest.contains("\ndoctest = false").then_some(DOC))
 }
@@ -41,4 +53,12 @@ fn a_planted_suite_without_a_tier_is_found() {
     assert_eq!(check("    tests \"b\" cargo slow --test x --test b"), 0);
     assert_eq!(check("tests \"b\" cargo slow --test bb"), 1);
     assert_eq!(check("# tests cargo slow --test b\nstep \"build\" cargo slow --no-run --test b"), 1);
+}
+
+#[test]
+fn planted_tests_of_tools_and_docs_without_a_tier_are_found() {
+    let check = |path: &str, text: &str| left_out(&[(path.into(), text.into())]).len();
+    assert_eq!(check("tests/sim/src/a.rs", "#[test]"), 1);
+    assert_eq!(check("Cargo.toml", "\n[[example]]\nname = \"a\"\ntest = true\n"), 1);
+    assert_eq!(check("Cargo.toml", "\n[lib]\ndoctest = false\n"), 1);
 }

@@ -339,10 +339,10 @@ fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
     for frame in frames() {
         assert!(two.frame().3 == frame);
     }
-    let sockets = std::fs::read_to_string("/proc/net/udp").unwrap_or_default();
+    let sockets = std::fs::read_to_string("/proc/net/udp").expect("the system's list of sockets");
     let std::net::IpAddr::V4(ip) = second.ip() else { unreachable!() };
     let own = format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), second.port());
     let drops =
         sockets.lines().find(|line| line.contains(&own)).and_then(|line| line.split_whitespace().last());
-    assert_ne!(drops, Some("0"), "the buffer never ran over");
+    assert_ne!(drops.expect("the socket is listed"), "0", "the buffer never ran over");
 }

@@ -48,6 +48,7 @@ fn each_world(world: impl FnMut(u64)) {
         return [seed.parse().unwrap()].into_iter().for_each(world);
     }
     let worlds = std::env::var("RAFTMAP_SEEDS").map_or(WORLDS, |worlds| worlds.parse().unwrap());
+    assert!(worlds > 0, "no seed, no test");
     (0..worlds).for_each(world);
 }
 

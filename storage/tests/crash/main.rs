@@ -32,7 +32,7 @@ mod world;
 
 /// Whether to leave nothing out.
 fn exhaustive() -> bool {
-    std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some_and(|value| value == "1")
+    std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some()
 }
 
 /// `few`, or `all` when nothing is to be left out.

@@ -32,6 +32,7 @@ pub fn seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) -> Tal
         // One in ten may show nothing, as in a long run.
         (None, None) => (0, count * 10 / 9),
     };
+    assert!(first < end, "no seed, no test");
     let fixed = number("RAFTMAP_SEED").or(number("RAFTMAP_SEEDS")).is_some();
     let (failed, tally) = (AtomicBool::new(false), Mutex::new(Tally { next: first, ..Tally::default() }));
     let next = || {
