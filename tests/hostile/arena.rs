@@ -23,6 +23,8 @@ const MAX_RAFT_STATE: u64 = 4 * 1024 * 1024;
 /// A write takes longer than this only where somebody was elected or the leader was held up. Machines under
 /// load are slow.
 const WRITE_MAX: Duration = Duration::from_secs(1);
+/// Between two writes. They probe the cluster; without a pause they take a whole processor.
+const WRITE_PAUSE: Duration = Duration::from_millis(3);
 /// Twice what it is where nobody says otherwise.
 const ELECTION_MAX: Duration = Duration::from_secs(1);
 /// What a follower waits for a leader where nobody says otherwise.
@@ -186,6 +188,7 @@ impl Writer {
                 clerk.put(format!("key {}", number % 50), number.to_string()).await.expect("acknowledged");
                 longest = longest.max(began.elapsed());
                 counter.fetch_add(1, Ordering::SeqCst);
+                tokio::time::sleep(WRITE_PAUSE).await;
             }
             longest
         });
