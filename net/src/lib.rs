@@ -64,6 +64,5 @@ pub use stats::Stats;
 pub use stream::Credit;
 pub use supervise::OnDead;
 /// The name that version 0.1.0 had for it.
-#[doc(hidden)]
 pub use tls::AdmitError as Refusal;
 pub use tls::{AdmitError, TlsError};

@@ -69,6 +69,10 @@ pub struct SealedSegment {
     file: Arc<dyn Mapped>,
 }
 
+// Its file is only read, so a panic leaves nothing half done; `dyn Mapped` does not say so.
+impl std::panic::UnwindSafe for SealedSegment {}
+impl std::panic::RefUnwindSafe for SealedSegment {}
+
 impl SealedSegment {
     pub(crate) fn new(path: PathBuf, id: SegmentId, seed: Seed, table: Table, file: Arc<dyn Mapped>) -> Self {
         Self { path, id, seed, table, file }

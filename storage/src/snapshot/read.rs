@@ -25,6 +25,10 @@ pub struct Reader {
     checked: Checked,
 }
 
+// Its file is only read, so a panic leaves nothing half done; `dyn Mapped` does not say so.
+impl std::panic::UnwindSafe for Reader {}
+impl std::panic::RefUnwindSafe for Reader {}
+
 impl Reader {
     /// Checks the whole file of snapshot `id` in `dir`, then maps it.
     ///
