@@ -12,6 +12,7 @@ use crate::clerk::servers::Cause;
 use crate::error::{Error, Result};
 use crate::wire::WireError;
 use crate::wire::client::{Answer, Ask, Figures, NodeStatus, Request, Response};
+use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{About, Members};
 
 /// Handshakes before a server's refusal is believed. A server also breaks off one that takes too long, as it does on
@@ -61,6 +62,21 @@ pub async fn about(server: SocketAddr, options: &ConnectOptions, timeout: Durati
     match ask(server, options, timeout, Ask::About).await? {
         Answer::About(about) => Ok(*about),
         other => Err(Error::Protocol(format!("the node was asked about itself: {other:?}"))),
+    }
+}
+
+/// Which cluster the node at `server` belongs to.
+///
+/// # Errors
+/// As [`status`]; [`Error::Unsupported`] if the node is of version 0.2.0 or earlier.
+pub async fn cluster_info(
+    server: SocketAddr,
+    options: &ConnectOptions,
+    timeout: Duration,
+) -> Result<ClusterInfo> {
+    match ask(server, options, timeout, Ask::ClusterInfo).await? {
+        Answer::ClusterInfo(info) => Ok(info),
+        other => Err(Error::Protocol(format!("the node was asked for its cluster: {other:?}"))),
     }
 }
 

@@ -181,10 +181,11 @@ pub use crate::kv::{
 };
 pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError};
-pub use crate::raft::roster::{Address, AddressError};
+pub use crate::raft::roster::{Address, AddressError, ClusterUuid, ClusterUuidError};
 #[cfg(feature = "json")]
 pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedFollower, TypedMap};
 pub use crate::wire::client::{Figures, NodeStatus};
+pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
 pub use crate::wire::members::{About, MemberRole, MemberStatus, Members};
 
 /// The manual's examples, compiled and run.

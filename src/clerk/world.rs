@@ -377,6 +377,8 @@ impl World {
             | Ask::Digest
             | Ask::Figures
             | Ask::About
+            | Ask::ClusterInfo
+            | Ask::Init(_)
             | Ask::Image { .. }
             | Ask::Part { .. }
             | Ask::Members

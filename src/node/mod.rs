@@ -18,6 +18,8 @@
 //! | `live`        | the host of a running node                                           |
 //! | `ends`        | how a node's threads end                                             |
 //! | `others`      | what a member remembers of the others' directories                   |
+//! | `membership`  | admission, bootstrap and join, without I/O                           |
+//! | `state_files` | the small files beside the log: `CLUSTER`, `COMMIT`, `FENCED`, `PEERS` |
 //! | `renewal`     | a certificate exchanged while the node runs                          |
 //! | `revocation`  | which keys may be revoked                                            |
 //! | `host`        | what goes into a replica, and what it acts through                   |
@@ -63,6 +65,7 @@ mod local;
 pub mod log_threads;
 pub mod log_time;
 pub mod log_writer;
+pub mod membership;
 pub mod older;
 pub mod open;
 mod options;
@@ -75,6 +78,7 @@ mod runtime;
 pub mod serve;
 pub mod shared;
 mod start;
+pub mod state_files;
 pub mod sync_times;
 #[cfg(test)]
 mod tests;

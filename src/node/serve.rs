@@ -31,6 +31,7 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
     match ask {
         Ask::Image { .. }
         | Ask::Part { .. }
+        | Ask::Init(_)
         | Ask::Wish(Wish::Remove(_) | Wish::Allow(_) | Wish::Lead(_) | Wish::Revoke(_)) => is_operator(role),
         Ask::Wish(Wish::Join(joiner)) => *role == Role::Node(joiner.seat.id.0),
         Ask::Open
@@ -44,6 +45,7 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
         | Ask::Digest
         | Ask::Figures
         | Ask::About
+        | Ask::ClusterInfo
         | Ask::Members => true,
     }
 }
@@ -132,6 +134,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::Image { .. }
             | Answer::Members(_)
             | Answer::About(_)
+            | Answer::ClusterInfo(_)
             | Answer::Granted,
         )
         | Err(_) => false,

@@ -78,6 +78,11 @@ impl Shared {
         rosters.map(|rosters| rosters.settled.era)
     }
 
+    /// The cluster id, once this node knows that it is committed.
+    pub fn cluster_id(&self) -> Option<crate::raft::roster::ClusterUuid> {
+        self.rosters()?.settled.cluster_id()
+    }
+
     /// What the log says when it was read.
     pub fn set_rosters(&self, rosters: Rosters) {
         *lock(&self.rosters) = Some(rosters);

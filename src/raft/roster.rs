@@ -7,6 +7,7 @@
 
 mod address;
 mod bytes;
+mod cluster_id;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +19,7 @@ use super::quorum;
 
 pub use self::address::{Address, AddressError};
 pub use self::bytes::{ROSTER_BYTES_MAX, RosterError};
+pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 
 /// Nodes that a roster names at most, the outgoing voters among them.
 pub const SEATS_MAX: usize = VOTERS_MAX;

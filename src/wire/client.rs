@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position, Term};
 
 use super::WireError;
+use super::cluster::{ClusterInfo, Init};
 use super::hello::PROTOCOL;
 use super::members::{About, Members};
 use crate::codec::{self, named_numbers, octets, text};
@@ -142,6 +143,8 @@ impl Request {
             | Ask::Digest
             | Ask::Figures
             | Ask::About
+            | Ask::ClusterInfo
+            | Ask::Init(_)
             | Ask::Image { .. }
             | Ask::Part { .. }
             | Ask::Members
@@ -199,6 +202,10 @@ pub enum Ask {
     },
     /// What this node waits for, and whom it refuses.
     About,
+    /// Which cluster this node belongs to. Nodes of 0.2.0 say that they cannot understand it, nor what follows.
+    ClusterInfo,
+    /// Bootstrap a cluster on this node.
+    Init(Init),
 }
 
 /// A question to the map.
@@ -357,6 +364,8 @@ pub enum Answer {
     Followed(Box<Followed>),
     /// What the node waits for, and whom it refuses.
     About(Box<About>),
+    /// Which cluster the node belongs to.
+    ClusterInfo(ClusterInfo),
 }
 
 impl Answer {
@@ -379,6 +388,7 @@ impl Answer {
             | Self::Part { .. }
             | Self::Members(_)
             | Self::About(_)
+            | Self::ClusterInfo(_)
             | Self::Granted => None,
         }
     }

@@ -10,10 +10,12 @@
 //! | `peer`   | messages between members                                               |
 //! | `client` | requests and responses                                                 |
 //! | `members`| who the members are and how they do                                    |
+//! | `cluster`| which cluster a node belongs to, and the request of `init`             |
 //! | `hello`  | first words between members: version, cluster, disk, log's first entry |
 //! | `golden` | bytes that every later version must still read, for tests              |
 
 pub mod client;
+pub mod cluster;
 pub mod hello;
 pub mod members;
 pub mod peer;

@@ -14,7 +14,7 @@ use std::path::Path;
 use crate::error::OpenError;
 use crate::fs::{Claim, File, Fs};
 use crate::recover::take_lock;
-use crate::{boots, forgot, node_file, segment, snapshot};
+use crate::{boots, forgot, names, node_file, segment, snapshot};
 
 /// Where the files of a damaged directory are kept, in it.
 pub const DAMAGED: &str = "damaged";
@@ -101,7 +101,8 @@ fn list<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
 /// What is there of a log, and of what a node keeps beside it.
 fn ours<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     let is_ours = |name: &String| {
-        [node_file::NAME, boots::FILE_NAME, crate::recover::PEERS, forgot::NAME].contains(&name.as_str())
+        [node_file::NAME, boots::FILE_NAME, forgot::NAME].contains(&name.as_str())
+            || names::ALL.contains(&name.as_str())
             || segment::parse_file_name(name).is_some()
             || snapshot::parse_file_name(name).is_some()
     };

@@ -41,6 +41,7 @@
 //! | `recover`                                        | opening, as a table of cases                                                      |
 //! | `aside`                                          | the files of a damaged log out of the way of a new one                            |
 //! | `forgot`                                         | a directory that lacks what others know to have been in it                        |
+//! | `names`                                          | the files that a node keeps beside its log                                        |
 //! | `salvage`                                        | what can still be read of a damaged log                                           |
 //! | `sealed`                                         | entries from segments that are written no more                                    |
 //! | `snapshot`                                       | snapshot files                                                                    |
@@ -65,6 +66,7 @@ mod lsn;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 pub mod model;
+pub mod names;
 mod node_file;
 mod options;
 pub mod os;

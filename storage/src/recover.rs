@@ -38,7 +38,7 @@ use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
 use crate::wal::{Active, Live, Resume, Wal};
 use crate::{aside, forgot};
 use repair::Cleared;
-pub(crate) use survey::{PEERS, Survey, survey};
+pub(crate) use survey::{Survey, survey};
 pub(crate) use walk::{Walked, load, walk};
 
 /// What an opened directory holds.

@@ -90,6 +90,17 @@ impl Replica {
                 let body = Ok(Answer::About(Box::new(self.about(host))));
                 return host.reply(client, Response { id, body });
             }
+            Ask::ClusterInfo => {
+                let info = crate::wire::cluster::ClusterInfo {
+                    node: self.raft.status().id.0,
+                    disk: host.about().disk,
+                    cluster_id: self.raft.settled_roster().cluster_id(),
+                    state: crate::wire::cluster::BootstrapState::HasLog,
+                    advises_join: false,
+                };
+                return host.reply(client, Response { id, body: Ok(Answer::ClusterInfo(info)) });
+            }
+            Ask::Init(_) => return host.reply(client, Response { id, body: Err(Refusal::NotAllowed) }),
             Ask::Wish(wish) => {
                 let body = self.wish(&wish, host);
                 return host.reply(client, Response { id, body });

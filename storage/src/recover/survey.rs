@@ -13,11 +13,8 @@ use crate::snapshot;
 use crate::types::{Position, SnapshotId};
 use crate::{aside, forgot};
 
-/// The node's: what it knows of the others' disks.
-pub(crate) const PEERS: &str = "PEERS";
 /// Files that are no part of the log.
-const BESIDE_THE_LOG: [&str; 6] =
-    [node_file::NAME, LOCK, crate::boots::FILE_NAME, PEERS, aside::MARK, forgot::NAME];
+const BESIDE_THE_LOG: [&str; 5] = [node_file::NAME, LOCK, crate::boots::FILE_NAME, aside::MARK, forgot::NAME];
 
 /// A directory's files, by what they say of themselves.
 #[derive(Debug)]
@@ -60,7 +57,7 @@ pub(crate) fn survey<F: Fs>(fs: &F, dir: &Path) -> Result<Survey, OpenError> {
             snapshots.push(position);
         } else if name.starts_with("tmp-") {
             unfinished.push(name);
-        } else if !BESIDE_THE_LOG.contains(&name.as_str()) {
+        } else if !BESIDE_THE_LOG.iter().chain(&crate::names::ALL).any(|known| *known == name) {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }

@@ -1,0 +1,244 @@
+//! What a node records beside its log, and the bytes of those files. `storage/FORMAT.md` has their layout.
+//!
+//! `CLUSTER`, `COMMIT` and `FENCED` name the data directory that they were written for, and count for no other: released
+//! versions leave them behind when they quarantine a log.
+
+use std::collections::BTreeMap;
+
+use raftmap_storage::types::{DiskId, Entry, NodeId, Position};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::codec;
+use crate::raft::roster::ClusterUuid;
+use crate::wire::cluster::{CommitMark, Init};
+
+/// Most bytes of any of these files.
+pub const FILE_BYTES_MAX: usize = 32 * 1024;
+
+/// Magic and format version.
+const CLUSTER: &[u8] = b"RAFTCLUS\x01\0\0\0";
+const COMMIT: &[u8] = b"RAFTCOMM\x01\0\0\0";
+const PEERS: &[u8] = b"RAFTPEER\x01\0\0\0";
+/// `FENCED` is text, for the operator who decides whether to delete it.
+const FENCED: &str = "raftmap fenced 1, data directory ";
+/// Bytes of `COMMIT`: it is overwritten in place, within one sector.
+const COMMIT_BYTES: usize = 80;
+/// Bytes of one peer in `PEERS`.
+const PEER_BYTES: usize = 32;
+
+/// New content for one of the files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StateFile {
+    /// `CLUSTER`: durable before the node goes on.
+    Cluster(ClusterRecord),
+    /// `FENCED`, with the reason: durable before the node exits.
+    Fenced(String),
+    /// `COMMIT`: written in the background.
+    Commit {
+        /// The entry.
+        mark: CommitMark,
+        /// Whether the file is synced, as it is at an orderly stop.
+        sync: bool,
+    },
+    /// `PEERS`: written in the background.
+    Peers(Incarnations),
+}
+
+/// Why a file was not written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotStored {
+    /// The disk is full. The old content stays, and a later try may succeed.
+    NoSpace,
+    /// The disk has failed, for this reason: the node must stop.
+    Failed(String),
+}
+
+/// The content of `CLUSTER`. A node that has this file never bootstraps by its command line.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterRecord {
+    /// The cluster id, once it is known to be committed.
+    pub id: Option<ClusterUuid>,
+    /// The entry that carried the id, at level 1: the commit mark of last resort.
+    pub id_entry: Option<CommitMark>,
+    /// The initial members, from the request of `init` until they all vote.
+    pub init: Option<Init>,
+}
+
+/// A peer's data directory at one of its starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Incarnation {
+    /// The data directory.
+    pub disk: DiskId,
+    /// How often the peer had been started from it.
+    pub boot: u64,
+}
+
+/// The content of `PEERS`: the latest incarnation of each peer that had a log.
+pub type Incarnations = BTreeMap<NodeId, Incarnation>;
+
+impl CommitMark {
+    /// The mark of an entry.
+    pub fn of(entry: &Entry) -> Self {
+        Self { position: entry.position, checksum: entry.payload_crc }
+    }
+}
+
+impl ClusterRecord {
+    /// The bytes of the file in the data directory `disk`.
+    pub fn encode(&self, disk: DiskId) -> Vec<u8> {
+        // A list of members is far below the limit. An empty body would be refused at the next start.
+        let body = codec::encode(self, FILE_BYTES_MAX).unwrap_or_default();
+        sealed([CLUSTER, &disk.0, &body].concat())
+    }
+
+    /// The data directory that the file names, and the record. `None`: the file is corrupt.
+    pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
+        let (disk, body) = unsealed(bytes, CLUSTER)?.split_first_chunk()?;
+        Some((DiskId(*disk), decoded(body)?))
+    }
+}
+
+fn decoded<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
+    codec::decode(body, FILE_BYTES_MAX).ok()
+}
+
+/// The bytes of `COMMIT` in the data directory `disk`.
+pub fn encode_commit(disk: DiskId, mark: CommitMark) -> Vec<u8> {
+    let CommitMark { position: Position { index, term }, checksum } = mark;
+    let (index, term) = (index.0.to_le_bytes(), term.0.to_le_bytes());
+    sealed([COMMIT, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
+}
+
+/// The data directory that `COMMIT` names, and the mark. `None`: the file is torn or corrupt.
+pub fn decode_commit(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
+    let (disk, rest) = unsealed(bytes.get(..COMMIT_BYTES)?, COMMIT)?.split_first_chunk()?;
+    let (index, rest) = rest.split_first_chunk()?;
+    let (term, checksum) = rest.split_first_chunk()?;
+    let position = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(*term));
+    Some((DiskId(*disk), CommitMark { position, checksum: u32::from_le_bytes(checksum.try_into().ok()?) }))
+}
+
+/// The bytes of `FENCED` in the data directory `disk`.
+pub fn encode_fenced(disk: DiskId, reason: &str) -> Vec<u8> {
+    format!("{FENCED}{disk}\n{reason}\n").into_bytes()
+}
+
+/// The reason in `FENCED`, unless the file names another data directory than `disk`. A corrupt file counts.
+pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
+    let text = String::from_utf8_lossy(bytes);
+    let named = text.strip_prefix(FENCED).and_then(|text| text.split_once('\n'));
+    match named {
+        Some((named, reason)) => (named == disk.to_string()).then(|| reason.trim_end().to_owned()),
+        None => Some("the reason cannot be read".into()),
+    }
+}
+
+/// The bytes of `PEERS`.
+pub fn encode_peers(peers: &Incarnations) -> Vec<u8> {
+    let mut bytes = PEERS.to_vec();
+    for (node, Incarnation { disk, boot }) in peers {
+        bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
+    }
+    sealed(bytes)
+}
+
+/// The content of `PEERS`. `None`: the file is corrupt.
+pub fn decode_peers(bytes: &[u8]) -> Option<Incarnations> {
+    let (peers, rest) = unsealed(bytes, PEERS)?.as_chunks::<PEER_BYTES>();
+    let peer = |peer: &[u8; PEER_BYTES]| {
+        let (node, rest) = peer.split_first_chunk()?;
+        let (disk, boot) = rest.split_first_chunk()?;
+        let boot = u64::from_le_bytes(boot.try_into().ok()?);
+        Some((NodeId(u64::from_le_bytes(*node)), Incarnation { disk: DiskId(*disk), boot }))
+    };
+    rest.is_empty().then(|| peers.iter().map(peer).collect())?
+}
+
+/// The bytes, followed by their BLAKE3.
+fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
+    let hash = blake3::hash(&bytes);
+    bytes.extend(hash.as_bytes());
+    bytes
+}
+
+/// What stands between the magic and the hash, if both are right.
+fn unsealed<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
+    let (content, hash) = bytes.split_last_chunk::<{ blake3::OUT_LEN }>()?;
+    content.strip_prefix(magic).filter(|_| blake3::hash(content) == *hash)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Seat;
+    use crate::wire::cluster::InitialMember;
+
+    const DISK: DiskId = DiskId([0xD1; 16]);
+    const MARK: CommitMark = CommitMark {
+        position: Position { index: raftmap_storage::types::Index(9), term: raftmap_storage::types::Term(3) },
+        checksum: 0x0A0B_0C0D,
+    };
+
+    /// The bytes before the hash are these, and the file is refused with any bit flipped or any end cut off.
+    #[track_caller]
+    fn check<T: std::fmt::Debug + PartialEq>(
+        bytes: &[u8],
+        golden: &str,
+        decode: impl Fn(&[u8]) -> Option<T>,
+        content: T,
+    ) {
+        let body = &bytes[..bytes.len() - blake3::OUT_LEN];
+        assert_eq!(body.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
+        assert_eq!(decode(bytes), Some(content));
+        for bit in 0..bytes.len() * 8 {
+            let mut bad = bytes.to_vec();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(decode(&bad), None, "bit {bit}");
+        }
+        assert!((0..bytes.len()).all(|cut| decode(&bytes[..cut]).is_none()));
+    }
+
+    #[test]
+    fn cluster_has_these_bytes() {
+        let member =
+            InitialMember { seat: Seat { id: NodeId(2), disk: DISK }, address: "a:1".parse().unwrap() };
+        let record = ClusterRecord {
+            id: Some(ClusterUuid::from_bytes([7; 16])),
+            id_entry: Some(MARK),
+            init: Some(Init { members: vec![member] }),
+        };
+        let (disk, id) = ("d1".repeat(16), "07".repeat(16));
+        let golden = format!("52414654434c555301000000{disk}01{id}010903fc0d0c0b0a010102{disk}03613a31");
+        check(&record.encode(DISK), &golden, ClusterRecord::decode, (DISK, record.clone()));
+    }
+
+    #[test]
+    fn commit_has_these_bytes() {
+        let golden =
+            format!("52414654434f4d4d01000000{}090000000000000003000000000000000d0c0b0a", "d1".repeat(16));
+        check(&encode_commit(DISK, MARK), &golden, decode_commit, (DISK, MARK));
+    }
+
+    #[test]
+    fn peers_has_these_bytes() {
+        let peers = Incarnations::from([
+            (NodeId(1), Incarnation { disk: DISK, boot: 7 }),
+            (NodeId(3), Incarnation { disk: DiskId([0xD3; 16]), boot: 1 }),
+        ]);
+        let golden = "524146545045455201000000\
+                      0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10700000000000000\
+                      0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d30100000000000000";
+        check(&encode_peers(&peers), golden, decode_peers, peers.clone());
+    }
+
+    #[test]
+    fn fenced_is_text_and_counts_for_its_own_data_directory_or_in_doubt() {
+        let bytes = encode_fenced(DISK, "why");
+        let golden = format!("raftmap fenced 1, data directory {}\nwhy\n", "d1".repeat(16));
+        assert_eq!(bytes, golden.as_bytes());
+        assert_eq!(decode_fenced(&bytes, DISK).as_deref(), Some("why"));
+        assert_eq!(decode_fenced(&bytes, DiskId([2; 16])), None);
+        assert!(decode_fenced(b"", DISK).is_some());
+    }
+}
