@@ -126,11 +126,17 @@ fn lag(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
     leader.map(|leader| leader.last.0.saturating_sub(node.durable.0))
 }
 
-/// What the leader says of the members, or else whoever has the latest list.
+/// What the leader says of the members, or else whoever has the latest list. A deposed leader may not know yet that its
+/// term is over, so the highest term decides between two.
 fn members(rows: &[Row]) -> &Members {
     static NOBODY: LazyLock<Members> = LazyLock::new(Members::default);
-    let known = rows.iter().map(|row| &row.members).filter(|members| !members.members.is_empty());
-    known.max_by_key(|members| (members.tolerates.is_some(), members.era, members.index)).unwrap_or(&NOBODY)
+    let rank = |Row { members, answer, .. }: &&Row| {
+        let leads = members.tolerates.is_some();
+        let term = answer.as_ref().ok().filter(|_| leads).map(|node| node.term);
+        (leads, members.era, term, members.index)
+    };
+    let known = rows.iter().filter(|row| !row.members.members.is_empty());
+    known.max_by_key(rank).map_or(&NOBODY, |row| &row.members)
 }
 
 fn answered(rows: &[Row]) -> impl Iterator<Item = &NodeStatus> {
@@ -359,6 +365,17 @@ mod tests {
         let rows = rows();
         assert_eq!(leader(answered(&rows)).map(|node| node.id), Some(NodeId(1)));
         assert_eq!(leader([&node(2, "follower", 9, 1)]), None);
+    }
+
+    #[test]
+    fn tolerates_comes_from_the_leader_of_the_highest_term() {
+        let mut rows = rows();
+        for (row, (term, tolerates)) in rows.iter_mut().zip([(5, 0), (4, 1)]) {
+            row.answer = Ok(node(term, "leader", term, 9));
+            row.members.members.push(raftmap::MemberStatus::default());
+            row.members.tolerates = Some(tolerates);
+        }
+        assert_eq!(members(&rows).tolerates, Some(0));
     }
 
     #[test]
