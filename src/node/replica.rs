@@ -25,6 +25,7 @@ use raftmap_storage::{Counters, SealedSegment};
 use self::followers::Followers;
 pub use self::founding::Founding;
 use self::founding::Verdict;
+use self::members::MemberRequests;
 use self::snapshots::SnapshotState;
 use self::stages::Stages;
 use super::fault::{Fault, chain};
@@ -67,6 +68,7 @@ pub struct Replica {
     waiting: Waiting,
     history: History,
     followers: Followers,
+    member_requests: MemberRequests,
     snapshot: SnapshotState,
     /// Snapshots that arrived since the last `advance`, or while nobody leads. The core takes one at most.
     arrived: Vec<Arrived>,
@@ -137,6 +139,7 @@ impl Replica {
             map,
             history,
             followers: Followers::default(),
+            member_requests: MemberRequests::default(),
             older: Older::new(sealed),
             waiting: Waiting::new(config.waiting_max),
             config,
@@ -187,6 +190,7 @@ impl Replica {
             Input::Stop => {
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
                 self.refuse_followers(&Refusal::Stopping, host);
+                self.member_requests.refuse_all(&Refusal::Stopping, host);
             }
         }
     }
@@ -199,6 +203,7 @@ impl Replica {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
         }
+        self.answer_members(host);
         self.start_read_round(host);
         while self.raft.has_ready() {
             let ready = self.raft.ready(&mut self.older).map_err(|error| Fault::Log(chain(&error)))?;
@@ -411,7 +416,11 @@ impl Replica {
     /// late and together.
     pub fn acts_in(&self) -> u32 {
         let is_quiet = self.waiting.count() == 0 && self.leaving.is_none() && self.config.founding.is_none();
-        if is_quiet && self.soft.leader.is_some() && !self.has_lives_to_end() {
+        if is_quiet
+            && self.member_requests.is_empty()
+            && self.soft.leader.is_some()
+            && !self.has_lives_to_end()
+        {
             self.raft.acts_in()
         } else {
             1

@@ -27,6 +27,7 @@ mod following;
 mod found;
 mod members;
 mod snapshots;
+mod tolerance;
 
 const CLIENT: ClientId = ClientId(1);
 const OWNER: Owner = Owner([1; 16]);

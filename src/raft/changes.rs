@@ -181,23 +181,9 @@ impl Leader {
         roster.agrees(self.of_each(core, true, Progress::heard_lately))
     }
 
-    /// How many more voters may fail while entries are committed.
-    pub(super) fn tolerates(&self, core: &Core) -> usize {
-        let roster = core.roster();
-        let entering = self.can_spare(core, roster);
-        if roster.is_joint() {
-            entering.min(self.spare_of(core, roster.outgoing().collect()))
-        } else {
-            entering
-        }
-    }
-
     /// How many more voters may fail, of those that a roster has from then on.
     fn can_spare(&self, core: &Core, roster: &Roster) -> usize {
-        self.spare_of(core, roster.voters().collect())
-    }
-
-    fn spare_of(&self, core: &Core, voters: Vec<Seat>) -> usize {
+        let voters: Vec<Seat> = roster.voters().collect();
         let heard = self.of_each(core, true, Progress::heard_lately);
         let living = voters.iter().filter(|seat| heard(**seat)).count();
         living.saturating_sub(quorum::majority(voters.len()))

@@ -118,6 +118,11 @@ impl Raft {
     /// a dead one's call would pass for a copy's, and the living one would be filled anew for nothing.
     pub fn met(&mut self, seat: Seat, speaks: u16, address: SocketAddr) {
         self.remember_followers();
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(peer) = leader.peers.get_mut(&seat.id)
+        {
+            peer.reconnected = true;
+        }
         let core = &mut self.core;
         core.met(seat, speaks, address);
         core.greetings.others.connected(seat);

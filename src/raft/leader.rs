@@ -216,6 +216,7 @@ impl Leader {
             return;
         };
         peer.heard(seat.disk, core.now);
+        peer.stuck = stuck;
         peer.recent_active |= !stuck;
         // A stuck disk does not keep a follower from knowing its term, which is all that a read asks about.
         peer.round = peer.round.max(round);

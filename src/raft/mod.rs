@@ -40,6 +40,7 @@
 //! | `granting`  | what it does about wishes for others                                 |
 //! | `progress`  | what a leader knows of one follower, and how fast it may send        |
 //! | `reads`     | reads that wait for a round of confirmations                         |
+//! | `tolerance` | how many voters may fail, counted with a round of heartbeats         |
 //! | `core`      | what every role shares, and the `Ready` being filled                 |
 //! | `log`       | terms and lengths of all live entries, the last ones whole           |
 //! | `disk`      | what the disk was given, and what it holds                           |
@@ -91,6 +92,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod timer;
+mod tolerance;
 pub mod wishes;
 
 use std::sync::Arc;
@@ -106,6 +108,7 @@ pub use self::message::{Append, AppendOutcome, Body, Message, Outbound};
 pub use self::ready::{BatchNumber, Contradiction, Forgot, ReadId, Ready, Regression, RoleKind, SoftState};
 pub use self::roster::Seat;
 pub use self::status::{PeerState, PeerStatus, Status};
+pub use self::tolerance::{Tolerance, VoterCheck};
 
 use self::candidate::Campaign;
 use self::core::Core;

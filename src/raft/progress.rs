@@ -116,6 +116,11 @@ pub(super) struct Progress {
     silent_looks: u32,
     /// The newest read round that the follower has confirmed.
     pub(super) round: u64,
+    /// The follower's latest answer to a heartbeat reported a stuck disk.
+    pub(super) stuck: bool,
+    /// The follower has connected since it last acknowledged `matched`. It may have restarted with less, which
+    /// neither a level 1 configuration nor an answer to a heartbeat would show.
+    pub(super) reconnected: bool,
     /// The commit index that the follower was last told and can act on.
     told: Index,
     /// An answer to an append came since the last heartbeat.
@@ -145,6 +150,8 @@ impl Progress {
             recent_active: true,
             silent_looks: 0,
             round: 0,
+            stuck: false,
+            reconnected: false,
             told: Index(0),
             answered: false,
             overdue: false,
@@ -215,6 +222,16 @@ impl Progress {
             Standing::Sound => self.round,
             Standing::Doubted { .. } | Standing::Regressed { .. } => 0,
         }
+    }
+
+    /// Whether the follower has answered `round` with a working disk, and holds the log up to `index`.
+    pub(super) fn confirms(&self, round: u64, index: Index) -> bool {
+        self.round >= round && !self.stuck && !self.reconnected && self.counted() >= index
+    }
+
+    /// Has an append sent, empty if need be, to a follower that has reconnected: its answer shows what it holds.
+    pub(super) fn verify_if_reconnected(&mut self) {
+        self.ask |= self.reconnected && self.sending == Sending::Replicate;
     }
 
     /// Whether an append may leave now, where the log ends at `last`.
@@ -320,6 +337,7 @@ impl Progress {
         self.matched = matched;
         self.next = self.next.max(matched.next());
         self.inflight.acknowledge(matched);
+        self.reconnected = false;
         self.standing = match self.standing {
             Standing::Sound | Standing::Doubted { .. } => Standing::Sound,
             Standing::Regressed { acknowledged, .. } if matched >= acknowledged => Standing::Sound,

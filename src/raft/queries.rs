@@ -8,12 +8,12 @@ impl Raft {
     /// The whole state at a glance.
     pub fn status(&self) -> Status {
         let (core, SoftState { term, leader, role }) = (&self.core, self.soft_state());
-        let (peers, tolerates) = match &self.role {
+        let peers = match &self.role {
             Role::Leader(leader) => {
                 let peer = |(id, progress): (&NodeId, &_)| PeerStatus::new(core, *id, progress);
-                (leader.peers().iter().map(peer).collect(), Some(leader.tolerates(core)))
+                leader.peers().iter().map(peer).collect()
             }
-            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => (Vec::new(), None),
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => Vec::new(),
         };
         Status {
             id: core.id(),
@@ -28,7 +28,6 @@ impl Raft {
             raft_state_bytes: core.raft_state_bytes(),
             dropped: core.dropped,
             roster: core.rosters.newest().0,
-            tolerates,
             peers,
         }
     }

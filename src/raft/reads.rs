@@ -22,6 +22,8 @@ pub(super) struct Reads {
 
 #[derive(Debug)]
 struct Running {
+    /// The round that began for these reads; at most `Reads::round`.
+    round: u64,
     /// The commit index when the round began: at or above the one when each of its reads arrived.
     index: Index,
     ids: Vec<ReadId>,
@@ -41,8 +43,8 @@ impl Reads {
         self.round
     }
 
-    /// Begins a round that no read waits for; its heartbeats must be made after this. A running one ends with
-    /// it.
+    /// Begins a round that no read waits for; its heartbeats must be made after this. A running one is not
+    /// prolonged by it.
     pub(super) fn skip(&mut self) -> u64 {
         self.round += 1;
         self.round
@@ -59,16 +61,14 @@ impl Reads {
             return false;
         }
         self.round += 1;
-        self.running = Some(Running { index: committed, ids: std::mem::take(&mut self.waiting) });
+        self.running =
+            Some(Running { round: self.round, index: committed, ids: std::mem::take(&mut self.waiting) });
         true
     }
 
     /// A majority has confirmed every round up to `round`: the reads that this answers, each with its index.
     pub(super) fn confirm(&mut self, round: u64) -> Vec<(ReadId, Index)> {
-        if round < self.round {
-            return Vec::new();
-        }
-        let Some(running) = self.running.take() else { return Vec::new() };
+        let Some(running) = self.running.take_if(|running| running.round <= round) else { return Vec::new() };
         running.ids.into_iter().map(|id| (id, running.index)).collect()
     }
 

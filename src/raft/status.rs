@@ -33,8 +33,6 @@ pub struct Status {
     pub dropped: u64,
     /// The index of the newest roster.
     pub roster: Index,
-    /// How many more voters may fail while entries are committed; `None` unless this node leads.
-    pub tolerates: Option<usize>,
     /// The other members, in order of their ids; empty unless this node leads.
     pub peers: Vec<PeerStatus>,
 }

@@ -30,6 +30,9 @@ pub struct Members {
     /// The place in the log that made them the members.
     pub index: u64,
     /// How many more voters may fail now while writes go on. `None` from a member that does not lead.
+    ///
+    /// The leader counts a voter only if it answers a heartbeat sent after the request, from its configured disk,
+    /// and holds everything that was committed by then. It waits up to 200 ms for that.
     pub tolerates: Option<u32>,
     /// Each of them, by rising ids.
     #[serde(deserialize_with = "at_most::<SEATS_MAX, _, _>")]

@@ -6,6 +6,7 @@
 //! | `commands`, `readers`             | the command's words and exit codes, also where it gets no answer  |
 //! | `transactions`, `transfer`        | transactions and locks; export, import and backup                 |
 //! | `members`, `restore`              | membership changes, lost disks, a lost majority                   |
+//! | `tolerance`                       | disks replaced in turn, as fast as `tolerates` allows             |
 //! | `damage`, `failing`, `descriptors` | flipped bits, a disk that fails, too few file descriptors        |
 //! | `offline`, `told`                 | data directories and certificates, and what a node logs of them   |
 //! | `demo`, `torture`                 | the user's own proofs, and that they notice a loss                |
@@ -63,6 +64,7 @@ mod restore;
 mod session_heap;
 mod slow_disks;
 mod told;
+mod tolerance;
 mod torture;
 mod transactions;
 mod transfer;

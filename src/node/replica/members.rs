@@ -1,15 +1,93 @@
 //! Who the members are and how they do, as this node knows it.
+//!
+//! A follower answers at once. A leader first counts its voters ([`Raft::check_voters`](crate::raft::Raft::check_voters)).
+//! A request never joins a check that began before it arrived, and at most one check begins in a tick, so the
+//! heartbeats do not grow with the number of clients.
+
+use std::collections::VecDeque;
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::Replica;
+use super::{Asker, Host, Replica};
 use crate::raft::roster::{ANY_DISK, Member, Role};
-use crate::raft::{RoleKind, Status};
+use crate::raft::{RoleKind, Status, Tolerance, VoterCheck};
+use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
+/// Requests for the members that wait at a leader.
+#[derive(Debug, Default)]
+pub(super) struct MemberRequests {
+    /// Requests that arrived since the latest check began.
+    queued: Vec<Asker>,
+    /// Running checks, oldest first, each with the requests that it answers.
+    running: VecDeque<(VoterCheck, Vec<Asker>)>,
+    /// The check that began last, running or not.
+    latest: Option<VoterCheck>,
+}
+
+impl MemberRequests {
+    pub(super) fn is_empty(&self) -> bool {
+        self.queued.is_empty() && self.running.is_empty()
+    }
+
+    fn len(&self) -> usize {
+        self.queued.len() + self.running.iter().map(|(_, askers)| askers.len()).sum::<usize>()
+    }
+
+    pub(super) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl Host) {
+        let running = self.running.drain(..).flat_map(|(_, askers)| askers);
+        for Asker { client, id } in running.chain(self.queued.drain(..)) {
+            host.reply(client, Response { id, body: Err(refusal.clone()) });
+        }
+    }
+}
+
 impl Replica {
+    pub(super) fn ask_members(&mut self, asker: Asker, host: &mut impl Host) {
+        if self.raft.soft_state().role != RoleKind::Leader {
+            self.reply_members(&[asker], None, host);
+        } else if self.member_requests.len() >= self.config.waiting_max {
+            host.reply(asker.client, Response { id: asker.id, body: Err(Refusal::Busy) });
+        } else {
+            self.member_requests.queued.push(asker);
+        }
+    }
+
+    /// Begins a check for the queued requests, and answers those whose check has ended. Its heartbeats leave with
+    /// the next `Ready`.
+    pub(super) fn answer_members(&mut self, host: &mut impl Host) {
+        let requests = &mut self.member_requests;
+        if !requests.queued.is_empty()
+            && !requests.latest.is_some_and(|check| self.raft.began_this_tick(&check))
+        {
+            let askers = std::mem::take(&mut requests.queued);
+            requests.latest = self.raft.check_voters();
+            match requests.latest {
+                Some(check) => requests.running.push_back((check, askers)),
+                None => self.reply_members(&askers, None, host),
+            }
+        }
+        // A later check requires at least as much as an earlier one, so none ends before the oldest.
+        while let Some((check, _)) = self.member_requests.running.front() {
+            let tolerates = match self.raft.tolerance(check) {
+                Tolerance::Pending => return,
+                Tolerance::Voters(voters) => u32::try_from(voters).ok(),
+                Tolerance::NotLeader => None,
+            };
+            let Some((_, askers)) = self.member_requests.running.pop_front() else { return };
+            self.reply_members(&askers, tolerates, host);
+        }
+    }
+
+    fn reply_members(&self, askers: &[Asker], tolerates: Option<u32>, host: &mut impl Host) {
+        let members = self.members(tolerates);
+        for &Asker { client, id } in askers {
+            host.reply(client, Response { id, body: Ok(Answer::Members(Box::new(members.clone()))) });
+        }
+    }
+
     /// The members by the newest roster. A leader knows how they do.
-    pub(super) fn members(&self) -> Members {
+    fn members(&self, tolerates: Option<u32>) -> Members {
         let (status, roster) = (self.raft.status(), self.raft.roster());
         let listed = roster.members.iter().map(|(id, member)| self.member(&status, *id, member));
         let leaving = roster.leaving().map(|(id, member)| MemberStatus {
@@ -25,7 +103,7 @@ impl Replica {
             era: roster.era,
             origin: roster.origin,
             index: status.roster.0,
-            tolerates: status.tolerates.and_then(|voters| u32::try_from(voters).ok()),
+            tolerates,
             waits_for: self.raft.waits_for(),
             members,
         }

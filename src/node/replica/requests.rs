@@ -82,10 +82,7 @@ impl Replica {
                 return host.start(Job::GivePart { asker: Asker { client, id }, image, offset });
             }
             Ask::Digest => return host.start(Job::Digest { client, id, image: self.map.image() }),
-            Ask::Members => {
-                let body = Ok(Answer::Members(Box::new(self.members())));
-                return host.reply(client, Response { id, body });
-            }
+            Ask::Members => return self.ask_members(Asker { client, id }, host),
             Ask::About => {
                 let body = Ok(Answer::About(Box::new(self.about(host))));
                 return host.reply(client, Response { id, body });

@@ -71,6 +71,8 @@ pub(super) struct Cluster {
     pub(super) chosen: Vec<Entry>,
     /// A disk lied, so that a majority of copies can no longer be demanded.
     pub(super) lied: bool,
+    /// The count of the voters that a script began last.
+    pub(super) voter_check: Option<crate::raft::VoterCheck>,
 }
 
 pub(super) fn config(id: NodeId) -> Config {

@@ -33,6 +33,7 @@
 //! | `met n1 n2 [speaks=2]`                                 | n2 says hello to n1                           |
 //! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 asks for a seat, as if its log were `empty`, or from elsewhere |
 //! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | somebody else wishes for something            |
+//! | `check_voters n1`, `tolerance n1`                      | begins a count of the voters; shows its result |
 //! | `roster n1`                                            | shows the roster                              |
 //! | `status n1`, `log n1`, `queue`                         | shows                                         |
 //!
@@ -221,6 +222,16 @@ fn command(cluster: &mut Cluster, line: &str) {
             let id = node(words.get(1));
             let roster = describe_roster(cluster.raft(id).unwrap().roster());
             cluster.say(format!("n{id} counts {roster}"));
+        }
+        "check_voters" => {
+            let id = node(words.get(1));
+            cluster.voter_check = cluster.raft(id).unwrap().check_voters();
+            cluster.pump(id);
+        }
+        "tolerance" => {
+            let (id, check) = (node(words.get(1)), cluster.voter_check.unwrap());
+            let tolerance = cluster.raft(id).unwrap().tolerance(&check);
+            cluster.say(format!("n{id} tolerates: {tolerance:?}"));
         }
         "status" => status(cluster, node(words.get(1))),
         "log" => show_log(cluster, node(words.get(1))),

@@ -132,6 +132,10 @@ scripts! {
     swap_of_two_joiners
     swap_spares_a_later_disk
     timer_and_refused_votes
+    tolerance_does_not_delay_reads
+    tolerance_in_a_change_of_voters
+    tolerance_leaves_out_a_stuck_disk
+    tolerance_needs_fresh_answers
     two_leaders_in_one_term
     two_nodes
     uncommitted_bytes
