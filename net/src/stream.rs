@@ -41,13 +41,16 @@ pub(crate) fn was_replaced(connection: &quinn::Connection) -> bool {
     matches!(connection.close_reason(), Some(ConnectionError::ApplicationClosed(close)) if close.error_code == replaced)
 }
 
+/// The words for a connection that the other side closes for this reason.
+pub(crate) fn closed_for(reason: &[u8]) -> String {
+    let text = String::from_utf8_lossy(reason);
+    format!("closed by the other side: {}", text.escape_debug().take(REASON_MAX).collect::<String>())
+}
+
 /// The other side's reason in words, without what would disturb a log.
 pub(crate) fn reason(error: &ConnectionError) -> String {
     match error {
-        ConnectionError::ApplicationClosed(close) => {
-            let text = String::from_utf8_lossy(&close.reason);
-            format!("closed by the other side: {}", text.escape_debug().take(REASON_MAX).collect::<String>())
-        }
+        ConnectionError::ApplicationClosed(close) => closed_for(&close.reason),
         ConnectionError::TimedOut => "nothing was heard for too long: is it up, and does UDP pass?".into(),
         ConnectionError::ConnectionClosed(close)
             if close.error_code

@@ -31,20 +31,30 @@ use crate::limits::Limits;
 /// Which protocol a connection speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Alpn {
-    /// Node to node.
+    /// Node to node, where both say hello before either refuses.
     Peer,
+    /// Node to node, as versions 0.1.0 and 0.2.0 speak it: the accepting side refuses without its own hello.
+    LegacyPeer,
     /// Client (or node as a client) to node.
     Client,
 }
 
 impl Alpn {
-    const ALL: [Alpn; 2] = [Alpn::Peer, Alpn::Client];
+    /// In the order in which a server prefers them.
+    const ALL: [Alpn; 3] = [Alpn::Peer, Alpn::LegacyPeer, Alpn::Client];
 
     fn name(self) -> &'static [u8] {
         match self {
-            Alpn::Peer => b"raftmap-peer/1",
+            Alpn::Peer => b"raftmap-peer/2",
+            Alpn::LegacyPeer => b"raftmap-peer/1",
             Alpn::Client => b"raftmap-client/1",
         }
+    }
+
+    /// The protocols that a dialling side offers in order to speak this one.
+    fn offered(self) -> Vec<Vec<u8>> {
+        let fallback = (self == Alpn::Peer).then_some(Alpn::LegacyPeer);
+        std::iter::once(self).chain(fallback).map(|alpn| alpn.name().to_vec()).collect()
     }
 }
 
@@ -222,7 +232,7 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Naming(verifier)))
         .with_client_auth_cert(identity.chain(), identity.key())?;
-    config.alpn_protocols = vec![alpn.name().to_vec()];
+    config.alpn_protocols = alpn.offered();
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
     Ok(config)

@@ -15,35 +15,32 @@ use super::ends::{Threads, outlive, watch_over};
 use super::error::StartError;
 use super::fault::Fault;
 use super::jobs::Jobs;
-use super::join::Joining;
 use super::links::{PeerInput, PeerOutput};
-use super::live::{LiveHost, whom_to_call};
+use super::live::{self, LiveHost};
 use super::local::LocalClients;
 use super::open::Opened;
 use super::options::NodeOptions;
-use super::others::Others;
 use super::renewal::Renewal;
 use super::replica::Replica;
 use super::runtime::OwnRuntime;
 use super::serve::Service;
-use super::shared::{CloseOnDrop, Rosters, Shared};
-use super::{Node, driver, join, log_threads, repair, serve};
+use super::shared::{CloseOnDrop, Shared};
+use super::{Node, driver, leader_client, log_threads, serve};
 use crate::clerk::Clerk;
 use crate::clerk::link::Connector;
 use crate::clerk::servers::ServerAddress;
 
 /// What a node has for others before it listens to them.
-pub(super) struct Network<F: Fs> {
+pub(super) struct Network {
     pub(super) port: Port,
     pub(super) identity: Identity,
-    pub(super) others: Arc<Others<F>>,
 }
 
 /// Starts the network and the threads of an opened node.
 pub(super) fn run<F: Fs>(
     fs: F,
     options: NodeOptions,
-    network: Network<F>,
+    network: Network,
     opened: Opened<F>,
 ) -> Result<Node, StartError> {
     let shared = Arc::new(Shared::default());
@@ -54,17 +51,17 @@ pub(super) fn run<F: Fs>(
 fn assemble<F: Fs>(
     fs: F,
     options: NodeOptions,
-    network: Network<F>,
+    network: Network,
     opened: Opened<F>,
     shared: &Arc<Shared>,
 ) -> Result<Node, StartError> {
-    let Opened { wal, replica, hello } = opened;
+    let Opened { wal, replica, hello, files } = opened;
     let options = options.speak(hello.protocol_max);
     let config = &options.config;
-    let Network { port, identity, others } = network;
+    let Network { port, identity } = network;
     let (cluster, guard) = (hello.cluster, wal.guard());
-    let (newest, settled) = (replica.raft().roster().clone(), replica.raft().settled_roster().clone());
-    shared.set_rosters(Rosters { newest, settled });
+    let admission = replica.membership().admission().clone();
+    shared.set_admission(&admission);
     let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current())
         .map_err(raftmap_net::StartError::Identity)?;
     let renewal = Renewal {
@@ -77,26 +74,8 @@ fn assemble<F: Fs>(
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
     let progress = arrivals.progress();
-    let joining = Joining {
-        joiner: join::joiner(&options, hello.disk),
-        is_new: !replica.raft().has_begun() && options.founders().is_none(),
-        dir: config.dir.clone(),
-        here: clients.clone(),
-        clerk: clerk.clone(),
-        shared: shared.clone(),
-        progress: progress.clone(),
-        settled: repair::settled(&fs, &options),
-    };
-    let was_empty = hello.boot == 1 || !replica.raft().has_begun();
-    let input = PeerInput {
-        was_empty,
-        shared: shared.clone(),
-        hello: hello.clone(),
-        others,
-        arrivals,
-        guard: guard.clone(),
-    };
-    let forgets = repair::forgets(&fs, &options);
+    let input =
+        PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
 
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
     let runtime = OwnRuntime::start().map_err(no_thread)?;
@@ -105,36 +84,37 @@ fn assemble<F: Fs>(
     peers.revoke(&replica.raft().roster().revoked);
 
     let (writer, writer_threads) = log_threads::start(wal, shared.clone()).map_err(no_thread)?;
-    let jobs =
-        Jobs { fs, dir: config.dir.clone(), cluster, shared: shared.clone(), peers: peers.clone(), guard };
+    let jobs = Jobs {
+        fs,
+        dir: config.dir.clone(),
+        cluster,
+        shared: shared.clone(),
+        peers: peers.clone(),
+        guard,
+        files: files.clone(),
+    };
     let (jobs, jobs_thread) = jobs.start().map_err(no_thread)?;
     let (soft_sender, soft) = watch::channel(replica.soft_state());
     let peer_output = PeerOutput { peers: peers.clone() };
-    let told = options.members();
-    peers.set(whom_to_call(&told, replica.raft().roster()));
-    if !options.join.is_empty() {
-        peers.seek(options.join.iter().map(|address| address.as_str().into()).collect());
-    }
+    live::dial(&peers, &admission);
+    peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
+    let questions = leader_client::start(clerk.clone(), shared.clone());
     let host = LiveHost {
         peers: peer_output,
         writer,
         shared: shared.clone(),
         jobs,
         soft: soft_sender,
-        told,
+        files,
+        questions,
         started: Instant::now(),
         hello,
         progress,
-        forgets,
     };
     let replica = start_replica(replica, host, runtime.handle());
     let threads = Threads { replica, writer: writer_threads, jobs: jobs_thread };
     let ended = watch_over(threads, peers.clone(), shared.clone(), runtime.clone()).map_err(no_thread)?;
     tokio::spawn(outlive(shared.clone(), ended.clone()));
-    // Where one member speaks the first protocol alone, members do not change.
-    if options.speaks > 1 {
-        tokio::spawn(joining.run(ended.clone()));
-    }
     let (shared, peers) = (shared.clone(), Mutex::new(Some(peers)));
     Ok(Node { clerk, clients, shared, peers, renewal, ended, soft, _runtime: runtime })
 }
@@ -160,8 +140,14 @@ fn start_network<F: Fs>(
     let peer_config = PeerConfig {
         listen: config.listen,
         identity,
-        // Whoever calls at once must be known. Those with names follow as soon as the network is there.
-        peers: options.members().iter().filter_map(|(id, address)| Some((id.0, address.socket()?))).collect(),
+        // Whoever calls at once must be known. The order of dialling, and members with names, follow as soon as the network
+        // is there.
+        peers: input
+            .first
+            .addresses_to_dial()
+            .iter()
+            .filter_map(|(id, all)| Some((id.0, all.first()?.socket()?)))
+            .collect(),
         limits: raftmap_net::Limits::default(),
     };
     let shared = input.shared.clone();

@@ -67,6 +67,18 @@ pub enum StartError {
     /// The directory is in use, damaged, somebody else's, or the disk refuses.
     #[error(transparent)]
     Storage(#[from] OpenError),
+    /// The node has stopped itself earlier, because its log may be another cluster's or hold the last copy of writes. Nothing
+    /// was touched.
+    #[error(
+        "this node is fenced: {why}. Its log is kept, and raftmap restore can read it; to start the node all the same, delete {}",
+        path.display()
+    )]
+    Fenced {
+        /// The file that says so.
+        path: PathBuf,
+        /// The reason in that file.
+        why: String,
+    },
     /// The log took nothing.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -116,6 +128,7 @@ impl StartError {
         match self {
             Self::Storage(_)
             | Self::OtherCluster { .. }
+            | Self::Fenced { .. }
             | Self::Store(_)
             | Self::Snapshot(_)
             | Self::Bootstrap(_)

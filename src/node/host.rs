@@ -9,12 +9,14 @@ use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
 use super::fault::Fault;
+use super::membership::files::{NotStored, StateFile};
+use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
 use super::older::Errand;
 use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::roster::Roster;
 use crate::raft::{BatchNumber, Message, Outbound, ReadError, Seat, SoftState};
 use crate::wire::client::{Request, Response};
-use crate::wire::hello::DiskMark;
+use crate::wire::handshake::Note;
 use crate::wire::members::About;
 
 /// A client's connection, numbered by the host.
@@ -42,8 +44,10 @@ pub enum Input {
         /// What it says.
         message: Message,
     },
-    /// A member's hello was accepted.
-    Met(Met),
+    /// The network reports a handshake, the end of a connection, or a note.
+    Link(PeerEvent),
+    /// The leader has answered a question of [`Host::ask_leader`].
+    Answered(LeaderAnswer),
     /// A client asks something.
     Client {
         /// Where the answer goes.
@@ -79,26 +83,6 @@ pub enum Input {
     Leave,
     /// The node stops: everyone who waits gets an answer.
     Stop,
-}
-
-/// What a member says of itself when it connects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Met {
-    /// The node on its disk.
-    pub seat: Seat,
-    /// The newest protocol that it speaks.
-    pub speaks: u16,
-    /// The oldest protocol that it speaks: above 1 once the rosters of its log name disks, or where it is empty and
-    /// founds no cluster.
-    pub requires: u16,
-    /// Its log has an entry or a snapshot.
-    pub begun: bool,
-    /// By which disk it knows this node, if they have met.
-    pub knows: Option<DiskMark>,
-    /// If they had met, it would know.
-    pub remembers: bool,
-    /// Where it is connected.
-    pub address: SocketAddr,
 }
 
 /// What the log writer reports after a sync.
@@ -196,7 +180,8 @@ pub enum Job {
     },
 }
 
-/// What a replica acts through. None of these may block, but for [`submit_at_once`](Self::submit_at_once).
+/// What a replica acts through. None of these may block, but for [`submit_at_once`](Self::submit_at_once) and the
+/// few files that [`store`](Self::store) makes durable.
 pub trait Host {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
@@ -212,13 +197,31 @@ pub trait Host {
     fn start(&mut self, job: Job);
     /// Role, term or leader changed.
     fn changed(&mut self, state: SoftState);
-    /// Another roster counts, committed or not: these are to be connected.
+    /// Another roster counts, committed or not: its revoked keys are refused from now on.
     fn roster(&mut self, _roster: &Arc<Roster>) {}
-    /// The log has begun by this node's own first entry, and this roster counts. Whoever met the disk while it
-    /// was empty does not remember it: say hello again, or the node could be emptied and found a second time.
-    fn founded(&mut self, _roster: &Arc<Roster>) {}
-    /// This roster is committed: it cannot be taken back.
-    fn settled(&mut self, _roster: &Arc<Roster>) {}
+    /// Handshakes are answered from this admission from now on, and its addresses are dialled.
+    fn admission(&mut self, _admission: &Arc<Admission>) {}
+    /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
+    fn note(&mut self, _to: NodeId, _note: Note) {}
+    /// Ends the connection to a member, and tells it why.
+    fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
+    /// Ends all connections to members, so that each gets a new handshake.
+    fn reconnect(&mut self) {}
+    /// Puts a question to whichever node leads; answered by [`Input::Answered`], or never.
+    fn ask_leader(&mut self, _question: Question) {}
+    /// Writes one of the files beside the log.
+    ///
+    /// # Errors
+    /// The file is one of those that are durable on return, and was not written.
+    fn store(&mut self, _file: StateFile) -> Result<(), NotStored> {
+        Ok(())
+    }
+    /// Deletes the files that a repair has quarantined.
+    fn delete_quarantine(&mut self) {}
+    /// The bytes that have arrived of a snapshot on its way in, and its length.
+    fn snapshot_progress(&self) -> Option<(u64, u64)> {
+        None
+    }
     /// This node's disk lacks something that others know of it: the next start is to take it for damaged.
     fn forgot(&mut self, _why: &str) {}
     /// Whether the members of this roster go on when a key is believed no more. Otherwise why not, in words.

@@ -1,11 +1,12 @@
 //! Work beside the replica: writing a snapshot file, reading one that arrived, hashing an image. One thread,
-//! one job after another, and a second one for what members wait for: older entries of the log. What comes of
-//! it goes back through the inbox.
+//! one job after another, and a second one for what members wait for: older entries of the log, and between
+//! them the small files beside it. What comes of it goes back through the inbox.
 
+use std::mem::discriminant;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
@@ -20,9 +21,11 @@ use super::fault::{Fault, chain};
 use super::images::Images;
 use super::inbox::{Inbox, Lane};
 use super::links;
+use super::membership::files::StateFile;
 use super::older::Errand;
 use super::replica::{Input, Job};
-use super::shared::{CloseOnDrop, Shared};
+use super::shared::{CloseOnDrop, Shared, lock};
+use super::state_files::StateFiles;
 use crate::kv::{Image, RestoreError, StateMachine};
 use crate::raft::roster::{FIRST_LEVEL, Roster, RosterError};
 use crate::wire::client::{Answer, Refusal, Response};
@@ -45,12 +48,25 @@ pub struct Jobs<F: Fs> {
     pub peers: Arc<Peers>,
     /// Nobody else opens the directory while a snapshot is being written.
     pub guard: DirGuard<F>,
+    /// The small files beside the log.
+    pub files: StateFiles<F>,
 }
+
+/// What waits for the second thread.
+enum Short {
+    Errand(Errand),
+    /// [`Unwritten`] has a file.
+    Store,
+}
+
+/// The latest content of each file that waits to be written: a slow disk makes no queue.
+type Unwritten = Arc<Mutex<Vec<StateFile>>>;
 
 /// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
 pub struct JobSender {
     jobs: Sender<Job>,
-    errands: Sender<Errand>,
+    errands: Sender<Short>,
+    unwritten: Unwritten,
     shared: Arc<Shared>,
     /// How many digests wait.
     digests: Arc<AtomicUsize>,
@@ -64,7 +80,7 @@ impl JobSender {
             Job::HoldImage { asker, image, roster } => return self.images.hold(asker, image, &roster),
             Job::GivePart { asker, image, offset } => return self.images.part(asker, image, offset),
             Job::Older(errand) => {
-                let _stopping = self.errands.send(errand);
+                let _stopping = self.errands.send(Short::Errand(errand));
                 return;
             }
             Job::Digest { client, id, .. } if self.digests.load(Ordering::Relaxed) >= DIGESTS_MAX => {
@@ -77,16 +93,27 @@ impl JobSender {
         }
         let _stopping = self.jobs.send(job);
     }
+
+    /// Has a file written in the background, in place of earlier content that still waits.
+    pub fn store(&self, file: StateFile) {
+        let mut unwritten = lock(&self.unwritten);
+        if unwritten.is_empty() {
+            let _stopping = self.errands.send(Short::Store);
+        }
+        unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
+        unwritten.push(file);
+    }
 }
 
 impl<F: Fs> Jobs<F> {
     /// Starts the threads. They end when the sender is dropped.
     pub fn start(self) -> std::io::Result<(JobSender, JoinHandle<()>)> {
-        let (errands, older) = start_errands(self.shared.clone())?;
+        let unwritten = Unwritten::default();
+        let (errands, older) = start_errands(self.shared.clone(), self.files.clone(), unwritten.clone())?;
         let (jobs, received) = channel();
         let (shared, digests) = (self.shared.clone(), Arc::<AtomicUsize>::default());
         let images = Images::new(shared.clone(), self.cluster);
-        let sender = JobSender { jobs, errands, shared, digests: digests.clone(), images };
+        let sender = JobSender { jobs, errands, unwritten, shared, digests: digests.clone(), images };
         let thread = std::thread::Builder::new().name("raftmap-jobs".into()).spawn(move || {
             let _close = CloseOnDrop(self.shared.clone());
             for job in received {
@@ -124,11 +151,23 @@ impl<F: Fs> Jobs<F> {
     }
 }
 
-fn start_errands(shared: Arc<Shared>) -> std::io::Result<(Sender<Errand>, JoinHandle<()>)> {
+fn start_errands<F: Fs>(
+    shared: Arc<Shared>,
+    files: StateFiles<F>,
+    unwritten: Unwritten,
+) -> std::io::Result<(Sender<Short>, JoinHandle<()>)> {
     let (sender, errands) = channel();
     let thread = std::thread::Builder::new().name("raftmap-older".into()).spawn(move || {
         let _close = CloseOnDrop(shared.clone());
-        errands.iter().for_each(|errand| run_errand(errand, &shared.inbox));
+        for short in errands {
+            match short {
+                Short::Errand(errand) => run_errand(errand, &shared.inbox),
+                Short::Store => {
+                    let waiting = std::mem::take(&mut *lock(&unwritten));
+                    waiting.iter().for_each(|file| drop(files.store(file)));
+                }
+            }
+        }
     })?;
     Ok((sender, thread))
 }

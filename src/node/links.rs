@@ -1,7 +1,6 @@
 //! The members' side of the network: messages in and out of the replica, and snapshots on streams of their
 //! own.
 
-mod admission;
 mod output;
 #[cfg(test)]
 mod tests;
@@ -10,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_net::{Event, PeerHandler, Rival, SnapshotAccept, SnapshotOffer, SnapshotWriter};
+use raftmap_net::{Dialled, Event, PeerHandler, Rival, SnapshotAccept, SnapshotOffer, SnapshotWriter};
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
@@ -18,25 +17,22 @@ use raftmap_storage::types::NodeId;
 pub use self::output::{PeerOutput, send_snapshot};
 use super::arrivals::{Arrivals, Arriving, Refused};
 use super::inbox::{Inbox, Lane};
-use super::others::Others;
-use super::replica::{Input, Met};
+use super::membership::{Admission, Contact, PeerEvent};
+use super::replica::Input;
 use super::shared::{Connected, Shared, lock};
 use crate::raft::Seat;
 use crate::raft::roster::ANY_DISK;
-use crate::wire::hello::{Hello, PROTOCOL};
+use crate::wire::handshake::{Handshake, Note};
+use crate::wire::hello::PROTOCOL;
 use crate::wire::peer::{self};
-use crate::wire::{KIND_GREETING, KIND_RAFT};
+use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
 
 /// Takes in what members send.
 pub struct PeerInput<F: Fs> {
     /// Where messages go.
     pub shared: Arc<Shared>,
-    /// What this node says first, without what its log says.
-    pub hello: Hello,
-    /// Its log was empty at this start.
-    pub was_empty: bool,
-    /// What it remembers of the other members' directories.
-    pub others: Arc<Others<F>>,
+    /// The admission with which the node has started.
+    pub first: Arc<Admission>,
     /// Where snapshots come in.
     pub arrivals: Arrivals<F>,
     /// The directory's lock.
@@ -44,41 +40,49 @@ pub struct PeerInput<F: Fs> {
 }
 
 impl<F: Fs> PeerHandler for PeerInput<F> {
+    // A handshake is far below its limit; an empty one is refused by the other side, and said so there.
     fn hello(&self, peer: u64) -> Bytes {
-        let hello = self.others.greet(&self.ours(), NodeId(peer));
-        let hello = match self.named_disk(NodeId(peer)) {
-            Some(disk) => hello.knowing(Some(disk)),
-            None => hello,
-        };
-        // A hello is far below its limit; an empty one is refused by the other side, and said so there.
-        hello.encode().unwrap_or_default()
+        self.admission().hello(NodeId(peer)).encode().unwrap_or_default()
+    }
+
+    fn extended_hello(&self, peer: u64) -> Bytes {
+        self.admission().handshake(NodeId(peer)).encode().unwrap_or_default()
+    }
+
+    fn seeks_peers(&self) -> bool {
+        self.admission().seeks_peers()
     }
 
     fn members_may_change(&self) -> bool {
-        self.ours().protocol_max > PROTOCOL
+        self.admission().members_may_change()
     }
 
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String> {
-        self.admit(peer, hello)
+        let nowhere = SocketAddr::from(([0; 4], 0));
+        self.check_peer(peer, &Rival::new(nowhere, Bytes::copy_from_slice(hello)), Dialled::There)
+    }
+
+    fn check_peer(&self, peer: u64, who: &Rival, dialled: Dialled) -> Result<(), String> {
+        let contact = self.contact(peer, who, dialled)?;
+        self.admission().judge(&contact).map_err(|refusal| {
+            self.report(PeerEvent::Refused(contact));
+            refusal.words
+        })
     }
 
     fn is_another(&self, peer: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {
-        self.displaces(peer, standing, newer)
+        let contact = |who| self.contact(peer, who, Dialled::There);
+        self.admission().displaces(&contact(standing)?, &contact(newer)?)
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
         // It was read when it was checked.
-        let Ok(theirs) = Hello::decode(&hello) else { return };
-        let seat = Seat { id: NodeId(peer), disk: theirs.disk };
-        tracing::debug!(peer, disk = %seat.disk, boot = theirs.boot, "connected");
-        self.others.met(&self.ours(), &theirs);
-        let connected = Connected { disk: seat.disk, speaks: theirs.protocol_max, address };
-        lock(&self.shared.members).insert(seat.id, connected);
-        let number = |protocol| u16::try_from(protocol).unwrap_or(u16::MAX);
-        let (speaks, requires) = (number(theirs.protocol_max), number(theirs.protocol_min));
-        let (begun, knows, remembers) = (theirs.has_begun(), theirs.knows(), theirs.remembers());
-        let met = Met { seat, speaks, requires, begun, knows, remembers, address };
-        let _stopping = self.shared.inbox.push(Lane::Own, Input::Met(met));
+        let Ok(contact) = self.contact(peer, &Rival::new(address, hello), Dialled::There) else { return };
+        let theirs = contact.hello();
+        tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
+        lock(&self.shared.members)
+            .insert(contact.id, Connected { disk: theirs.disk, speaks: theirs.protocol_max });
+        self.report(PeerEvent::Connected(contact));
     }
 
     fn event(&self, event: Event) -> Result<(), String> {
@@ -87,10 +91,20 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
             Event::Disconnected { peer } => {
                 tracing::debug!(peer, "disconnected");
                 lock(&self.shared.members).remove(&NodeId(peer));
+                self.report(PeerEvent::Disconnected(NodeId(peer)));
             }
             // The inbox has bounds of its own: the transport's credit for the frame is given back at once.
             Event::Frame { peer, kind: KIND_RAFT | KIND_GREETING, payload, .. } => {
                 return self.message(peer, &payload);
+            }
+            Event::Frame { peer, kind: KIND_NOTE, payload, .. } => {
+                let note = Note::decode(&payload).map_err(|error| error.to_string())?;
+                let input = Input::Link(PeerEvent::Note(NodeId(peer), note));
+                // A new connection begins with all that notes have said.
+                self.shared
+                    .inbox
+                    .push(Lane::Urgent(payload.len()), input)
+                    .map_err(|_| "no room for a note")?;
             }
             Event::Frame { peer, kind, .. } => {
                 tracing::warn!(peer, kind, "a message of an unknown kind was ignored: the sender is newer");
@@ -102,7 +116,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
         let from = NodeId(offer.peer);
         let is_old = self.shared.connected(from).is_some_and(|connected| connected.speaks == PROTOCOL);
-        let is_empty = self.shared.rosters().is_some_and(|rosters| rosters.newest.members.is_empty());
+        let is_empty = self.admission().era().is_none();
         if is_old && is_empty {
             return Err("this disk has no vote before all members speak protocol 2".into());
         }
@@ -114,7 +128,8 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
     }
 
     fn rivals(&self, peer: u64, [one, other]: [Rival; 2]) {
-        let disk = |rival: &Rival| Hello::decode(&rival.hello).map(|hello| hello.disk).unwrap_or_default();
+        let disk =
+            |rival: &Rival| Handshake::decode(&rival.hello).map(|said| said.hello.disk).unwrap_or_default();
         tracing::error!(
             peer,
             one = %one.addr,
@@ -127,6 +142,19 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
 }
 
 impl<F: Fs> PeerInput<F> {
+    fn admission(&self) -> Arc<Admission> {
+        self.shared.admission().unwrap_or_else(|| self.first.clone())
+    }
+
+    fn contact(&self, peer: u64, who: &Rival, dialled: Dialled) -> Result<Contact, String> {
+        let handshake = Handshake::decode(&who.hello).map_err(|error| error.to_string())?;
+        Ok(self.admission().contact(NodeId(peer), who.addr, dialled == Dialled::Here, handshake))
+    }
+
+    fn report(&self, event: PeerEvent) {
+        let _stopping = self.shared.inbox.push(Lane::Own, Input::Link(event));
+    }
+
     fn message(&self, peer: u64, payload: &Bytes) -> Result<(), String> {
         let message = peer::decode(payload).map_err(|error| error.to_string())?;
         let lane = Lane::of(&message, payload.len());

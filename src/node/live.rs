@@ -1,24 +1,28 @@
 //! The host of a running node: the real network, log and threads.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftmap_net::Peers;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use super::arrivals::{Gauge, Progress};
 use super::jobs::JobSender;
 use super::links::PeerOutput;
 use super::log_threads::WriterHandle;
+use super::membership::files::{NotStored, StateFile};
+use super::membership::{Admission, Question};
 use super::replica::{ClientId, Host, Job};
 use super::revocation;
 use super::shared::{Shared, lock};
-use crate::raft::roster::{Address, Roster};
+use super::state_files::StateFiles;
+use crate::raft::roster::Roster;
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
+use crate::wire::handshake::Note;
 use crate::wire::hello::Hello;
 use crate::wire::members::About;
 
@@ -29,27 +33,58 @@ pub(super) struct LiveHost<F: Fs> {
     pub(super) shared: Arc<Shared>,
     pub(super) jobs: JobSender,
     pub(super) soft: watch::Sender<SoftState>,
-    /// Where this node was told that members are.
-    pub(super) told: BTreeMap<NodeId, Address>,
+    pub(super) files: StateFiles<F>,
+    /// Questions for the leader: see [`leader_client`](super::leader_client).
+    pub(super) questions: mpsc::Sender<Question>,
     pub(super) started: Instant,
     /// What this start says of itself.
     pub(super) hello: Hello,
     /// How much of a snapshot has come.
     pub(super) progress: Gauge,
-    /// Notes that the directory lacks something.
-    pub(super) forgets: Box<dyn Fn(&str) + Send>,
 }
 
 impl<F: Fs> Host for LiveHost<F> {
     fn roster(&mut self, roster: &Arc<Roster>) {
         self.peers.peers.revoke(&roster.revoked);
-        self.shared.set_newest(roster);
-        self.peers.peers.set(whom_to_call(&self.told, roster));
     }
 
-    fn founded(&mut self, roster: &Arc<Roster>) {
-        self.roster(roster);
+    fn admission(&mut self, admission: &Arc<Admission>) {
+        self.shared.set_admission(admission);
+        dial(&self.peers.peers, admission);
+    }
+
+    fn note(&mut self, to: NodeId, note: Note) {
+        self.peers.note(to, &note);
+    }
+
+    fn disconnect(&mut self, peer: NodeId, why: &str) {
+        self.peers.peers.disconnect(peer.0, why);
+    }
+
+    fn reconnect(&mut self) {
         self.peers.peers.meet_again();
+    }
+
+    fn ask_leader(&mut self, question: Question) {
+        let _asked_again_in_a_second = self.questions.try_send(question);
+    }
+
+    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+        match file {
+            StateFile::Cluster(_) | StateFile::Fenced(_) => return self.files.store(&file),
+            StateFile::Commit { .. } | StateFile::Peers(_) => self.jobs.store(file),
+        }
+        Ok(())
+    }
+
+    fn delete_quarantine(&mut self) {
+        let files = self.files.clone();
+        // Nobody waits for it.
+        tokio::task::spawn_blocking(move || files.delete_quarantine());
+    }
+
+    fn snapshot_progress(&self) -> Option<(u64, u64)> {
+        self.progress.read().map(|Progress { here, of }| (here, of))
     }
 
     fn may_revoke(&self, key: [u8; 32], roster: &Roster) -> Result<(), String> {
@@ -58,11 +93,7 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 
     fn forgot(&mut self, why: &str) {
-        (self.forgets)(why);
-    }
-
-    fn settled(&mut self, roster: &Arc<Roster>) {
-        self.shared.set_settled(roster);
+        self.files.note_rollback(why);
     }
 
     fn send(&mut self, outbound: Outbound) {
@@ -116,39 +147,8 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 }
 
-/// Where each member is: as the roster says, and as this node was told. Without a roster, all that it was told of.
-pub(super) fn whom_to_call(
-    told: &BTreeMap<NodeId, Address>,
-    roster: &Roster,
-) -> BTreeMap<u64, Vec<Arc<str>>> {
-    let mut all: BTreeMap<u64, BTreeSet<&Address>> = BTreeMap::new();
-    for (id, member) in roster.named() {
-        all.entry(id.0).or_default().extend(member.address.iter().chain(told.get(id)));
-    }
-    if all.is_empty() {
-        all.extend(told.iter().map(|(id, address)| (id.0, [address].into())));
-    }
-    let words =
-        |addresses: BTreeSet<&Address>| addresses.iter().map(|address| address.as_str().into()).collect();
-    all.into_iter().map(|(id, addresses)| (id, words(addresses))).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Its vote may be needed, and it cannot call a member that has moved.
-    #[test]
-    fn a_voter_that_leaves_is_called_where_it_was() {
-        let mut before = Roster::first(&[NodeId(1), NodeId(2)].into());
-        for (id, member) in &mut before.members {
-            member.address = Some(format!("node-{}:7001", id.0).parse().unwrap());
-        }
-        let mut joint = before.clone();
-        joint.outgoing = before.voting();
-        joint.members.remove(&NodeId(2));
-        let called = |roster| whom_to_call(&BTreeMap::new(), roster).remove(&2);
-        assert_eq!(called(&joint), Some(vec!["node-2:7001".into()]));
-        assert_eq!(called(&joint.left()), None);
-    }
+/// Tells the network where the members are.
+pub(super) fn dial(peers: &Peers, admission: &Admission) {
+    let members = admission.addresses_to_dial().into_iter();
+    peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());
 }

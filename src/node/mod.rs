@@ -17,7 +17,6 @@
 //! | `assemble`    | from a replica to a running node                                     |
 //! | `live`        | the host of a running node                                           |
 //! | `ends`        | how a node's threads end                                             |
-//! | `others`      | what a member remembers of the others' directories                   |
 //! | `membership`  | admission, bootstrap and join, without I/O                           |
 //! | `state_files` | the small files beside the log: `CLUSTER`, `COMMIT`, `FENCED`, `PEERS` |
 //! | `renewal`     | a certificate exchanged while the node runs                          |
@@ -34,7 +33,7 @@
 //! | `log_threads` | the log's two threads around it                                      |
 //! | `jobs`        | snapshot files, digests and older entries beside the replica         |
 //! | `older`       | entries that left the heap: which are wanted, and what has come back |
-//! | `join`        | comes into a cluster, and notices that this node is out of it        |
+//! | `leader_client` | carries this node's requests to join to whichever node leads       |
 //! | `arrivals`    | snapshots on their way in, whatever carries them                     |
 //! | `building`    | a map built while its snapshot is read                               |
 //! | `links`       | members: messages in and out, snapshots over their streams           |
@@ -58,7 +57,7 @@ pub mod host;
 pub mod images;
 pub mod inbox;
 pub mod jobs;
-mod join;
+mod leader_client;
 pub mod links;
 mod live;
 mod local;
@@ -69,7 +68,6 @@ pub mod membership;
 pub mod older;
 pub mod open;
 mod options;
-pub mod others;
 mod renewal;
 mod repair;
 pub mod replica;
@@ -104,7 +102,6 @@ use self::inbox::Lane;
 use self::local::LocalClients;
 use self::open::Opened;
 pub use self::options::{NodeOptions, OptionsError, Repair};
-use self::others::Others;
 use self::renewal::Renewal;
 use self::replica::Input;
 use self::runtime::{GOODBYE, OwnRuntime};
@@ -113,6 +110,7 @@ use crate::clerk::Clerk;
 use crate::error::{Error, Result};
 use crate::raft::SoftState;
 use crate::wire::client::{Answer, Ask, Figures, NodeStatus};
+use crate::wire::cluster::BootstrapState;
 
 /// A member of a cluster, running in this process. It is also a [`Clerk`]: calls go to its own replica where
 /// that leads, and to the leader where it does not.
@@ -175,7 +173,7 @@ impl Node {
         }
         let cluster = ClusterId(identity.cluster().0);
         let mut forgot = None;
-        let (opened, others) = match open_off_the_runtime(&fs, &options, cluster).await {
+        let opened = match open_off_the_runtime(&fs, &options, cluster).await {
             Ok(opened) => opened,
             Err(error) => {
                 let Some(members) = repair::who_fills(&fs, &error, &options, &identity).await else {
@@ -187,9 +185,10 @@ impl Node {
                 open_off_the_runtime(&fs, &options, cluster).await?
             }
         };
-        let network = Network { port, identity, others: Arc::new(others) };
-        let listens_alone = !opened.replica.raft().has_begun()
-            && options.founders().is_some_and(|founders| founders.len() == 1);
+        let network = Network { port, identity };
+        let awaits_peers =
+            opened.replica.membership().info(opened.replica.raft()).state == BootstrapState::AwaitsPeers;
+        let listens_alone = awaits_peers && options.members().len() == 1;
         let node = assemble::run(fs, options, network, opened)?;
         lock(&node.shared.about).forgot = forgot;
         if listens_alone {
@@ -445,15 +444,9 @@ async fn open_off_the_runtime<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
-) -> Result<(Opened<F>, Others<F>), StartError> {
+) -> Result<Opened<F>, StartError> {
     let (fs, options) = (fs.clone(), options.clone());
-    let open = move || {
-        let opened = open::open(&fs, &options, cluster)?;
-        let others = Others::load(fs, &options.config.dir, opened.wal.guard());
-        others.inherit(opened.nameless_founders());
-        Ok((opened, others))
-    };
-    tokio::task::spawn_blocking(open).await.map_err(not_opened)?
+    tokio::task::spawn_blocking(move || open::open(&fs, &options, cluster)).await.map_err(not_opened)?
 }
 
 /// The thread that opened the directory came to no result.

@@ -173,8 +173,12 @@ impl Older {
         self.here = None;
         let gone = std::mem::take(&mut self.gone);
         let let_go = (!gone.is_empty()).then_some(Errand::LetGo(gone));
-        let reading = self.wanted.front_mut().and_then(|wanted| wanted.reading.take());
-        reading.map(Errand::Read).into_iter().chain(let_go)
+        self.new_read().into_iter().chain(let_go)
+    }
+
+    /// The read whose turn has come, if it has not been started.
+    pub fn new_read(&mut self) -> Option<Errand> {
+        self.wanted.front_mut().and_then(|wanted| wanted.reading.take()).map(Errand::Read)
     }
 
     fn reading(&self, ask: Ask, through: Index) -> Reading {

@@ -2,25 +2,31 @@
 //! that this node belongs here, and puts core and map together where they stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use raftmap_storage::fs::Fs;
+use raftmap_storage::names::FENCED;
 use raftmap_storage::types::{
-    Batch, ClusterId, DiskId, Entry, EntryMeta, Index, Membership, NodeId, Position, SnapshotId,
+    Batch, ClusterId, DiskId, Entry, EntryMeta, Index, Membership as Voters, NodeId, Position,
 };
 use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
 
-use super::StartError;
 use super::fault::chain;
+use super::membership::{Found, Membership, Own, Settings};
 use super::options::NodeOptions;
-use super::replica::{BOOTSTRAP_HARD_STATE, Founding, Replica, ReplicaConfig};
-use super::{jobs, others};
+use super::replica::{BOOTSTRAP_HARD_STATE, Replica, ReplicaConfig};
+use super::state_files::{self, StateFiles};
+use super::{StartError, jobs, repair};
 use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{Limits, StateMachine};
 use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
-use crate::raft::roster::{FIRST_LEVEL, LEVEL, ROSTER_BYTES_MAX, Roster};
+use crate::raft::roster::{ClusterUuid, FIRST_LEVEL, LEVEL, ROSTER_BYTES_MAX, Roster};
 use crate::raft::{Config, Raft, Restored, Start};
+use crate::wire::cluster::CommitMark;
+use crate::wire::handshake::Process;
 use crate::wire::hello::{Hello, PROTOCOL};
 use crate::wire::peer::ENTRIES_MAX;
 
@@ -86,15 +92,8 @@ pub struct Opened<F: Fs> {
     pub replica: Replica,
     /// What this node says first to others.
     pub hello: Hello,
-}
-
-impl<F: Fs> Opened<F> {
-    /// The other voters of a log that has had a leader, and whose rosters name no disks.
-    pub(super) fn nameless_founders(&self) -> impl Iterator<Item = NodeId> {
-        let (raft, id) = (self.replica.raft(), self.hello.node);
-        let is_nameless = raft.roster().level == FIRST_LEVEL && raft.status().last.index > Index(1);
-        raft.roster().members.keys().copied().filter(move |founder| is_nameless && *founder != id)
-    }
+    /// The small files beside the log.
+    pub files: StateFiles<F>,
 }
 
 /// Opens or makes a node's directory, where its certificate is of `cluster`. Blocks on the disk.
@@ -137,8 +136,10 @@ pub fn open_sized<F: Fs>(
 ) -> Result<Opened<F>, StartError> {
     let config = &options.config;
     let io = |source| StartError::Io { path: config.dir.clone(), source };
-    let bootstrap = bootstrap(options, cluster)?;
-    let first = bootstrap.entry().map_err(no_bootstrap)?;
+    if let Some(why) = state_files::fenced(fs, &config.dir).map_err(io)? {
+        return Err(StartError::Fenced { path: config.dir.join(FENCED), why });
+    }
+    let asked = bootstrap(options, cluster)?;
     let identity = Identity { cluster, node: NodeId(config.id) };
     let (mut wal, mut recovered, kept) =
         raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, ROSTER)?;
@@ -148,13 +149,14 @@ pub fn open_sized<F: Fs>(
     }
     let unknown = if recovered.fresh { 1 } else { boots::LOST };
     let boot = boots::count_from(fs, &config.dir, unknown).map_err(io)?;
+    let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
+    let mut found = found(fs, &config.dir, &files, &recovered, rosters.len()).map_err(io)?;
     let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();
-    // Alone it has no majority to ask: that members have called it once has to be remembered.
-    let is_alone = options.speaks > 1 && options.founders().is_some_and(|founders| founders.len() == 1);
-    let has_had_members = is_empty && is_alone && others::were_met(fs, &config.dir).map_err(io)?;
-    let waits = has_had_members || is_empty && asks_others(options);
+    let awaits_leader = is_empty && (found.record.is_some() || found.quarantine.is_some());
+    let waits = awaits_leader || is_empty && asks_others(options);
     if is_empty && !waits {
-        write_bootstrap(&mut wal, &mut recovered, first.clone())?;
+        write_bootstrap(&mut wal, &mut recovered, asked.entry().map_err(no_bootstrap)?)?;
+        found.bootstrapped_alone = asked.voters.len() == 1;
     }
     let (first_roster, map) = match waits {
         true => (Arc::new(Roster::first(&BTreeSet::new())), StateMachine::new(config.limits)),
@@ -164,42 +166,87 @@ pub fn open_sized<F: Fs>(
     if let Some(snapshot) = recovered.snapshot.filter(|_| first_roster.level > FIRST_LEVEL) {
         rosters.insert(0, (snapshot.position.index, first_roster));
     }
+    // The handshake says how the log began, whatever the command line has become since.
+    let mut begun = asked.clone();
     if !waits {
         // Once rosters name disks, the log alone says who is a member.
         let founders = rosters.is_empty().then_some(&membership.voters);
         belongs(options, founders, map.limits())?;
+        (begun.voters, begun.limits) =
+            (membership.voters.clone(), map.limits().encode().map_err(no_bootstrap)?.into());
     }
-    let options = &at_level(options, &rosters);
-    let seed = seed(fs.entropy().map_err(io)?, config.id);
+    let options = &at_level(options, &rosters, awaits_leader);
+    let Drawn { seed, process, cluster_id } = Drawn::new(fs.entropy().map_err(io)?, config.id);
     let start = Start { count: boot, mark: seed as u16 }; // any part of it will do
-    let hello = hello(options, cluster, &wal, boot, &first, &bootstrap.voters, map.limits());
-    let mut hello = hello.marked(start.mark);
+    let mut hello = hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark);
     if waits && options.founders().is_none() {
         // Nobody can take it in by protocol 1, and no founder may take it for one of them.
         hello.protocol_min = LEVEL.into();
     }
-    let bound = config.max_raft_state.unwrap_or(0);
-    let replica_config = ReplicaConfig {
-        max_raft_state: config.max_raft_state,
-        log_follows_map: options.log_follows_map,
-        log_bytes_max: bound.saturating_mul(2).saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
-        addresses: addresses(options),
-        waiting_max: sizes.waiting,
-        history_bytes: sizes.history_bytes,
-        founding: (waits && options.founders().is_some() && !has_had_members)
-            .then(|| Founding::new(bootstrap, identity.node, wal.disk_id(), config.timing.ticks().2)),
+    let process = Process { id: process, address: options.address() };
+    let settings = Settings {
+        own: Own { hello: hello.clone(), process, peers: options.members(), join: options.join.clone() },
+        dir: config.dir.display().to_string(),
+        seeks: options.seeks,
+        bootstrap: asked,
+        longest_election: config.timing.ticks().2,
+        drawn_id: cluster_id,
     };
     // An empty log may be filled by a cluster with any limits.
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
     let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
-    let replica = replica(raft_config, recovered, (membership, rosters), map, replica_config)?;
-    Ok(Opened { wal, replica, hello })
+    let (sealed, snapshot) = (std::mem::take(&mut recovered.sealed), recovered.snapshot);
+    let mut raft = raft(raft_config, recovered, membership, rosters)?;
+    let membership = Membership::new(settings, found, &mut raft, &map);
+    let replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
+    Ok(Opened { wal, replica, hello, files })
+}
+
+/// Reads the files beside a log that has so many configurations among its entries.
+fn found<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    files: &StateFiles<F>,
+    log: &Recovered,
+    rosters: usize,
+) -> io::Result<Found> {
+    let record = files.cluster()?;
+    let marks = [files.commit()?, record.as_ref().and_then(|record| record.id_entry)];
+    let is_in_log = |mark: &CommitMark| {
+        entry_at(log, mark.position.index).is_ok_and(|entry| CommitMark::of(&entry) == *mark)
+    };
+    // No-ops are one byte. A write needs a session, so it takes two commands; the id entry is one.
+    let others = rosters + usize::from(log.snapshot.is_none());
+    let commands =
+        log.log.iter().filter(|entry| entry.payload_len > 1).take(others + 2).count().saturating_sub(others);
+    Ok(Found {
+        record,
+        commit_mark: marks.into_iter().flatten().find(is_in_log),
+        incarnations: files.peers()?,
+        quarantine: repair::quarantine(fs, dir)?,
+        has_writes: commands > 1,
+        bootstrapped_alone: false,
+    })
+}
+
+fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
+    let max_raft_state = options.config.max_raft_state;
+    let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
+    ReplicaConfig {
+        max_raft_state,
+        log_follows_map: options.log_follows_map,
+        log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
+        addresses: addresses(options),
+        waiting_max: sizes.waiting,
+        history_bytes: sizes.history_bytes,
+    }
 }
 
 /// A log whose rosters name disks is shared only with members that understand them, whatever this one was
-/// told to speak.
-fn at_level(options: &NodeOptions, rosters: &[(Index, Arc<Roster>)]) -> NodeOptions {
-    let level = rosters.last().map_or(PROTOCOL, |(_, roster)| roster.level.into());
+/// told to speak; and only those can fill a log that `awaits_leader`.
+fn at_level(options: &NodeOptions, rosters: &[(Index, Arc<Roster>)], awaits_leader: bool) -> NodeOptions {
+    let least = if awaits_leader { LEVEL.into() } else { PROTOCOL };
+    let level = rosters.last().map_or(least, |(_, roster)| roster.level.into());
     options.clone().speak(options.speaks.max(level))
 }
 
@@ -298,7 +345,8 @@ fn restore<F: Fs>(
         return jobs::load(fs, &config.dir, snapshot, cluster)
             .map_err(|error| StartError::Snapshot(chain(&error)));
     }
-    let bootstrap = Bootstrap::decode(&first_entry(recovered)?.payload).map_err(no_bootstrap)?;
+    let bootstrap = Bootstrap::decode(&entry_at(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
+        .map_err(no_bootstrap)?;
     let limits = Limits::decode(&bootstrap.limits).map_err(no_bootstrap)?;
     Ok((Arc::new(Roster::first(&bootstrap.voters)), StateMachine::new(limits)))
 }
@@ -316,14 +364,18 @@ fn no_bootstrap(error: impl std::error::Error) -> StartError {
     StartError::Bootstrap(chain(&error))
 }
 
-fn first_entry(recovered: &Recovered) -> Result<Entry, StartError> {
-    let first = Index(1);
-    if let Some(entry) = recovered.tail.first().filter(|entry| entry.position.index == first) {
+/// An entry above the log's snapshot; otherwise why there is none.
+fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
+    if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
         return Ok(entry.clone());
     }
-    let segment = recovered.sealed.iter().rev().find(|segment| segment.holds(first));
-    let neither = || StartError::Bootstrap("the log has neither its first entry nor a snapshot".into());
-    segment.ok_or_else(neither)?.entry(first).map_err(no_bootstrap)
+    let base = recovered.snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
+    let is_live = base < index && index <= sealed_through(recovered);
+    let segment = recovered.sealed.iter().rev().find(|segment| is_live && segment.holds(index));
+    segment
+        .ok_or("the log has neither that entry nor a snapshot")?
+        .entry(index)
+        .map_err(|error| chain(&error))
 }
 
 /// Ids and limits come from the log once there is one; a node told otherwise is told so. One that joins is told of neither,
@@ -361,25 +413,23 @@ fn terms(voters: &BTreeSet<NodeId>, limits: &Limits) -> String {
 
 fn hello<F: Fs>(
     options: &NodeOptions,
-    cluster: ClusterId,
     wal: &Wal<F>,
     boot: u64,
-    bootstrap: &Entry,
-    voters: &BTreeSet<NodeId>,
+    begun: &Bootstrap,
     limits: &Limits,
-) -> Hello {
-    Hello {
+) -> Result<Hello, StartError> {
+    Ok(Hello {
         protocol_min: PROTOCOL,
         protocol_max: options.speaks,
         features: 0,
-        cluster,
+        cluster: begun.cluster,
         node: NodeId(options.config.id),
         disk: wal.disk_id(),
         boot,
         group: 0,
-        bootstrap: *blake3::hash(&bootstrap.payload).as_bytes(),
-        terms: terms(voters, limits),
-    }
+        bootstrap: *blake3::hash(&begun.entry().map_err(no_bootstrap)?.payload).as_bytes(),
+        terms: terms(&begun.voters, limits),
+    })
 }
 
 fn raft_config(
@@ -413,26 +463,23 @@ fn raft_config(
     }
 }
 
-fn replica(
-    raft_config: Config,
+fn raft(
+    config: Config,
     recovered: Recovered,
-    (membership, rosters): (Membership, Vec<(Index, Arc<Roster>)>),
-    map: StateMachine,
-    replica_config: ReplicaConfig,
-) -> Result<Replica, StartError> {
+    membership: Voters,
+    rosters: Vec<(Index, Arc<Roster>)>,
+) -> Result<Raft, StartError> {
     let sealed_through = sealed_through(&recovered);
-    let snapshot: Option<SnapshotId> = recovered.snapshot;
     let restored = Restored {
         hard_state: recovered.hard_state,
-        snapshot,
+        snapshot: recovered.snapshot,
         membership,
         rosters,
         log: recovered.log,
         tail: recovered.tail,
         sealed_through,
     };
-    let raft = Raft::new(raft_config, restored).map_err(|error| StartError::Core(chain(&error)))?;
-    Ok(Replica::new(raft, map, recovered.sealed, snapshot, replica_config))
+    Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
 }
 
 /// Everything before the heap's first entry is in sealed segments.
@@ -440,9 +487,23 @@ fn sealed_through(recovered: &Recovered) -> Index {
     recovered.tail.first().map_or(recovered.last.index, |entry| entry.position.index.prev())
 }
 
-fn seed(entropy: [u8; 16], id: u64) -> u64 {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&entropy).update(&id.to_le_bytes());
-    let digest: [u8; 32] = *hasher.finalize().as_bytes();
-    digest.iter().take(8).fold(0, |seed, byte| seed << 8 | u64::from(*byte))
+/// The random numbers of one run.
+struct Drawn {
+    /// For election timeouts.
+    seed: u64,
+    process: u64,
+    cluster_id: ClusterUuid,
+}
+
+impl Drawn {
+    fn new(entropy: [u8; 16], id: u64) -> Self {
+        let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
+        let number =
+            |from| digest.iter().skip(from).take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        Self {
+            seed: number(0),
+            process: number(8),
+            cluster_id: ClusterUuid::from_bytes(std::array::from_fn(|at| digest[16 + at])),
+        }
+    }
 }

@@ -117,8 +117,8 @@ impl NodeOptions {
         self
     }
 
-    /// Some members of a cluster that exists, one at least. With an empty directory this node becomes one of
-    /// them, and never begins a cluster of its own.
+    /// The addresses of members, one at least; its own may be among them. With an empty directory this node joins their
+    /// cluster, or waits for [`admin::init`](crate::admin::init). It never bootstraps a cluster by itself.
     #[must_use]
     pub fn join(self, members: impl IntoIterator<Item = Address>) -> Self {
         let join: Vec<Address> = members.into_iter().collect();

@@ -5,6 +5,7 @@
 //! without this node, members that may change, and a seat for this very disk.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,9 +17,10 @@ use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, salvage};
 use tokio::runtime::Handle;
 
 use super::StartError;
-use super::fault::chain;
 use super::jobs;
+use super::membership::Quarantine;
 use super::options::{NodeOptions, Repair};
+use super::state_files::cluster_id_of;
 use crate::clerk::Clerk;
 use crate::clerk::link::Connector;
 use crate::clerk::servers::ServerAddress;
@@ -61,7 +63,7 @@ pub(super) async fn who_fills<F: Fs>(
     if disk_of(fs, &options.config.dir).is_some_and(|disk| Some(disk) != seat) {
         tracing::warn!(
             node, %dir, %damage,
-            "this directory is another cluster's, or was replaced; nothing was touched: to have this node filled, give it an empty one"
+            "this directory is another cluster's, or was replaced; nothing was touched: keep it, and start this node with its own, or with a new one"
         );
         return None;
     }
@@ -112,29 +114,15 @@ pub(super) async fn set_aside<F: Fs>(fs: &F, options: &NodeOptions) -> Result<()
     Ok(moved.map_err(super::not_opened)??)
 }
 
-/// Notes why this directory lacks something: the next start takes it for damaged.
-pub(super) fn forgets<F: Fs>(fs: &F, options: &NodeOptions) -> Box<dyn Fn(&str) + Send> {
-    let (fs, dir) = (fs.clone(), options.config.dir.clone());
-    Box::new(move |why| {
-        if let Err(error) = raftmap_storage::forgot::note(&fs, &dir, why) {
-            tracing::warn!(dir = %dir.display(), error = chain(&error), "the others will have to say it again: {why}");
-        }
-    })
-}
-
-/// Lets go of such files: what they held is here again, and a majority counts this copy. Those that do
-/// not say whose they are stay.
-pub(super) fn settled<F: Fs>(fs: &F, options: &NodeOptions) -> Box<dyn Fn() + Send + Sync> {
-    let (fs, dir) = (fs.clone(), options.config.dir.clone());
-    Box::new(move || {
-        let (fs, dir) = (fs.clone(), dir.clone());
-        // Nobody waits for it.
-        tokio::task::spawn_blocking(move || {
-            if disk_of(&fs, &dir.join(DAMAGED)).is_some()
-                && let Err(error) = raftmap_storage::clear_aside(&fs, &dir)
-            {
-                tracing::warn!(dir = %dir.display(), error = chain(&error), "the damaged files stay where they are");
-            }
-        });
-    })
+/// What a repair has left in `damaged/`, if anything. Files that do not say whose they are have no cluster id, and so stay.
+pub(super) fn quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<Quarantine>> {
+    let damaged = dir.join(DAMAGED);
+    let names = match fs.list(&damaged) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        names => names?,
+    };
+    // Version 0.2.0 wrote no `CLUSTER`.
+    let logged = || rosters_left(fs, &damaged).iter().find_map(Roster::cluster_id);
+    let cluster_id = || disk_of(fs, &damaged).and_then(|_| cluster_id_of(fs, &damaged).or_else(logged));
+    Ok((!names.is_empty()).then(|| Quarantine { cluster_id: cluster_id() }))
 }

@@ -5,7 +5,6 @@
 
 mod followers;
 mod following;
-mod founding;
 mod members;
 mod reads;
 mod requests;
@@ -23,14 +22,13 @@ use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId,
 use raftmap_storage::{Counters, SealedSegment};
 
 use self::followers::Followers;
-pub use self::founding::Founding;
-use self::founding::Verdict;
 use self::members::MemberRequests;
 use self::snapshots::SnapshotState;
 use self::stages::Stages;
 use super::fault::{Fault, chain};
-pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job, Met};
+pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job};
 use super::log_time::LogClock;
+use super::membership::{Membership, PeerEvent};
 use super::older::{Older, Unreadable};
 use super::sync_times::SyncTimes;
 use super::waiting::Waiting;
@@ -54,14 +52,13 @@ pub struct ReplicaConfig {
     pub waiting_max: usize,
     /// Bytes of the latest changes that are kept once somebody has followed the map here; before that a quarter.
     pub history_bytes: usize,
-    /// The cluster that this node may begin, if its log is empty.
-    pub founding: Option<Founding>,
 }
 
 /// See the module's description.
 pub struct Replica {
     raft: Raft,
     map: StateMachine,
+    membership: Membership,
     older: Older,
     config: ReplicaConfig,
     clock: LogClock,
@@ -86,6 +83,8 @@ pub struct Replica {
     /// entries are committed, a leader must say: until they are applied, the map lacks acknowledged writes
     /// that are on this very disk.
     found: Index,
+    /// The latest term in which this node has proposed the cluster id.
+    proposed_id_in: Term,
     /// Ticks until log time may be moved on again.
     expiring: u32,
     /// The node is asked to stop, and waits so many more ticks for another leader.
@@ -126,6 +125,7 @@ impl Replica {
     pub fn new(
         raft: Raft,
         map: StateMachine,
+        membership: Membership,
         sealed: Vec<Arc<SealedSegment>>,
         latest: Option<SnapshotId>,
         config: ReplicaConfig,
@@ -137,6 +137,7 @@ impl Replica {
         let mut replica = Self {
             raft,
             map,
+            membership,
             history,
             followers: Followers::default(),
             member_requests: MemberRequests::default(),
@@ -156,6 +157,7 @@ impl Replica {
             soft,
             leader_at: None,
             found,
+            proposed_id_in: Term(0),
             expiring: 0,
             leaving: None,
             regressions: (0, None),
@@ -168,17 +170,22 @@ impl Replica {
     pub fn step(&mut self, now: Duration, input: Input, host: &mut impl Host) {
         match input {
             Input::Tick => self.tick(now, host),
-            Input::Peer { from, message } => self.raft.step(from, message),
-            Input::Met(met) => self.met(met, host),
+            Input::Peer { from, message } => {
+                if let Some(message) = self.membership.screen(from, message, host) {
+                    self.raft.step(from, message);
+                }
+            }
+            Input::Link(event) => self.on_link(event, host),
+            Input::Answered(answer) => self.membership.answered(answer, &self.raft, host),
             Input::Client { client, owner, request } => self.ask(now, client, owner, request, host),
             Input::Durable(durable) => self.on_durable(now, durable),
-            Input::OlderRead(entries) => self.older_read(entries),
+            Input::OlderRead(entries) => self.older_read(entries, host),
             Input::SnapshotWritten(result) => {
                 let is_written = result.is_ok();
                 self.snapshot_written(result);
                 self.serve_who_awaits(is_written, host);
             }
-            Input::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived),
+            Input::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived, host),
             Input::SnapshotSent { peer, result } => self.raft.snapshot_sent(peer, result),
             Input::SnapshotSpoiled(snapshot) => self.snapshot.spoil(snapshot),
             Input::NoSpace(no_space) => {
@@ -188,6 +195,7 @@ impl Replica {
             Input::Fault(fault) => self.fault = Some(fault),
             Input::Leave => self.leaving = Some(if self.raft.hand_over() { LEAVE_TICKS } else { 0 }),
             Input::Stop => {
+                self.membership.stop(&self.raft, host);
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
                 self.refuse_followers(&Refusal::Stopping, host);
                 self.member_requests.refuse_all(&Refusal::Stopping, host);
@@ -200,14 +208,13 @@ impl Replica {
     /// # Errors
     /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
     pub fn advance(&mut self, now: Duration, host: &mut impl Host) -> Result<Advanced, Fault> {
-        if let Some(fault) = &self.fault {
-            return Err(fault.clone());
-        }
+        self.check_fault()?;
         self.answer_members(host);
         self.start_read_round(host);
         while self.raft.has_ready() {
             let ready = self.raft.ready(&mut self.older).map_err(|error| Fault::Log(chain(&error)))?;
             self.carry_out(now, ready, host)?;
+            self.check_fault()?;
             if self.raft.has_committed() {
                 // Under load there may always be more: neither a snapshot nor a read can wait for its end.
                 self.maybe_snapshot(host);
@@ -222,14 +229,20 @@ impl Replica {
         Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
     }
 
+    fn check_fault(&self) -> Result<(), Fault> {
+        self.fault.as_ref().or(self.membership.fault()).map_or(Ok(()), |fault| Err(fault.clone()))
+    }
+
     /// The order is the protocol's: what may leave, what must be on disk, what is executed.
     fn carry_out(&mut self, now: Duration, ready: Ready, host: &mut impl Host) -> Result<(), Fault> {
         if let Some(Contradiction { leader, committed, shown }) = ready.contradiction {
-            return Err(Fault::Log(format!(
+            let why = format!(
                 "it has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: a member \
-                 runs on an emptied directory or on another cluster's, perhaps this one; stop all, put the right directories \
-                 back, and delete nothing"
-            )));
+                 runs on a new directory, an older copy or another cluster's, perhaps this one; stop all, put the right \
+                 directories back, and delete nothing"
+            );
+            self.membership.fence(&why, host);
+            return self.check_fault();
         }
         if let Some(Forgot { by, loss }) = ready.forgot {
             let why =
@@ -259,6 +272,9 @@ impl Replica {
         if let Some(snapshot) = ready.restore {
             self.restore(snapshot, host)?;
         }
+        // Before anything is acknowledged: the cluster id is recorded first.
+        self.membership.look_at_raft(&self.raft, host);
+        self.check_fault()?;
         if let Some(roster) = &ready.roster {
             host.roster(roster);
             // A leader may have moved since it was elected.
@@ -290,37 +306,10 @@ impl Replica {
         is_small && self.raft.may_fall_silent()
     }
 
-    fn met(&mut self, met: Met, host: &mut impl Host) {
-        self.raft.met(met.seat, met.speaks, met.address);
-        match &mut self.config.founding {
-            Some(founding) => founding.met(met),
-            None if !self.raft.has_begun() && met.speaks <= 1 => tell_of_older(&[met.seat.id]),
-            None => {}
-        }
-        self.found_or_join(host);
-    }
-
-    /// What becomes of an empty log, once that is known.
-    fn found_or_join(&mut self, host: &mut impl Host) {
-        let is_known = |founding: &mut Founding| founding.verdict() != Verdict::Wait;
-        let Some(founding) = self.config.founding.take_if(is_known) else { return };
-        match founding.verdict() {
-            // Its leader was quicker.
-            _ if self.raft.has_begun() => {}
-            Verdict::Found { without } => {
-                if !without.is_empty() {
-                    tracing::warn!("begins a new, empty cluster without node {}", listed(&without));
-                }
-                match self.raft.found(founding.bootstrap()) {
-                    Ok(()) => host.founded(self.raft.roster()),
-                    Err(error) => self.fault = Some(Fault::Log(chain(&error))),
-                }
-            }
-            Verdict::Join { older } if !older.is_empty() => tell_of_older(&older),
-            Verdict::Join { .. } | Verdict::Wait => {
-                tracing::info!("the log is empty, and the cluster has one: this node waits to be filled");
-            }
-        }
+    fn on_link(&mut self, event: PeerEvent, host: &mut impl Host) {
+        self.membership.on_event(event, &mut self.raft, &mut self.older, host);
+        self.older.new_read().into_iter().for_each(|errand| host.start(Job::Older(errand)));
+        self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
     }
 
     fn on_durable(&mut self, now: Duration, durable: Durable) {
@@ -343,7 +332,7 @@ impl Replica {
         self.older.forget_through(self.raft.forget_older());
     }
 
-    fn older_read(&mut self, entries: Result<Vec<Entry>, ReadError>) {
+    fn older_read(&mut self, entries: Result<Vec<Entry>, ReadError>, host: &mut impl Host) {
         match self.older.arrived(entries) {
             Ok(()) => {}
             Err(Unreadable { from, error }) if from <= self.raft.snapshot_index() => {
@@ -354,17 +343,22 @@ impl Replica {
             Err(Unreadable { error, .. }) => return self.fault = Some(Fault::Log(chain(&error))),
         }
         self.raft.older_here();
+        self.membership.compare_commit_marks(&self.raft, &mut self.older, host);
+        self.older.new_read().into_iter().for_each(|errand| host.start(Job::Older(errand)));
     }
 
     fn tick(&mut self, now: Duration, host: &mut impl Host) {
-        self.raft.tick();
-        if self.raft.waits_in_vain() {
+        let is_held = self.membership.is_held(&self.raft);
+        if !is_held {
+            self.raft.tick();
+        }
+        if is_held || self.raft.waits_in_vain() {
             self.waiting.fail_starting(&self.not_leader(), host);
             self.refuse_followers(&self.not_leader(), host);
         }
         self.followers.tick(self.map.applied().index.0);
-        self.config.founding.iter_mut().for_each(Founding::tick);
-        self.found_or_join(host);
+        self.membership.tick(&mut self.raft, host);
+        self.propose_cluster_id();
         self.snapshot.tick();
         self.expiring = self.expiring.saturating_sub(1);
         self.leaving = self.leaving.map(|ticks| ticks.saturating_sub(1));
@@ -378,9 +372,10 @@ impl Replica {
         Refusal::NotLeader { leader: leader.and_then(|id| Some((id, self.leader_at?))) }
     }
 
-    /// Where a member is reached: as the members agree, as this node was told, or else where it is connected.
+    /// Where a member is reached: as its process that is connected says, as the members agree, as this node was told, or
+    /// else where it is connected.
     fn address_of(&self, id: NodeId, host: &impl Host) -> Option<SocketAddr> {
-        let agreed = self.raft.roster().member(id).and_then(|member| member.address.as_ref());
+        let agreed = self.raft.roster().member(id).and_then(|member| self.address_of_member(id, member));
         let listed = match agreed {
             Some(address) => address.socket(),
             None => self.config.addresses.get(&id).copied(),
@@ -415,7 +410,7 @@ impl Replica {
     /// In how many ticks the next one does something, 1 at least: where nobody waits for anything, ticks may come
     /// late and together.
     pub fn acts_in(&self) -> u32 {
-        let is_quiet = self.waiting.count() == 0 && self.leaving.is_none() && self.config.founding.is_none();
+        let is_quiet = self.waiting.count() == 0 && self.leaving.is_none() && !self.membership.is_busy();
         if is_quiet
             && self.member_requests.is_empty()
             && self.soft.leader.is_some()
@@ -456,6 +451,11 @@ impl Replica {
         &self.map
     }
 
+    /// Which cluster this node belongs to, and whom it admits.
+    pub fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
     /// The protocol core, for checks from outside.
     pub fn raft(&self) -> &Raft {
         &self.raft
@@ -464,16 +464,3 @@ impl Replica {
 
 /// The hard state with which a node begins that has just written the bootstrap entry.
 pub const BOOTSTRAP_HARD_STATE: HardState = HardState { term: Term(1), vote: None };
-
-/// These members cannot fill an empty log.
-fn tell_of_older(older: &[NodeId]) {
-    tracing::warn!(
-        "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; to begin a new cluster beside \
-         version 0.1.0, start it with --speak 1",
-        listed(older)
-    );
-}
-
-fn listed(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
-}

@@ -1,7 +1,6 @@
 //! What all threads of a node share.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,7 +9,8 @@ use raftmap_storage::types::{DiskId, NodeId};
 use super::clients::Clients;
 use super::fault::Fault;
 use super::inbox::Inbox;
-use crate::raft::roster::Roster;
+use super::membership::Admission;
+use crate::raft::roster::ClusterUuid;
 use crate::wire::members::About;
 
 /// See the module's description.
@@ -20,14 +20,14 @@ pub struct Shared {
     pub inbox: Inbox,
     /// Who is connected.
     pub clients: Clients,
-    /// The members that are connected.
+    /// Who is behind each connection: the network's threads need that before the replica has heard of it.
     pub members: Mutex<BTreeMap<NodeId, Connected>>,
     /// The node is to end as by a kill: nothing is flushed, nobody is told.
     pub crashed: AtomicBool,
-    /// What keeps this node from its seat, and why it needs a new one.
+    /// Why this start quarantined the log.
     pub about: Mutex<About>,
     fault: Mutex<Option<Fault>>,
-    rosters: Mutex<Option<Rosters>>,
+    admission: Mutex<Option<Arc<Admission>>>,
 }
 
 /// A member by the hello of its connection.
@@ -37,17 +37,6 @@ pub struct Connected {
     pub disk: DiskId,
     /// The newest protocol that it speaks.
     pub speaks: u32,
-    /// Where it is connected.
-    pub address: SocketAddr,
-}
-
-/// The roster by this node's log.
-#[derive(Clone, Debug)]
-pub struct Rosters {
-    /// The newest, committed or not.
-    pub newest: Arc<Roster>,
-    /// The newest that cannot be taken back.
-    pub settled: Arc<Roster>,
 }
 
 impl Shared {
@@ -67,35 +56,24 @@ impl Shared {
         self.inbox.close();
     }
 
-    /// The roster, once the log was read.
-    pub fn rosters(&self) -> Option<Rosters> {
-        lock(&self.rosters).clone()
+    /// The replica's latest admission. A running node has one.
+    pub fn admission(&self) -> Option<Arc<Admission>> {
+        lock(&self.admission).clone()
+    }
+
+    /// Handshakes are answered from this admission from now on.
+    pub fn set_admission(&self, admission: &Arc<Admission>) {
+        *lock(&self.admission) = Some(admission.clone());
     }
 
     /// How often its log was restored, once it has one.
     pub fn era(&self) -> Option<u32> {
-        let rosters = self.rosters().filter(|rosters| !rosters.settled.members.is_empty());
-        rosters.map(|rosters| rosters.settled.era)
+        lock(&self.admission).as_ref()?.era()
     }
 
     /// The cluster id, once this node knows that it is committed.
-    pub fn cluster_id(&self) -> Option<crate::raft::roster::ClusterUuid> {
-        self.rosters()?.settled.cluster_id()
-    }
-
-    /// What the log says when it was read.
-    pub fn set_rosters(&self, rosters: Rosters) {
-        *lock(&self.rosters) = Some(rosters);
-    }
-
-    /// Another roster counts.
-    pub fn set_newest(&self, newest: &Arc<Roster>) {
-        lock(&self.rosters).iter_mut().for_each(|rosters| rosters.newest = newest.clone());
-    }
-
-    /// Another roster is committed.
-    pub fn set_settled(&self, settled: &Arc<Roster>) {
-        lock(&self.rosters).iter_mut().for_each(|rosters| rosters.settled = settled.clone());
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        lock(&self.admission).as_ref()?.cluster_id()
     }
 
     /// Why the node stopped by itself, if it did.

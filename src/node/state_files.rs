@@ -9,6 +9,7 @@ use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS};
 use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
+use super::fault::chain;
 use super::membership::files::{self, ClusterRecord, FILE_BYTES_MAX, Incarnations, NotStored, StateFile};
 use crate::raft::roster::ClusterUuid;
 use crate::wire::cluster::CommitMark;
@@ -75,6 +76,20 @@ impl<F: Fs> StateFiles<F> {
             Ok(()) | Err(_) => {}
         }
         Ok(())
+    }
+
+    /// Notes why this data directory lacks something: the next start takes it for damaged.
+    pub fn note_rollback(&self, why: &str) {
+        if let Err(error) = raftmap_storage::forgot::note(&self.fs, &self.dir, why) {
+            tracing::warn!(dir = %self.dir.display(), %error, "the others will have to say it again: {why}");
+        }
+    }
+
+    /// Deletes the files in `damaged/`.
+    pub fn delete_quarantine(&self) {
+        if let Err(error) = raftmap_storage::clear_aside(&self.fs, &self.dir) {
+            tracing::warn!(dir = %self.dir.display(), error = chain(&error), "the damaged files stay where they are");
+        }
     }
 
     fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), NotStored> {

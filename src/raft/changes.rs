@@ -38,7 +38,11 @@ impl Leader {
             return Err(ChangeError::LeaderLeaves);
         }
         let position = if core.roster().level == FIRST_LEVEL {
-            let origin = core.random.origin();
+            // An entry of an earlier leader may carry the cluster id: the host knows it once that entry is applied.
+            if core.applied < self.first {
+                return Err(ChangeError::UnderWay);
+            }
+            let origin = core.cluster_id.map_or_else(|| core.random.origin(), |id| id.origin(None));
             self.append(core, Roster { origin, ..next.clone() }.encode()?)
         } else {
             self.append(core, next.encode()?)
@@ -139,7 +143,7 @@ impl Leader {
         if next == *roster {
             next = self.with_those_abreast(core, |_| true);
         }
-        if next == *roster {
+        if next == *roster || !core.initial_voters.iter().all(|seat| next.has_vote(*seat)) {
             return None;
         }
         next.outgoing = roster.voting();

@@ -15,7 +15,7 @@ use super::greeting::Greetings;
 use super::log::{Limits, Log};
 use super::message::{Body, Message, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
-use super::roster::{FIRST_LEVEL, Roster, SEATS_MAX, Seat};
+use super::roster::{ClusterUuid, FIRST_LEVEL, Roster, SEATS_MAX, Seat};
 use super::rosters::Rosters;
 use super::timer::{Random, Timer};
 use super::{OlderEntries, ReadError};
@@ -60,6 +60,10 @@ pub(super) struct Core {
     /// This life has founded the cluster, and has met no member of an older level.
     pub(super) is_new: bool,
     pub(super) greetings: Greetings,
+    /// The cluster id that this node, as leader, writes into the first configuration of level 2. `None`: it draws an origin.
+    pub(super) cluster_id: Option<ClusterUuid>,
+    /// The initial members of a cluster that `init` has begun here: the only voter promotes all of them in one change.
+    pub(super) initial_voters: Vec<Seat>,
     /// Ticks since this life began.
     pub(super) now: u64,
     /// Messages that no member of ours could have meant.
@@ -108,6 +112,8 @@ impl Core {
             met: BTreeMap::new(),
             is_new: false,
             greetings: Greetings::default(),
+            cluster_id: None,
+            initial_voters: Vec::new(),
             now: 0,
             dropped: 0,
             no_space: false,

@@ -105,6 +105,7 @@ pub use self::error::{ChangeError, ProposeError, ReadError, ReadIndexError};
 pub use self::greeting::Greeting;
 pub use self::known::{Known, Loss, Start};
 pub use self::message::{Append, AppendOutcome, Body, Message, Outbound};
+pub use self::queries::Lookup;
 pub use self::ready::{BatchNumber, Contradiction, Forgot, ReadId, Ready, Regression, RoleKind, SoftState};
 pub use self::roster::Seat;
 pub use self::status::{PeerState, PeerStatus, Status};
@@ -115,7 +116,7 @@ use self::core::Core;
 use self::entry::{Bootstrap, BootstrapError};
 use self::follower::Follower;
 use self::leader::Leader;
-use self::roster::Roster;
+use self::roster::{ClusterUuid, Roster};
 use self::timer::Timer;
 use self::wishes::{Wish, WishError};
 
@@ -201,6 +202,16 @@ impl Raft {
         self.core.begin(entry, Roster::first(&bootstrap.voters));
         self.become_next(Next::Follow { term: self.core.term(), leader });
         Ok(())
+    }
+
+    /// The cluster id for the first configuration of level 2, should this node append that.
+    pub fn set_cluster_id(&mut self, id: Option<ClusterUuid>) {
+        self.core.cluster_id = id;
+    }
+
+    /// No learner is promoted before all of these can be, in the same change. An empty list ends that.
+    pub fn set_initial_voters(&mut self, voters: Vec<Seat>) {
+        self.core.initial_voters = voters;
     }
 
     /// Whether the log has a beginning, by a bootstrap entry or a snapshot. Without one this node only waits

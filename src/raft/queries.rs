@@ -1,8 +1,22 @@
 //! What a host may ask of the core. Nothing here changes it.
 
-use raftmap_storage::types::{Index, NodeId};
+use raftmap_storage::types::{Index, NodeId, Position};
 
-use super::{PeerStatus, Raft, Role, RoleKind, SoftState, Status};
+use super::log::Limits;
+use super::{OlderEntries, PeerStatus, Raft, ReadError, Role, RoleKind, SoftState, Status};
+
+/// What a log has at a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// An entry of that term, with this checksum.
+    Entry(u32),
+    /// No entry, or one of another term.
+    Absent,
+    /// A snapshot has replaced the entry at that index.
+    Compacted,
+    /// The entry is being read from the disk: ask again after [`Raft::older_here`].
+    Reading,
+}
 
 impl Raft {
     /// The whole state at a glance.
@@ -30,6 +44,36 @@ impl Raft {
             roster: core.rosters.newest().0,
             peers,
         }
+    }
+
+    /// What the log has at `position`.
+    ///
+    /// # Errors
+    /// The entry cannot be read back.
+    pub fn look_up(&self, position: Position, older: &mut dyn OlderEntries) -> Result<Lookup, ReadError> {
+        let (log, index) = (&self.core.log, position.index);
+        let base = log.base();
+        if index <= base.index {
+            // Terms never go back.
+            let is_other = base.term < position.term || index == base.index && base != position;
+            return Ok(if is_other { Lookup::Absent } else { Lookup::Compacted });
+        }
+        if !log.holds(position) {
+            return Ok(Lookup::Absent);
+        }
+        let entries = log.read(index, index, Limits { count_max: 1, bytes_max: 1 }, older)?;
+        Ok(entries
+            .unwrap_or_default()
+            .first()
+            .map_or(Lookup::Reading, |entry| Lookup::Entry(entry.payload_crc)))
+    }
+
+    /// Where the newest configuration stands in the log, and where the newest committed one does. A configuration that came
+    /// with a snapshot stands at the snapshot.
+    pub fn roster_positions(&self) -> [Position; 2] {
+        let (log, rosters) = (&self.core.log, &self.core.rosters);
+        let indexes = [rosters.newest().0, rosters.settled_at(self.core.committed).0];
+        indexes.map(|index| log.position_at(index).unwrap_or(log.base()))
     }
 
     /// The last durable or installed snapshot stands for everything up to here; 0 where there is none.

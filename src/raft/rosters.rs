@@ -36,7 +36,13 @@ impl Rosters {
     /// The newest roster that cannot be taken back, of a log that is committed through `committed`: a leader
     /// appends none before the one before it is committed.
     pub fn settled(&self, committed: Index) -> &Arc<Roster> {
-        self.at(committed.max(self.newest().0.prev())).unwrap_or(&self.first.1)
+        &self.settled_at(committed).1
+    }
+
+    /// The same, with the index of its entry.
+    pub fn settled_at(&self, committed: Index) -> &(Index, Arc<Roster>) {
+        let through = committed.max(self.newest().0.prev());
+        self.later.iter().rfind(|(at, _)| *at <= through).unwrap_or(&self.first)
     }
 
     /// All rosters, in order.

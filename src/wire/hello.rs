@@ -10,7 +10,7 @@ use raftmap_storage::types::{ClusterId, DiskId, NodeId};
 
 use super::WireError;
 use crate::codec::{self, text};
-use crate::raft::roster::{FIRST_LEVEL, Roster};
+use crate::raft::roster::{ClusterUuid, Roster};
 
 /// The protocol of clients, and of members that were told nothing else.
 pub const PROTOCOL: u32 = 1;
@@ -25,7 +25,7 @@ const ORIGIN: u64 = 0x000F_FFFE;
 /// The bits in [`Hello::features`] that tell two starts apart which count alike.
 const MARK: u64 = 0xFFF0_0000;
 /// Most bytes of a hello.
-const HELLO_MAX: usize = 64 * 1024;
+pub(super) const HELLO_MAX: usize = 64 * 1024;
 
 /// A member introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,9 +88,9 @@ impl Hello {
     /// The same, of a log whose `newest` roster counts, committed or not, and whose `settled` one cannot be taken
     /// back.
     pub fn of_log(self, newest: &Roster, settled: &Roster) -> Self {
-        let (level, is_first) = (u32::from(settled.level), settled.level <= FIRST_LEVEL);
+        let level = u32::from(settled.level);
         let begun = if newest.members.is_empty() { 0 } else { BEGUN };
-        let origin = if is_first { 0 } else { mark_of(settled) };
+        let origin = settled.cluster_id().map_or(0, mark_of);
         Self {
             protocol_min: self.protocol_min.max(level),
             protocol_max: self.protocol_max.max(level),
@@ -126,9 +126,9 @@ impl Hello {
         Some(self.features & ORIGIN).filter(|origin| self.protocol_max != PROTOCOL && *origin != 0)
     }
 
-    /// Whether its sender's log has the same origin as this roster.
-    pub fn is_of(&self, roster: &Roster) -> bool {
-        self.origin() == Some(mark_of(roster))
+    /// Whether its sender's origin begins like this cluster id.
+    pub fn is_of(&self, id: ClusterUuid) -> bool {
+        self.origin() == Some(mark_of(id))
     }
 
     /// Its bytes.
@@ -142,7 +142,8 @@ impl Hello {
             .map_err(|_| WireError::Malformed { what: "hello", length: bytes.len() })
     }
 
-    /// Whether `theirs` may talk to us; the refusal names what differs, ours first.
+    /// Whether `theirs` is of the same certificate authority and speaks a protocol of ours; the refusal names what differs,
+    /// ours first.
     pub fn check(&self, theirs: &Self, authenticated: NodeId) -> Result<(), String> {
         if theirs.node != authenticated {
             return Err(format!("certificate of node {authenticated}, hello of node {}", theirs.node));
@@ -162,25 +163,13 @@ impl Hello {
         if theirs.group != self.group {
             return Err(format!("we are group {}, node {} is of {}", self.group, theirs.node, theirs.group));
         }
-        match (self.origin(), theirs.origin()) {
-            (Some(ours), Some(origin)) if ours != origin => Err(format!(
-                "node {} has the log of another cluster, and nothing of it was touched: one of the two was started in the wrong \
-                 directory, or with the wrong addresses",
-                theirs.node
-            )),
-            (None, None) if theirs.bootstrap != self.bootstrap => Err(format!(
-                "the clusters were started on different terms: ours {}; node {}'s {}",
-                self.terms, theirs.node, theirs.terms
-            )),
-            // Whoever comes later may be told other terms than those that the first members began with.
-            _ => Ok(()),
-        }
+        Ok(())
     }
 }
 
 /// What stands for a roster's origin. Never 0, which stands for none.
-fn mark_of(roster: &Roster) -> u64 {
-    let [first, second, third, fourth, ..] = roster.origin;
+fn mark_of(id: ClusterUuid) -> u64 {
+    let [first, second, third, fourth, ..] = id.to_bytes();
     (u64::from(u32::from_be_bytes([first, second, third, fourth])) & ORIGIN).max(BEGUN << 1)
 }
 
@@ -219,11 +208,6 @@ mod tests {
         refuse(|theirs| theirs.protocol_max = 0, &["1 to 2", "to 0"]);
         refuse(|theirs| theirs.cluster = ClusterId([9; 16]), &["0101", "0909"]);
         refuse(|theirs| theirs.group = 4, &["group 0", "of 4"]);
-        let other = |theirs: &mut Hello| {
-            theirs.bootstrap = [4; 32];
-            theirs.terms = "nodes 1 2 3".into();
-        };
-        refuse(other, &["ours nodes 1 2;", "nodes 1 2 3"]);
     }
 
     #[test]
@@ -257,18 +241,7 @@ mod tests {
         let named = of_origin(old, 7);
         assert_eq!((named.features, named.protocol_min, named.protocol_max), (0x0007_0707, 2, 2));
         assert_eq!(of_origin(hello(), 0).features, 3, "an origin of zeros is one");
-    }
-
-    #[test]
-    fn logs_of_two_origins_have_nothing_to_do_with_each_other() {
-        let ours = of_origin(hello(), 7);
-        assert_eq!(ours.check(&of_origin(Hello { bootstrap: [4; 32], ..hello() }, 7), NodeId(2)), Ok(()));
-        let refusal = ours.check(&of_origin(hello(), 9), NodeId(2)).unwrap_err();
-        assert!(refusal.contains("another cluster"), "{refusal}");
-        let joining = Hello { bootstrap: [4; 32], ..hello() };
-        assert_eq!((ours.check(&joining, NodeId(2)), joining.check(&ours, NodeId(2))), (Ok(()), Ok(())));
-        let old = Hello { protocol_max: 1, ..hello() };
-        let refusal = ours.check(&old, NodeId(2)).unwrap_err();
+        let refusal = named.check(&held_back, NodeId(2)).unwrap_err();
         assert!(refusal.contains("upgrade the older one"), "{refusal}");
     }
 

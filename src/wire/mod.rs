@@ -12,10 +12,12 @@
 //! | `members`| who the members are and how they do                                    |
 //! | `cluster`| which cluster a node belongs to, and the request of `init`             |
 //! | `hello`  | first words between members: version, cluster, disk, log's first entry |
+//! | `handshake` | the hello with what members of 0.3.0 add to it, and their notes     |
 //! | `golden` | bytes that every later version must still read, for tests              |
 
 pub mod client;
 pub mod cluster;
+pub mod handshake;
 pub mod hello;
 pub mod members;
 pub mod peer;
@@ -32,6 +34,8 @@ use crate::codec::{self, CodecError};
 pub const KIND_RAFT: u8 = 16;
 /// Frame kind of a call or a greeting, which have the same format: version 0.1.0 ignores it.
 pub const KIND_GREETING: u8 = 17;
+/// Frame kind of a [`handshake::Note`]. It goes only to members whose handshake had an extension.
+pub const KIND_NOTE: u8 = 18;
 
 /// Why bytes from the network were refused. The connection they came on is closed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

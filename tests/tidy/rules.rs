@@ -73,6 +73,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "crate::node",
             "crate::clerk",
+            "crate::codec",
             "crate::config",
             "crate::error",
             "crate::kv",
@@ -83,6 +84,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/local.rs", &["crate::local", "crate::config", "crate::node"]),
+    ("src/admin", &["crate::admin", "crate::clerk", "crate::error", "crate::wire", "raftmap_storage::types"]),
     ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::error", "crate::wire", "raftmap_net"]),
     (
         "src/backup.rs",
@@ -210,6 +212,7 @@ const PURE: &[&str] = &[
     "src/kv",
     "src/wire",
     "src/codec.rs",
+    "src/admin/init_plan.rs",
     "src/clerk/machine.rs",
     "src/clerk/machine",
     "src/clerk/servers.rs",
@@ -219,6 +222,7 @@ const PURE: &[&str] = &[
     "src/node/log_time.rs",
     "src/node/log_writer.rs",
     "src/node/host.rs",
+    "src/node/membership",
     "src/node/replica.rs",
     "src/node/replica",
     "src/node/waiting.rs",
@@ -230,6 +234,7 @@ const PURE_TESTS: &[&str] = &["src/raft/tests", "src/kv/tests", "src/wire/golden
 
 /// What pure code may use of others.
 const PURE_ALLOWED: &[&str] = &[
+    "std::array",
     "std::borrow",
     "std::cmp",
     "std::collections::BTreeMap",

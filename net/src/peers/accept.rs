@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Shared;
-use super::greet::{self, GreetError};
+use super::greet::{self, GreetError, Remote};
 use super::link::Link;
 use crate::identity::Certified;
 use crate::server;
@@ -90,7 +90,9 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphore
     let admitted = tls::admit(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
     let believed = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
     match admitted.and_then(|admitted| believed().map(|()| admitted)) {
-        Ok((Alpn::Peer, certified)) => welcome_peer(&shared, connection, &certified, shown).await,
+        Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
+            welcome_peer(&shared, connection, (alpn, &certified), shown).await;
+        }
         Ok((Alpn::Client, certified)) => {
             let greeted = server::greet(&shared, connection, certified).await;
             drop(slot);
@@ -119,7 +121,7 @@ fn note_certificates(shared: &Shared, addr: SocketAddr, error: &ConnectionError)
 async fn welcome_peer(
     shared: &Arc<Shared>,
     connection: Connection,
-    certified: &Certified,
+    (alpn, certified): (Alpn, &Certified),
     shown: CertificateDer<'static>,
 ) {
     let node = match tls::require_node(certified, None) {
@@ -134,7 +136,7 @@ async fn welcome_peer(
         return refuse(shared, &connection, &format!("node {node} is no peer of node {}", shared.node));
     }
     tls::widen_for_peer(&connection);
-    let greeting = greet::second(shared, node, connection.clone(), shown);
+    let greeting = greet::second(shared, Remote { node, alpn }, connection.clone(), shown);
     match greet::within(shared.limits.handshake, connection.clone(), greeting).await {
         Ok(established) => {
             if let Err(full) = shared.take_in(node, established) {
@@ -155,7 +157,10 @@ fn count(shared: &Shared, error: &GreetError) {
     match error {
         GreetError::Silent(_) => shared.counters.refused.add_one(),
         GreetError::Stream(StreamError::Frame(_)) => shared.counters.malformed.add_one(),
-        GreetError::Refused(_) | GreetError::Connection(_) | GreetError::Stream(_) => {}
+        GreetError::Refused(_)
+        | GreetError::RefusedThere(_)
+        | GreetError::Connection(_)
+        | GreetError::Stream(_) => {}
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Shared;
-use super::greet::{self, Established, GreetError};
+use super::greet::{self, Established, GreetError, Remote};
 use super::link::Link;
 use crate::identity::{OutOfReach, SERVER_NAME};
 use crate::stream::{self, CloseCode};
@@ -30,6 +30,8 @@ enum DialError {
     Refused(AdmitError),
     #[error("it is this node's own address")]
     Itself,
+    #[error("the node there is connected already")]
+    Connected,
     #[error(transparent)]
     Distrusted(Distrust),
     #[error(transparent)]
@@ -57,15 +59,16 @@ const NEIGHBOURS: usize = 2;
 /// Addresses of one name that are tried.
 const FOUND_MAX: usize = 8;
 
-/// Dials nodes of which only an address is known, for as long as nobody is connected.
-pub(super) async fn seek(shared: Arc<Shared>, addresses: Vec<Arc<str>>) {
+/// Dials a node of which only the address is known, while nobody is connected or the handler asks for more peers.
+pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>) {
+    let addresses = [address];
     let is_connected = || shared.links.read().values().any(|link| link.standing().is_some());
     while !shared.tasks.is_stopping() {
         tokio::select! {
             () = tokio::time::sleep(SEEK_PAUSE) => {}
             () = shared.tasks.stopping() => return,
         }
-        if is_connected() {
+        if is_connected() && !shared.handler.seeks_peers() {
             continue;
         }
         if let Ok((node, established)) = dial_any(&shared, None, &addresses).await {
@@ -125,7 +128,7 @@ async fn dial_any(
             }
         };
         for addr in found.take(FOUND_MAX) {
-            if tried.contains(&addr) {
+            if tried.contains(&addr) || peer.is_none() && shared.links.is_connected_at(addr) {
                 continue;
             }
             tried.push(addr);
@@ -155,13 +158,21 @@ async fn dial(shared: &Shared, peer: Option<u64>, addr: SocketAddr) -> Result<(u
         Some(refusal) => DialError::Refused(refusal),
         None => DialError::Handshake(error),
     })?;
-    let who = tls::admit(&connection, &shared.identity)
-        .and_then(|(_, certified)| tls::require_node(&certified, peer));
-    let node = who.map_err(|refusal| {
+    let refuse = |refusal: AdmitError| {
         shared.counters.refused.add_one();
         stream::close(&connection, CloseCode::Refused, &refusal.to_string());
         DialError::Refused(refusal)
-    })?;
+    };
+    let (alpn, certified) = tls::admit(&connection, &shared.identity).map_err(refuse)?;
+    let node = tls::require_node(&certified, None).map_err(refuse)?;
+    let remote = Remote { node, alpn };
+    if let Err(refusal) = tls::require_node(&certified, peer) {
+        // The handler still sees which node has taken that peer's address: it may be of a restored cluster.
+        if remote.is_extended() && node != shared.node && shared.trust.check(&connection).is_ok() {
+            let _no_link = tokio::time::timeout(limit, greet::introduce(shared, remote, &connection)).await;
+        }
+        return Err(refuse(refusal));
+    }
     if node == shared.node {
         stream::close(&connection, CloseCode::Done, "this is the node itself");
         return Err(DialError::Itself);
@@ -170,15 +181,18 @@ async fn dial(shared: &Shared, peer: Option<u64>, addr: SocketAddr) -> Result<(u
         stream::close(&connection, CloseCode::Refused, &distrust.to_string());
         return Err(DialError::Distrusted(distrust));
     }
+    if peer.is_none() && shared.links.get(node).is_some_and(|link| link.standing().is_some()) {
+        stream::close(&connection, CloseCode::Done, "a connection stands already");
+        return Err(DialError::Connected);
+    }
     tls::widen_for_peer(&connection);
-    let greeting = greet::first(shared, node, connection.clone(), shown);
+    let greeting = greet::first(shared, remote, connection.clone(), shown);
     Ok((node, greet::within(limit, connection, greeting).await?))
 }
 
 /// What a link waits before each dial.
 pub(super) struct Pauses {
     backoff: Backoff,
-    dials_first: bool,
     hurry: bool,
 }
 
@@ -186,7 +200,7 @@ impl Pauses {
     pub(super) fn new(shared: &Shared, peer: u64) -> Self {
         let dials_first = shared.node < peer;
         let first = shared.limits.backoff_min..=shared.limits.backoff_max;
-        Self { backoff: Backoff::new(if dials_first { first } else { SECOND }), dials_first, hurry: true }
+        Self { backoff: Backoff::new(if dials_first { first } else { SECOND }), hurry: true }
     }
 
     /// The next dial is the first one to new addresses.
@@ -200,8 +214,7 @@ impl Pauses {
     }
 
     fn next(&mut self) -> Duration {
-        let hurry = std::mem::take(&mut self.hurry) && self.dials_first;
-        if hurry { Duration::ZERO } else { self.backoff.next() }
+        if std::mem::take(&mut self.hurry) { Duration::ZERO } else { self.backoff.next() }
     }
 }
 

@@ -1,4 +1,14 @@
 //! The first frames of a connection: each side says who it is, and hears whether the other takes it.
+//!
+//! | frame | from the side that | `raftmap-peer/2`                     | `raftmap-peer/1`                 |
+//! |-------|--------------------|--------------------------------------|----------------------------------|
+//! | 1     | dials              | its extended hello                   | its hello                        |
+//! | 2     | accepts            | its extended hello                   | its hello, unless it refuses     |
+//! | 3     | accepts            | why it refuses; empty if it does not | none                             |
+//! | 4     | dials              | empty, unless either side refuses    | empty, unless it refuses         |
+//!
+//! A side that refuses closes the connection with its reason. In the newer protocol each side has the other's hello by then,
+//! and can tell what the refusal means for itself.
 
 use std::time::Duration;
 
@@ -6,9 +16,10 @@ use bytes::Bytes;
 use quinn::{Connection, SendStream};
 use rustls::pki_types::CertificateDer;
 
-use super::{Rival, Shared};
+use super::{Dialled, Rival, Shared};
 use crate::frame::{self, FIRST_USER_KIND, Frame, HELLO};
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
+use crate::tls::Alpn;
 
 /// Largest hello in bytes.
 const HELLO_MAX: usize = 64 * 1024;
@@ -38,6 +49,8 @@ impl Established {
 pub(super) enum GreetError {
     #[error("its hello is refused: {0}")]
     Refused(String),
+    #[error("{0}")]
+    RefusedThere(String),
     #[error("no hello within {0:?}")]
     Silent(Duration),
     #[error(transparent)]
@@ -46,52 +59,112 @@ pub(super) enum GreetError {
     Stream(#[from] StreamError),
 }
 
-/// The dialling side of the hello: ours, theirs, and an empty one that says that theirs was accepted.
+/// The node at the other end of a connection, and the protocol that the two have agreed on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Remote {
+    pub(super) node: u64,
+    pub(super) alpn: Alpn,
+}
+
+impl Remote {
+    pub(super) fn is_extended(self) -> bool {
+        self.alpn == Alpn::Peer
+    }
+
+    fn hello(self, shared: &Shared) -> Bytes {
+        if self.is_extended() {
+            shared.handler.extended_hello(self.node)
+        } else {
+            shared.handler.hello(self.node)
+        }
+    }
+}
+
+/// The dialling side of the hello.
 pub(super) async fn first(
     shared: &Shared,
-    peer: u64,
+    remote: Remote,
     connection: Connection,
     shown: CertificateDer<'static>,
 ) -> Result<Established, GreetError> {
-    let (mut send, recv) = connection.open_bi().await?;
-    write_frame(&mut send, HELLO, shared.handler.hello(peer)).await?;
-    let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
-    let Frame { payload: hello, .. } = frames.next().await?;
-    check_hello(shared, peer, &hello, &connection)?;
+    let (mut send, mut frames, hello) = introduce(shared, remote, &connection).await?;
+    if remote.is_extended() {
+        let Frame { payload: refusal, .. } = frames.next().await?;
+        if !refusal.is_empty() {
+            return Err(GreetError::RefusedThere(stream::closed_for(&refusal)));
+        }
+    }
     write_frame(&mut send, HELLO, Bytes::new()).await?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
-    Ok(Established { connection, send, frames, hello, by_smaller: shared.node < peer, shown })
+    Ok(Established { connection, send, frames, hello, by_smaller: shared.node < remote.node, shown })
 }
 
-/// The accepting side of the hello. Nothing is sent to a peer, and nothing is heard, before both have agreed.
+/// Exchanges hellos as the dialling side, and shows the other side's to the handler.
+pub(super) async fn introduce(
+    shared: &Shared,
+    remote: Remote,
+    connection: &Connection,
+) -> Result<(SendStream, FrameReader, Bytes), GreetError> {
+    let (mut send, recv) = connection.open_bi().await?;
+    write_frame(&mut send, HELLO, remote.hello(shared)).await?;
+    let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
+    let Frame { payload: hello, .. } = frames.next().await?;
+    check_hello(shared, remote.node, &hello, connection, Dialled::Here)
+        .map_err(|why| refuse(connection, why))?;
+    Ok((send, frames, hello))
+}
+
+/// The accepting side of the hello. No other frame is sent or heard before both sides have agreed.
 pub(super) async fn second(
     shared: &Shared,
-    peer: u64,
+    remote: Remote,
     connection: Connection,
     shown: CertificateDer<'static>,
 ) -> Result<Established, GreetError> {
     let (mut send, recv) = connection.accept_bi().await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
-    check_hello(shared, peer, &hello, &connection)?;
-    write_frame(&mut send, HELLO, shared.handler.hello(peer)).await?;
-    frames.next().await?;
+    // Before the check: what the handler concludes from their hello must not change the one that they judge.
+    let ours = remote.hello(shared);
+    let refusal = check_hello(shared, remote.node, &hello, &connection, Dialled::There).err();
+    if let Some(why) = refusal.clone().filter(|_| !remote.is_extended()) {
+        return Err(refuse(&connection, why));
+    }
+    write_frame(&mut send, HELLO, ours).await?;
+    if remote.is_extended() {
+        // At least one byte, also where the handler gives no reason.
+        let verdict = refusal.as_ref().map_or_else(Bytes::new, |why| format!("{why:1}").into());
+        write_frame(&mut send, HELLO, verdict).await?;
+    }
+    // A close would drop what is still on its way: the dialling side ends a refused connection.
+    let answer = frames.next().await;
+    if let Some(why) = refusal {
+        return Err(refuse(&connection, why));
+    }
+    answer?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
-    Ok(Established { connection, send, frames, hello, by_smaller: peer < shared.node, shown })
+    Ok(Established { connection, send, frames, hello, by_smaller: remote.node < shared.node, shown })
 }
 
-fn check_hello(shared: &Shared, peer: u64, hello: &Bytes, connection: &Connection) -> Result<(), GreetError> {
+fn check_hello(
+    shared: &Shared,
+    peer: u64,
+    hello: &Bytes,
+    connection: &Connection,
+    dialled: Dialled,
+) -> Result<(), String> {
     let standing = shared.links.get(peer).and_then(|link| link.standing());
     let newer = Rival { addr: connection.remote_address(), hello: hello.clone() };
-    let checked = shared.handler.check_hello(peer, hello).and_then(|()| match standing {
+    let checked = shared.handler.check_peer(peer, &newer, dialled).and_then(|()| match standing {
         Some(standing) => shared.handler.is_another(peer, &standing, &newer).map(|_| ()),
         None => Ok(()),
     });
-    checked.map_err(|reason| {
-        shared.counters.refused.add_one();
-        stream::close(connection, CloseCode::Refused, &reason);
-        GreetError::Refused(reason)
-    })
+    checked.inspect_err(|_| shared.counters.refused.add_one())
+}
+
+fn refuse(connection: &Connection, why: String) -> GreetError {
+    stream::close(connection, CloseCode::Refused, &why);
+    GreetError::Refused(why)
 }
 
 /// Time for a hello, after which the connection is given up.

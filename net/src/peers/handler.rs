@@ -52,6 +52,17 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// The first thing said on a new connection to `peer`; at most 64 KiB.
     fn hello(&self, peer: u64) -> Bytes;
 
+    /// The same to a peer of version 0.3.0 or later, which may be told more. Such a peer gets this hello also where its own
+    /// is refused.
+    fn extended_hello(&self, peer: u64) -> Bytes {
+        self.hello(peer)
+    }
+
+    /// Whether the addresses of [`Peers::seek`](super::Peers::seek) are dialled although a peer is connected. Must not block.
+    fn seeks_peers(&self) -> bool {
+        false
+    }
+
     /// Whether members may change. Where they may not, only the smaller id of two dials, and a node that is no
     /// peer is turned away: a second machine that runs as a member elsewhere reaches nobody. Must not block.
     fn members_may_change(&self) -> bool {
@@ -63,6 +74,14 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// # Errors
     /// Why there can be no connection, in words for both sides' logs. It is tried again later, with back-off.
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String>;
+
+    /// As [`check_hello`](Self::check_hello), for a handler that also looks at where the peer is and at which side dialled.
+    ///
+    /// # Errors
+    /// As there.
+    fn check_peer(&self, peer: u64, who: &Rival, _dialled: Dialled) -> Result<(), String> {
+        self.check_hello(peer, &who.hello)
+    }
 
     /// Whether `newer`, which calls itself `peer`, is another process than `standing`, whose connection
     /// stands: then it takes that one's place. Must not block.
@@ -98,6 +117,16 @@ pub trait PeerHandler: Send + Sync + 'static {
         let [one, other] = rivals.map(|rival| rival.addr);
         tracing::error!(peer, %one, %other, "two processes run as one node: stop one of them");
     }
+}
+
+/// Which side dialled a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Dialled {
+    /// This node did.
+    Here,
+    /// The peer did.
+    There,
 }
 
 /// One of several processes with the certificate of one node.

@@ -2,12 +2,9 @@
 //!
 //! | stream                          | opened by       | carries                                             |
 //! |---------------------------------|-----------------|-----------------------------------------------------|
-//! | the first, both ways            | who dials       | hello there, hello back, an empty hello, then urgent frames |
+//! | the first, both ways            | who dials       | the hellos (see `greet`), then urgent frames        |
 //! | one each way                    | each            | log frames                                          |
 //! | one for each snapshot, both ways | who has it     | see `snapshot`                                      |
-//!
-//! The empty hello says that the answer was accepted too: before it, neither side takes the connection for
-//! one.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

@@ -1,6 +1,7 @@
 //! Whom a node is connected to: links come and go while it runs.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Shared;
@@ -21,6 +22,11 @@ impl Links {
 
     pub(super) fn get(&self, peer: u64) -> Option<Arc<Link>> {
         self.read().get(&peer).cloned()
+    }
+
+    /// Whether a connection to this address stands.
+    pub(super) fn is_connected_at(&self, addr: SocketAddr) -> bool {
+        self.read().values().any(|link| link.standing().is_some_and(|who| who.addr == addr))
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<Link>>> {

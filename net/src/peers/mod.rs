@@ -1,7 +1,7 @@
 //! A node's end of the wire: one port on which peers and clients meet it, and one connection to each peer.
 //!
-//! Of two nodes the one with the smaller id dials, and the other one after a second without a connection: it
-//! may have moved. Of two connections the one that the smaller id dialled stays; when that one dials again,
+//! A node dials every new address at once. After that the one of two with the smaller id dials, and the other one after
+//! a second without a connection: it may have moved. Of two connections the one that the smaller id dialled stays; when that one dials again,
 //! the newer connection replaces the older one at once, for it is the one that the other side believes in.
 //! Nodes of this cluster that are no peers are let in as well: they may know of newer members. On a
 //! connection, [`Class::Urgent`] frames have a stream of their own that goes before all others,
@@ -60,7 +60,7 @@ use crate::{frame, is_loopback};
 use link::Link;
 use links::Links;
 
-pub use handler::{Class, Event, PeerHandler, Rival};
+pub use handler::{Class, Dialled, Event, PeerHandler, Rival};
 pub use snapshot::{
     SnapshotAccept, SnapshotBody, SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter,
 };
@@ -305,6 +305,14 @@ impl Peers {
         }
     }
 
+    /// Ends the connection to `peer`, if one stands, and tells the peer why. It is dialled again, with back-off. Never blocks,
+    /// may be called from any thread.
+    pub fn disconnect(&self, peer: u64, reason: &str) {
+        if let Some(connection) = self.shared.links.get(peer).and_then(|link| link.connection()) {
+            stream::close(&connection, CloseCode::Refused, reason);
+        }
+    }
+
     /// Believes all keys but these from now on, each as [`Certified::fingerprint`] has it: connections that were made
     /// by one of them end, and no more are accepted. Never blocks, may be called from any thread.
     pub fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
@@ -327,17 +335,19 @@ impl Peers {
         links.iter().filter_map(key).chain([own]).collect()
     }
 
-    /// Connects to these peers from now on, each at any of its addresses, `host:port` or `ip:port`. Names are
+    /// Connects to these peers from now on, each at the first of its addresses that works, `host:port` or `ip:port`. Names are
     /// resolved before each dial. Connections to those who stay stand, also where their addresses change; to
     /// those who are not named they are closed. Never blocks, may be called from any thread.
     pub fn set(&self, peers: BTreeMap<u64, Vec<Arc<str>>>) {
         self.shared.set(peers);
     }
 
-    /// Looks for nodes at these addresses, once a second for as long as nobody is connected: whoever answers
-    /// is let in as if it had called. Never blocks, may be called from any thread.
+    /// Looks for nodes at these addresses, once a second while nobody is connected or
+    /// [`PeerHandler::seeks_peers`]: whoever answers is let in as if it had called. Never blocks, may be called from any thread.
     pub fn seek(&self, addresses: Vec<Arc<str>>) {
-        self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), addresses));
+        for address in addresses {
+            self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), address));
+        }
     }
 
     /// Queues one frame for `to`; its payload is `parts`, one behind the other. Never blocks, may be called

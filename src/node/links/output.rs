@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftmap_net::{Class, Peers, SnapshotBody, SnapshotReport};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
-use raftmap_storage::types::SnapshotId;
+use raftmap_storage::types::{NodeId, SnapshotId};
 
 use crate::node::fault::chain;
 use crate::node::inbox::Lane;
@@ -15,8 +15,9 @@ use crate::node::replica::Input;
 use crate::node::shared::Shared;
 use crate::raft::roster::ANY_DISK;
 use crate::raft::{Body, Message, Outbound, Seat};
+use crate::wire::handshake::Note;
 use crate::wire::peer::{self, Announcement};
-use crate::wire::{KIND_GREETING, KIND_RAFT};
+use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
 
 /// Sends to members.
 #[derive(Clone)]
@@ -34,6 +35,13 @@ impl PeerOutput {
             }
             Ok(None) => {}
             Err(error) => tracing::warn!(to = %outbound.to, %error, "a message could not be sent"),
+        }
+    }
+
+    /// Sends a note. Where it finds no room the connection ends: a new one begins with all that notes have said.
+    pub fn note(&self, to: NodeId, note: &Note) {
+        if !note.encode().is_ok_and(|bytes| self.peers.send(to.0, Class::Urgent, KIND_NOTE, &[bytes])) {
+            self.peers.disconnect(to.0, "a note could not be sent");
         }
     }
 }

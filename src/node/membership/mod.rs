@@ -1,9 +1,419 @@
-//! Admission, bootstrap and join, without I/O.
+//! Admission, bootstrap and join: which cluster this node belongs to, and whom it talks to. No I/O: the replica calls it, it
+//! acts through the replica's [`Host`], and the simulator runs it unchanged.
 //!
-//! | file       | its job                                                |
-//! |------------|--------------------------------------------------------|
-//! | `id_entry` | the log entry that carries the cluster id at level 1   |
-//! | `files`    | what a node records beside its log                     |
+//! # The invariant
+//! Every acknowledged write belongs to one cluster id, and no node cuts, overwrites or deletes it on the word of another cluster
+//! or of a second process of one member. So no node bootstraps that knows of a log, and in doubt a node stops and keeps its files.
+//!
+//! | file          | its job                                                              |
+//! |---------------|----------------------------------------------------------------------|
+//! | `peers`       | the one table of peers                                               |
+//! | `admission`   | what this node says in a handshake, whom it admits, whom it dials    |
+//! | `connections` | what follows from a handshake                                        |
+//! | `fencing`     | the handshakes that fence this node                                  |
+//! | `legacy`      | how logs are told apart without a cluster id                         |
+//! | `bootstrap`   | how an empty log begins: by `init`, or by the command line           |
+//! | `id_entry`    | the log entry that carries the cluster id at level 1                 |
+//! | `join`        | how a node comes into a cluster, and notices that it is out          |
+//! | `commit_mark` | a committed entry is not cut after a restart                         |
+//! | `files`       | what a node records beside its log                                   |
 
+mod admission;
+mod bootstrap;
+mod commit_mark;
+mod connections;
+mod fencing;
 pub mod files;
 pub mod id_entry;
+mod join;
+mod legacy;
+mod peers;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use raftmap_storage::types::{Entry, NodeId};
+
+use self::admission::LogView;
+pub use self::admission::{Admission, Cause, Own, Refusal};
+use self::commit_mark::CommitMarks;
+pub use self::connections::PeerEvent;
+use self::files::{ClusterRecord, Incarnations, NotStored, StateFile};
+use self::join::Join;
+pub use self::join::{LeaderAnswer, Question};
+pub use self::peers::Contact;
+use self::peers::{Peer, Peers};
+use super::fault::Fault;
+use super::host::Host;
+use crate::kv::StateMachine;
+use crate::raft::Raft;
+use crate::raft::entry::Bootstrap;
+use crate::raft::roster::{Address, ClusterUuid};
+use crate::raft::wishes::Seeks;
+use crate::wire::cluster::{ClusterInfo, CommitMark};
+use crate::wire::handshake::Note;
+
+/// Ticks between two tries to write `CLUSTER` on a full disk.
+const RETRY_EVERY: u64 = 100;
+
+/// What a node is told at its start.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// What it says of itself.
+    pub own: Own,
+    /// The data directory's path, for messages.
+    pub dir: String,
+    /// The role that it asks for.
+    pub seeks: Seeks,
+    /// The first entry of the log that its command line would begin.
+    pub bootstrap: Bootstrap,
+    /// Ticks of the longest election timeout.
+    pub longest_election: u32,
+    /// A random cluster id, should this node be the one to propose it.
+    pub drawn_id: ClusterUuid,
+}
+
+/// What a node finds in its data directory at its start, beside the log.
+#[derive(Clone, Debug, Default)]
+pub struct Found {
+    /// The content of `CLUSTER`.
+    pub record: Option<ClusterRecord>,
+    /// The commit mark, if the log has its entry.
+    pub commit_mark: Option<CommitMark>,
+    /// The content of `PEERS`.
+    pub incarnations: Incarnations,
+    /// The files that a repair has quarantined.
+    pub quarantine: Option<Quarantine>,
+    /// The entries that are not applied yet hold a client's command.
+    pub has_writes: bool,
+    /// This start has begun the log, with no other voter.
+    pub bootstrapped_alone: bool,
+}
+
+/// The files in `damaged/`.
+#[derive(Clone, Copy, Debug)]
+pub struct Quarantine {
+    /// Their cluster, where they still tell it.
+    pub cluster_id: Option<ClusterUuid>,
+}
+
+/// Why a leader serves no client yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotServing {
+    /// The cluster id is about to be committed.
+    NoClusterId,
+    /// `init` has begun the cluster, and this node is its only voter so far.
+    Initializing,
+}
+
+/// See the module's description.
+#[derive(Debug)]
+pub struct Membership {
+    admission: Arc<Admission>,
+    /// The host's copy of the admission is out of date.
+    is_unpublished: bool,
+    /// [`Admission::stands_back`], which every message asks for.
+    stands_back: bool,
+    dir: String,
+    /// Ticks since the start.
+    now: u64,
+    /// The content of `CLUSTER`.
+    record: Option<ClusterRecord>,
+    /// The file lacks the latest change: the disk is full.
+    is_unrecorded: bool,
+    quarantine: Option<Quarantine>,
+    bootstrap: Bootstrap,
+    /// While this node may bootstrap by its command line: the tick from which a majority is enough.
+    bootstraps_at: Option<u64>,
+    bootstrapped_alone: bool,
+    /// The cluster id that this node proposes, until the log has one or a command without one.
+    proposed_id: Option<ClusterUuid>,
+    has_writes: bool,
+    has_advised_join: bool,
+    join: Join,
+    marks: CommitMarks,
+    fault: Option<Fault>,
+}
+
+impl Membership {
+    /// The membership of a node that starts with this log and this map.
+    pub fn new(settings: Settings, found: Found, raft: &mut Raft, map: &StateMachine) -> Self {
+        let Settings { own, dir, seeks, bootstrap, longest_election, drawn_id } = settings;
+        let Found { record, commit_mark, incarnations, quarantine, has_writes, bootstrapped_alone } = found;
+        let (is_empty, joins) = (!raft.has_begun(), !own.join.is_empty());
+        let may_bootstrap = is_empty && !joins && record.is_none() && quarantine.is_none();
+        let has_id = record.as_ref().is_some_and(|record| record.id.is_some());
+        let peers = Peers::new(legacy::inherit(incarnations, has_id, raft));
+        let log = LogView {
+            newest: raft.roster().clone(),
+            settled: raft.settled_roster().clone(),
+            positions: raft.roster_positions(),
+            cluster_id: None,
+            has_writes: false,
+            awaits_leader: false,
+            bootstrapped_alone,
+            has_leader: false,
+            is_in_startup_check: false,
+        };
+        let admission = Admission { own: Arc::new(own), log, peers };
+        let mut membership = Self {
+            is_unpublished: true,
+            stands_back: false,
+            dir,
+            now: 0,
+            record,
+            is_unrecorded: false,
+            quarantine,
+            bootstraps_at: may_bootstrap.then(|| bootstrap::deadline(&bootstrap, longest_election)),
+            bootstrap,
+            bootstrapped_alone,
+            proposed_id: (admission.speaks_extension() && id_entry::is_pristine(map)).then_some(drawn_id),
+            has_writes: has_writes || id_entry::has_writes(map),
+            has_advised_join: false,
+            join: Join::new(seeks, is_empty && joins),
+            marks: CommitMarks::new(commit_mark),
+            fault: None,
+            admission: Arc::new(admission),
+        };
+        Arc::make_mut(&mut membership.admission).log = membership.view(raft);
+        raft.set_cluster_id(membership.cluster_id().or(membership.proposed_id));
+        membership
+    }
+
+    /// What the network answers handshakes from.
+    pub fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
+    /// The cluster id, once this node knows that it is committed.
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.admission.log.cluster_id
+    }
+
+    /// Why the node must stop, if it must.
+    pub fn fault(&self) -> Option<&Fault> {
+        self.fault.as_ref()
+    }
+
+    /// Whether this node stays in its startup check, whatever time passes.
+    pub fn is_held(&self, raft: &Raft) -> bool {
+        self.stands_back && raft.is_in_roll_call()
+    }
+
+    /// Whether the next tick may do something.
+    pub fn is_busy(&self) -> bool {
+        self.bootstraps_at.is_some() || self.init().is_some()
+    }
+
+    /// What keeps this node out of its cluster, in the words of its log.
+    pub fn waits_for(&self, raft: &Raft) -> Option<String> {
+        let refusing =
+            self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::SecondProcess));
+        let second = refusing.and_then(|(_, peer)| Some(peer.logged.as_ref()?.0.clone()));
+        let init = || self.init().filter(|_| self.awaits_initial_members(raft)).and(raft.waits_for());
+        second.or_else(|| Some(format!("init waits for {}", init()?))).or_else(|| self.join.waits_for.clone())
+    }
+
+    /// Why this node, if it leads, answers no write and no confirmed read yet.
+    pub fn not_serving(&self, raft: &Raft) -> Option<NotServing> {
+        if self.awaits_initial_members(raft) {
+            return Some(NotServing::Initializing);
+        }
+        self.id_to_propose().map(|_| NotServing::NoClusterId)
+    }
+
+    /// The cluster id that this node would propose, while the log has none and no command either.
+    pub fn id_to_propose(&self) -> Option<ClusterUuid> {
+        self.proposed_id.filter(|_| self.cluster_id().is_none())
+    }
+
+    /// Which cluster this node belongs to.
+    pub fn info(&self, raft: &Raft) -> ClusterInfo {
+        let seat = self.admission.seat();
+        let (cluster_id, state) = (self.cluster_id(), self.state(raft));
+        ClusterInfo { node: seat.id.0, disk: seat.disk, cluster_id, state, advises_join: self.advises_join() }
+    }
+
+    /// One tick has passed.
+    pub fn tick(&mut self, raft: &mut Raft, host: &mut impl Host) {
+        self.now += 1;
+        if self.now.is_multiple_of(RETRY_EVERY) {
+            self.forget_refusals();
+            self.store_record(host);
+            if !self.has_advised_join && self.advises_join() {
+                self.has_advised_join = true;
+                tracing::warn!(
+                    "this node was started without --join, and would bootstrap a second cluster if data directories were lost or \
+                     not mounted: add --join with the addresses of all members to its command line"
+                );
+            }
+        }
+        self.bootstrap_or_join(raft, host);
+        self.look_at_raft(raft, host);
+        self.add_initial_members(raft, host);
+        self.tend_join(raft, host);
+        self.write_commit_mark(raft, host);
+    }
+
+    /// This command is applied to `map` next: it may be the one that gives the cluster its id.
+    pub fn before_command(
+        &mut self,
+        entry: &Entry,
+        map: &StateMachine,
+        raft: &mut Raft,
+        host: &mut impl Host,
+    ) {
+        if self.has_writes && self.proposed_id.is_none() && !id_entry::is_pristine(map) {
+            return;
+        }
+        match id_entry::cluster_id(map, entry.payload.get(1..).unwrap_or_default()) {
+            Some(id) if self.cluster_id().is_none() => {
+                self.update_record(host, |record| {
+                    (record.id, record.id_entry) = (Some(id), Some(CommitMark::of(entry)))
+                });
+            }
+            Some(_) => {}
+            None => self.has_writes = true,
+        }
+        self.proposed_id = None;
+        self.look_at_raft(raft, host);
+        raft.set_cluster_id(self.cluster_id());
+    }
+
+    /// A snapshot of this leader has replaced the map. At level 1 the cluster id is not in it, and is that of the leader.
+    pub fn installed(&mut self, leader: NodeId, map: &StateMachine, raft: &mut Raft, host: &mut impl Host) {
+        self.has_writes |= id_entry::has_writes(map);
+        let theirs = self.admission.connected(leader).and_then(|contact| contact.handshake.cluster_id());
+        if !id_entry::is_pristine(map) {
+            self.proposed_id = None;
+            if self.cluster_id().is_none() && raft.roster().cluster_id().is_none() && theirs.is_some() {
+                self.update_record(host, |record| record.id = theirs);
+            }
+        }
+        self.look_at_raft(raft, host);
+        raft.set_cluster_id(self.cluster_id().or(self.proposed_id));
+    }
+
+    /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
+    pub fn look_at_raft(&mut self, raft: &Raft, host: &mut impl Host) {
+        let (before, view) = (&self.admission.log, self.view(raft));
+        let has_other_log = (before.cluster_id, before.has_begun(), before.awaits_leader)
+            != (view.cluster_id, view.has_begun(), view.awaits_leader);
+        let has_lost_leader = before.has_leader && !view.has_leader;
+        if !before.is_like(&view) {
+            self.admission_mut().log = view;
+        }
+        let recorded = self.record.as_ref().and_then(|record| record.id);
+        if let Some(id) = self.cluster_id().filter(|id| recorded != Some(*id)) {
+            self.update_record(host, |record| (record.id, record.id_entry) = (Some(id), None));
+        }
+        if has_lost_leader {
+            self.lost_leader(host);
+        }
+        let stood_back = self.stands_back;
+        if self.is_unpublished {
+            self.stands_back = self.admission.stands_back();
+        }
+        if has_other_log || self.stands_back && !stood_back {
+            self.admit_again(host);
+        }
+        if has_other_log {
+            for id in self
+                .admission
+                .peers
+                .connected()
+                .filter(|contact| contact.extension().is_some())
+                .map(|contact| contact.id)
+            {
+                host.note(id, Note::Handshake(Box::new(self.admission.handshake(id))));
+            }
+        }
+        if std::mem::take(&mut self.is_unpublished) {
+            host.admission(&self.admission);
+        }
+    }
+
+    /// Stops this node, and keeps it from starting again.
+    pub fn fence(&mut self, why: &str, host: &mut impl Host) {
+        if self.fault.is_some() {
+            return;
+        }
+        let outcome = match host.store(StateFile::Fenced(why.into())) {
+            Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
+            Err(_) => "the file FENCED could not be written, so do not start it again".into(),
+        };
+        self.fault = Some(Fault::Log(format!(
+            "{why}. This node is fenced: its log is kept, raftmap restore can read it, and {outcome}"
+        )));
+    }
+
+    fn view(&self, raft: &Raft) -> LogView {
+        let (newest, settled, has_begun) = (raft.roster(), raft.settled_roster(), raft.has_begun());
+        let before = &self.admission.log;
+        let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.settled, settled);
+        let recorded = self.record.as_ref().and_then(|record| record.id);
+        LogView {
+            newest: newest.clone(),
+            settled: settled.clone(),
+            positions: if is_same { before.positions } else { raft.roster_positions() },
+            cluster_id: settled.cluster_id().or(recorded).filter(|_| has_begun),
+            has_writes: self.has_writes,
+            awaits_leader: !has_begun && self.has_heard_of_cluster(),
+            bootstrapped_alone: self.bootstrapped_alone,
+            has_leader: raft.soft_state().leader.is_some(),
+            is_in_startup_check: raft.is_in_roll_call(),
+        }
+    }
+
+    fn has_heard_of_cluster(&self) -> bool {
+        self.record.is_some() || self.quarantine.is_some()
+    }
+
+    /// Changes `CLUSTER`, or makes it.
+    fn update_record(&mut self, host: &mut impl Host, change: impl FnOnce(&mut ClusterRecord)) {
+        let mut record = self.record.clone().unwrap_or_default();
+        change(&mut record);
+        if self.record.as_ref() != Some(&record) {
+            (self.record, self.is_unrecorded) = (Some(record), true);
+            self.store_record(host);
+        }
+    }
+
+    fn store_record(&mut self, host: &mut impl Host) {
+        let Some(record) = self.record.clone().filter(|_| self.is_unrecorded) else { return };
+        match host.store(StateFile::Cluster(record)) {
+            Ok(()) => self.is_unrecorded = false,
+            // A full disk is no reason to stop: the log has the same id.
+            Err(NotStored::NoSpace) => {}
+            Err(NotStored::Failed(why)) => self.fault = Some(Fault::Log(why)),
+        }
+    }
+
+    /// Whether the command line would bootstrap, and a member is on another host.
+    fn advises_join(&self) -> bool {
+        let own = &self.admission.own;
+        let host = |address: &Address| address.as_str().rsplit_once(':').map(|(host, _)| host.to_owned());
+        let is_elsewhere = |address: &&Address| {
+            let is_local = address.socket().is_some_and(|socket| socket.ip().is_loopback());
+            !is_local
+                && host(address) != host(&own.process.address)
+                && host(address).as_deref() != Some("localhost")
+        };
+        let others =
+            || self.admission.addresses_to_dial().into_iter().filter(|(id, _)| *id != own.hello.node);
+        let could_join =
+            own.join.is_empty() && self.admission.speaks_extension() && self.admission.log.has_begun();
+        could_join && others().any(|(_, addresses)| addresses.iter().any(is_elsewhere))
+    }
+
+    fn admission_mut(&mut self) -> &mut Admission {
+        self.is_unpublished = true;
+        Arc::make_mut(&mut self.admission)
+    }
+
+    fn row(&mut self, id: NodeId) -> &mut Peer {
+        let Admission { peers, log, .. } = self.admission_mut();
+        peers.row(id, &log.newest)
+    }
+}

@@ -10,7 +10,7 @@ use raftmap_storage::types::{Index, NodeId};
 
 use super::{Asker, Host, Replica};
 use crate::raft::roster::{ANY_DISK, Member, Role};
-use crate::raft::{RoleKind, Status, Tolerance, VoterCheck};
+use crate::raft::{RoleKind, Seat, Status, Tolerance, VoterCheck};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
@@ -109,6 +109,13 @@ impl Replica {
         }
     }
 
+    /// The address that a member's connected process advertises, or else the one in the configuration.
+    pub(super) fn address_of_member<'a>(&'a self, id: NodeId, member: &'a Member) -> Option<&'a Address> {
+        let advertised = self.membership.admission().advertised(Seat { id, disk: member.disk });
+        // At level 1 the configuration has no addresses, and the command line says where a member is reached.
+        member.address.as_ref().map(|listed| advertised.unwrap_or(listed))
+    }
+
     fn member(&self, status: &Status, id: NodeId, member: &Member) -> MemberStatus {
         let told = || self.config.addresses.get(&id).copied().map(Address::from);
         let (heard_ms, matched) = match status.peers.iter().find(|peer| peer.id == id) {
@@ -120,7 +127,7 @@ impl Replica {
             id: id.0,
             disk: Some(member.disk).filter(|disk| *disk != ANY_DISK),
             role: role(member.role),
-            address: member.address.clone().or_else(told),
+            address: self.address_of_member(id, member).cloned().or_else(told),
             heard_ms,
             matched: matched.0,
         }

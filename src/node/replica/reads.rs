@@ -4,6 +4,7 @@ use raftmap_storage::types::Index;
 
 use super::{Asker, Host, Replica};
 use crate::kv::{PAGE_BYTES, Through};
+use crate::node::membership::NotServing;
 use crate::node::waiting::ReadWaiter;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
@@ -15,7 +16,7 @@ pub(super) const PAGE_COST: usize = 64;
 
 impl Replica {
     pub(super) fn queue_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
-        let refusal = if self.soft.role != RoleKind::Leader {
+        let refusal = if self.soft.role != RoleKind::Leader || !self.has_cluster() {
             self.not_leader()
         } else if self.waiting.is_full_of_reads() {
             Refusal::Busy
@@ -44,7 +45,7 @@ impl Replica {
             {
                 self.follow_later(asker, follow, host);
             }
-            _ if applied < at_least.max(self.found) || !self.raft.has_begun() => self.queue_read(read, host),
+            _ if applied < at_least.max(self.found) || !self.has_cluster() => self.queue_read(read, host),
             _ if self.waiting.is_full_of_reads() => {
                 host.reply(asker.client, Response { id: asker.id, body: Err(Refusal::Busy) })
             }
@@ -52,9 +53,17 @@ impl Replica {
         }
     }
 
+    /// Whether this node's map is that of a cluster: its log has begun, and is not one for which `init` is still under way.
+    pub(super) fn has_cluster(&self) -> bool {
+        self.raft.has_begun() && self.membership.not_serving(&self.raft) != Some(NotServing::Initializing)
+    }
+
     /// Every read that arrived since the last round shares the next one.
     pub(super) fn start_read_round(&mut self, host: &mut impl Host) {
-        if !self.waiting.has_queued_reads() {
+        // Reads wait for the cluster id as they do for the term's first entry.
+        let awaits_id =
+            || self.soft.role == RoleKind::Leader && self.membership.not_serving(&self.raft).is_some();
+        if !self.waiting.has_queued_reads() || awaits_id() {
             return;
         }
         match self.raft.read_index() {

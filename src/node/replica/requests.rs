@@ -21,9 +21,7 @@ impl Replica {
         let id = request.id;
         let write = match request.body {
             // It would answer that there is nothing, and it does not know its cluster's limits.
-            Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. }
-                if !self.raft.has_begun() =>
-            {
+            Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
                 return host.reply(client, Response { id, body: Err(self.not_leader()) });
             }
             Ask::Open => kv::Request::Open { owner },
@@ -88,16 +86,15 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
             Ask::ClusterInfo => {
-                let info = crate::wire::cluster::ClusterInfo {
-                    node: self.raft.status().id.0,
-                    disk: host.about().disk,
-                    cluster_id: self.raft.settled_roster().cluster_id(),
-                    state: crate::wire::cluster::BootstrapState::HasLog,
-                    advises_join: false,
-                };
-                return host.reply(client, Response { id, body: Ok(Answer::ClusterInfo(info)) });
+                let body = Ok(Answer::ClusterInfo(self.membership.info(&self.raft)));
+                return host.reply(client, Response { id, body });
             }
-            Ask::Init(_) => return host.reply(client, Response { id, body: Err(Refusal::NotAllowed) }),
+            Ask::Init(init) => {
+                let begun = self.membership.request_init(init, &mut self.raft, host);
+                let body =
+                    begun.map(|()| Answer::Granted).map_err(|why| Refusal::Wish(WishError::Refused(why)));
+                return host.reply(client, Response { id, body });
+            }
             Ask::Wish(wish) => {
                 let body = self.wish(&wish, host);
                 return host.reply(client, Response { id, body });
@@ -116,7 +113,7 @@ impl Replica {
             let refused = |why| Refusal::Wish(WishError::Refused(why));
             host.may_revoke(*key, self.raft.roster()).map_err(refused)?;
         }
-        self.raft.wish(wish).map(|()| Answer::Granted).map_err(|error| match error {
+        self.membership.wish(wish, &mut self.raft).map(|()| Answer::Granted).map_err(|error| match error {
             WishError::NotLeader { .. } => self.not_leader(),
             error => Refusal::Wish(error),
         })

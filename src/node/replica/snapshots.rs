@@ -197,7 +197,10 @@ impl Replica {
         self.older.forget_through(self.raft.forget_older());
     }
 
-    pub(super) fn snapshot_arrived(&mut self, arrived: Arrived) {
+    pub(super) fn snapshot_arrived(&mut self, arrived: Arrived, host: &mut impl Host) {
+        if !self.membership.hears(arrived.from) || self.membership.awaits_confirmation(arrived.from, host) {
+            return host.start(Job::Discard { map: arrived.map });
+        }
         // An empty log has no limits yet.
         if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
             tracing::warn!(from = %arrived.from, "a snapshot with other limits than ours was not taken");
@@ -269,7 +272,7 @@ impl Replica {
         self.let_log_follow_map();
         self.snapshot.taken = None;
         self.snapshot.no_space = false;
-        host.settled(self.raft.settled_roster());
+        self.membership.installed(arrived.from, &self.map, &mut self.raft, host);
         self.waiting.lost_through(snapshot.position.index, host);
         Ok(())
     }

@@ -41,7 +41,10 @@ impl Replica {
             )
         };
         About {
-            waits_for: self.raft.is_in_roll_call().then(roll_call).or(told.waits_for),
+            waits_for: self
+                .membership
+                .waits_for(&self.raft)
+                .or_else(|| self.raft.is_in_roll_call().then(roll_call)),
             removed: roster.closed.iter().map(|id| id.0).collect(),
             revoked: roster.revoked.iter().copied().collect(),
             limits: self.raft.has_begun().then(|| *self.map.limits()),

@@ -7,7 +7,9 @@ use raftmap_storage::types::{Entry, Position};
 use super::{ClientId, Host, Replica};
 use crate::kv::{self, LogTime, Proposal};
 use crate::node::fault::Fault;
+use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::{self, Kind};
+use crate::raft::roster::FIRST_LEVEL;
 use crate::raft::{ProposeError, RoleKind};
 use crate::wire::client::{Refusal, Response, answer_to};
 
@@ -33,6 +35,11 @@ impl Replica {
     ) -> Result<(), Refusal> {
         if self.soft.role != RoleKind::Leader {
             return Err(self.not_leader());
+        }
+        match self.membership.not_serving(&self.raft) {
+            Some(NotServing::NoClusterId) => return Err(Refusal::Busy),
+            Some(NotServing::Initializing) => return Err(self.not_leader()),
+            None => {}
         }
         let write = match &request {
             kv::Request::Write { owner, write } => {
@@ -64,9 +71,30 @@ impl Replica {
         Ok(())
     }
 
+    /// Gives a new cluster its id by an entry, where the configuration cannot be raised to level 2 yet. Entries of earlier
+    /// leaders are applied first: one of them may carry an id.
+    pub(super) fn propose_cluster_id(&mut self) {
+        let Some(id) = self.membership.id_to_propose().filter(|_| self.soft.role == RoleKind::Leader) else {
+            return;
+        };
+        let is_due = self.map.applied().term == self.soft.term && self.proposed_id_in < self.soft.term;
+        if is_due
+            && self.raft.roster().level == FIRST_LEVEL
+            && self.append_proposal(id_entry::proposal(id)).is_ok()
+        {
+            sometimes!("a cluster id was proposed at level 1");
+            self.proposed_id_in = self.soft.term;
+        }
+    }
+
     /// One entry, stamped with log time.
     fn append(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
-        let content = match &request {
+        let at = self.clock.stamp(now);
+        self.append_proposal(Proposal { at, request })
+    }
+
+    fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
+        let content = match &proposal.request {
             kv::Request::Write { write, .. } => write.command.key().len() + write.command.value_len(),
             kv::Request::Open { .. }
             | kv::Request::Close { .. }
@@ -75,7 +103,7 @@ impl Replica {
         };
         let mut payload = Vec::with_capacity(PAYLOAD_ROOM + content);
         payload.extend_from_slice(&entry::command(&[]));
-        Proposal { at: self.clock.stamp(now), request }
+        proposal
             .encode_into(&mut payload, self.map.limits())
             .map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
         self.raft.propose(payload.into()).map_err(|error| match error {
@@ -136,6 +164,7 @@ impl Replica {
         self.stages.answered(answered, done.saturating_sub(begun), host.time().saturating_sub(done));
         applied?;
         self.raft.applied(last);
+        committed.last().into_iter().for_each(|entry| self.membership.applied(entry, self.soft.term));
         Ok(())
     }
 
@@ -157,12 +186,9 @@ impl Replica {
                     self.clock.lead_from(now, self.map.log_time());
                 }
             }
-            Kind::Bootstrap => self.map.skip(position),
-            Kind::Roster => {
-                self.map.skip(position);
-                host.settled(self.raft.settled_roster());
-            }
+            Kind::Bootstrap | Kind::Roster => self.map.skip(position),
             Kind::Command => {
+                self.membership.before_command(entry, &self.map, &mut self.raft, host);
                 let body = entry.payload.get(1..).unwrap_or_default();
                 let outcome = self.map.apply_bytes(position, body, |key, effect| {
                     self.history.note(position.index.0, key, effect);

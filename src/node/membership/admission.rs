@@ -1,0 +1,371 @@
+//! What this node says in a handshake, which handshakes it admits, and whom it dials.
+//!
+//! An [`Admission`] is a value. The replica keeps it up to date and gives the network a copy, which answers handshakes from
+//! it without waiting; the replica then judges each handshake again, by what it knows at that moment.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use raftmap_storage::types::{NodeId, Position};
+
+use super::legacy;
+use super::peers::{Contact, Peer, Peers};
+use crate::raft::Seat;
+use crate::raft::roster::{ANY_DISK, Address, ClusterUuid, Roster};
+use crate::wire::handshake::{Extension, Handshake, IdSource, Process, Receiver};
+use crate::wire::hello::{DiskMark, Hello, NEWEST, PROTOCOL};
+
+/// What stays the same for one run of a node.
+#[derive(Clone, Debug)]
+pub struct Own {
+    /// Its hello, without what depends on its log or on the receiver.
+    pub hello: Hello,
+    /// This run.
+    pub process: Process,
+    /// The members that its command line lists, itself among them.
+    pub peers: BTreeMap<NodeId, Address>,
+    /// The addresses after `--join`.
+    pub join: Vec<Address>,
+}
+
+/// What admission needs to know of the log and of Raft.
+#[derive(Clone, Debug)]
+pub(super) struct LogView {
+    /// The newest configuration, committed or not.
+    pub(super) newest: Arc<Roster>,
+    /// The newest configuration that is known to be committed.
+    pub(super) settled: Arc<Roster>,
+    /// Where these two stand in the log.
+    pub(super) positions: [Position; 2],
+    /// The cluster id, once it is known to be committed.
+    pub(super) cluster_id: Option<ClusterUuid>,
+    pub(super) has_writes: bool,
+    /// The log is empty, and this node has heard of a cluster.
+    pub(super) awaits_leader: bool,
+    /// This run of the node began the log, alone.
+    pub(super) bootstrapped_alone: bool,
+    pub(super) has_leader: bool,
+    pub(super) is_in_startup_check: bool,
+}
+
+impl LogView {
+    pub(super) fn has_begun(&self) -> bool {
+        !self.newest.members.is_empty()
+    }
+
+    /// Whether nothing has changed. Configurations are compared by identity, which costs nothing.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        let flags = |view: &Self| {
+            [
+                view.has_writes,
+                view.awaits_leader,
+                view.bootstrapped_alone,
+                view.has_leader,
+                view.is_in_startup_check,
+            ]
+        };
+        let is_same = Arc::ptr_eq(&self.newest, &other.newest) && Arc::ptr_eq(&self.settled, &other.settled);
+        is_same && self.cluster_id == other.cluster_id && flags(self) == flags(other)
+    }
+
+    /// The cluster id, also where this node does not know yet that its configuration is committed.
+    pub(super) fn likely_id(&self) -> Option<ClusterUuid> {
+        self.cluster_id.or(self.newest.cluster_id())
+    }
+
+    fn id_with_source(&self) -> Option<(ClusterUuid, IdSource)> {
+        let source = match self.newest.cluster_id() == self.cluster_id {
+            false => IdSource::Entry,
+            true if self.newest.replaces_cluster_id() => IdSource::Replacement,
+            true => IdSource::Configuration,
+        };
+        Some((self.cluster_id?, source))
+    }
+}
+
+/// Why a handshake is refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// What follows from it for this node.
+    pub cause: Cause,
+    /// The reason, for the logs of both sides.
+    pub words: String,
+}
+
+/// What follows from a refusal for the node that refuses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// Nothing: the peer differs in version, certificate authority or settings.
+    Incompatible,
+    /// An error is logged: the peer is of another cluster.
+    OtherCluster,
+    /// This node stops: the peer may be of another cluster, and nothing would tell its other members from this cluster's.
+    Indistinguishable,
+    /// This node is fenced: it went ahead on silence, and the peer proves that wrong.
+    Fenced,
+    /// This node is fenced once it has no leader: the peer's cluster was restored from this one.
+    Successor,
+    /// This node stands back: the peer is connected to another process of this data directory.
+    SecondProcess,
+    /// Nothing more: this node stands back already, and leaves the peer to the other process.
+    StandsBack,
+}
+
+impl Cause {
+    pub(super) fn because(self, words: impl Into<String>) -> Refusal {
+        Refusal { cause: self, words: words.into() }
+    }
+}
+
+/// See the module's description.
+#[derive(Clone, Debug)]
+pub struct Admission {
+    pub(super) own: Arc<Own>,
+    pub(super) log: LogView,
+    pub(super) peers: Peers,
+}
+
+/// What this node says.
+impl Admission {
+    /// The hello for `peer`.
+    pub fn hello(&self, peer: NodeId) -> Hello {
+        let mut hello = self.own.hello.clone().of_log(&self.log.newest, &self.log.settled);
+        if self.log.awaits_leader {
+            // No peer may count this node among those that bootstrap with it.
+            hello.protocol_min = hello.protocol_min.max(NEWEST);
+        }
+        let named = self.log.newest.disk_of(peer).filter(|disk| *disk != ANY_DISK);
+        hello.knowing(named.or_else(|| Some(self.peers.get(peer)?.incarnation?.disk)))
+    }
+
+    /// The hello for `peer` with its extension, for a peer that can read one.
+    pub fn handshake(&self, peer: NodeId) -> Handshake {
+        let (log, member) = (&self.log, self.log.newest.member(peer));
+        let process = |contact: &Contact| Some((contact.extension()?.process.clone(), contact.hello().disk));
+        let extension = self.speaks_extension().then(|| Extension {
+            process: self.own.process.clone(),
+            cluster_id: log.id_with_source(),
+            parent_id: log.newest.parent_id(),
+            has_writes: log.has_writes,
+            awaits_leader: log.awaits_leader,
+            configuration_of_several: (log.settled.voters().count() > 1).then_some(log.positions[1]),
+            receiver: Receiver {
+                is_in_command_line: self.own.peers.contains_key(&peer),
+                disk: member.map(|member| member.disk),
+                address: member.and_then(|member| member.address.clone()),
+                connected: self.connected(peer).and_then(process),
+            },
+        });
+        Handshake { hello: self.hello(peer), extension }
+    }
+
+    /// A node that is held at protocol 1 behaves as version 0.1.0 does.
+    pub fn speaks_extension(&self) -> bool {
+        self.own.hello.protocol_max > PROTOCOL
+    }
+
+    /// Whether members may change: the node speaks protocol 2, or its log needs it.
+    pub fn members_may_change(&self) -> bool {
+        self.speaks_extension() || self.log.settled.cluster_id().is_some()
+    }
+
+    /// The handshake of a peer as this node takes it.
+    pub fn contact(
+        &self,
+        id: NodeId,
+        socket: SocketAddr,
+        dialled: bool,
+        mut handshake: Handshake,
+    ) -> Contact {
+        handshake.extension.take_if(|_| !self.speaks_extension());
+        Contact { id, socket, dialled, handshake: Arc::new(handshake) }
+    }
+}
+
+/// Whom this node admits.
+impl Admission {
+    /// Whether a peer may be connected.
+    ///
+    /// # Errors
+    /// Why not, and what follows from that.
+    pub fn judge(&self, contact: &Contact) -> Result<(), Refusal> {
+        let (ours, theirs) = (self.hello(contact.id), contact.hello());
+        if theirs.node == contact.id && theirs.cluster == ours.cluster {
+            self.check_fencing(contact)?;
+        }
+        ours.check(theirs, contact.id).map_err(|words| Cause::Incompatible.because(words))?;
+        match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
+            (Some(false), Some((our_id, their_id))) => {
+                return Err(Cause::OtherCluster.because(format!(
+                    "node {} (cluster {their_id}) has the log of another cluster than node {} (cluster {our_id}), and nothing was \
+                     touched: one of the two was started on the wrong data directory, or with the wrong addresses",
+                    contact.id, ours.node
+                )));
+            }
+            (Some(_), _) => {}
+            (None, _) => legacy::check(self, &ours, theirs)?,
+        }
+        self.check_second_process(contact)
+    }
+
+    /// Whether the peer's cluster id is this node's. `None`: one of the two has none, or does not tell it.
+    pub(super) fn is_same_cluster(&self, contact: &Contact) -> Option<bool> {
+        let extension = contact.extension()?;
+        let ((ours, our_source), (theirs, their_source)) =
+            (self.log.id_with_source()?, extension.cluster_id?);
+        Some(match (our_source, their_source) {
+            _ if ours == theirs => true,
+            // The new id holds for every data directory that its configuration names.
+            (IdSource::Entry, IdSource::Replacement) => extension.receiver.disk == Some(self.own.hello.disk),
+            (IdSource::Replacement, IdSource::Entry) => self.log.newest.names(contact.seat()),
+            (IdSource::Entry | IdSource::Configuration | IdSource::Replacement, _) => false,
+        })
+    }
+
+    /// A process that a voter refuses as the second one of its data directory holds no other voter's connection: the first
+    /// process may be cut off from that voter for a moment, and then both would have a quorum.
+    fn check_second_process(&self, contact: &Contact) -> Result<(), Refusal> {
+        let (id, log) = (self.own.hello.node, &self.log);
+        if let Some(first) = self.first_process(contact) {
+            return Err(Cause::SecondProcess.because(format!(
+                "node {id} runs twice, from one data directory and its copy: node {} is connected to the process at {first}, which \
+                 keeps its place; stop one of the two",
+                contact.id
+            )));
+        }
+        let refuses =
+            |(other, peer): (NodeId, &Peer)| other != contact.id && peer.is_refused_for(Cause::SecondProcess);
+        // A peer that has moved as well is a copy too, or will be when the first process is gone.
+        let listed = log.newest.member(contact.id).and_then(|member| member.address.as_ref());
+        let has_moved =
+            listed.zip(contact.extension()).is_some_and(|(listed, said)| *listed != said.process.address);
+        if !has_moved && self.peers.iter().any(refuses) {
+            return Err(
+                Cause::StandsBack.because(format!("another process of node {id} is connected to a voter"))
+            );
+        }
+        Ok(())
+    }
+
+    /// The address of another process of this node's data directory that is connected to this voter, if this process is the
+    /// one to stand back: it has only just started, or its address is not the one in the voter's configuration.
+    fn first_process<'a>(&self, contact: &'a Contact) -> Option<&'a Address> {
+        let (own, receiver) = (&self.own.process, &contact.extension()?.receiver);
+        let (first, disk) = receiver.connected.as_ref()?;
+        let is_other = *disk == self.own.hello.disk && first.id != own.id && first.address != own.address;
+        let has_moved = receiver.address.as_ref().is_some_and(|listed| *listed != own.address);
+        // The peer may itself be the second process of its data directory, and speak of this node's copy.
+        let is_admissible =
+            self.connected(contact.id).is_none_or(|standing| self.displaces(standing, contact).is_ok());
+        let counts = is_admissible && self.log.newest.has_vote(contact.seat());
+        (is_other && counts && (has_moved || self.log.is_in_startup_check)).then_some(&first.address)
+    }
+
+    /// Whether `newer`, under the id of a peer that is connected, is another process that takes the place of `standing`.
+    ///
+    /// # Errors
+    /// Why the standing connection stays.
+    pub fn displaces(&self, standing: &Contact, newer: &Contact) -> Result<bool, String> {
+        let (peer, at, disk) = (standing.id, standing.socket, DiskMark::of(standing.hello().disk));
+        // Protocol 1 knows members by their ids alone.
+        let by_id_alone = self.own.hello.protocol_max == PROTOCOL;
+        if standing.seat() != newer.seat() {
+            let names = |contact: &Contact| self.log.newest.names(contact.seat());
+            if by_id_alone || names(newer) && !names(standing) {
+                return Ok(true);
+            }
+            return Err(format!(
+                "node {peer} lives on another disk, {disk}, connected from {at}: if that machine still runs, stop one of the two"
+            ));
+        }
+        let process = |contact: &Contact| contact.extension().map(|extension| extension.process.id);
+        let is_same_process = match process(standing).zip(process(newer)) {
+            Some((one, other)) => one == other,
+            None => standing.hello().is_of_one_start(newer.hello()),
+        };
+        // Two processes cannot have one socket address: the standing one is gone.
+        if is_same_process || by_id_alone || standing.socket == newer.socket {
+            return Ok(!is_same_process);
+        }
+        Err(format!(
+            "node {peer} runs twice, from one data directory and its copy: the process that is connected from {at} keeps its \
+             place; stop one of the two"
+        ))
+    }
+
+    /// Whether a voter refuses this node as the second process of its data directory.
+    pub fn stands_back(&self) -> bool {
+        self.peers.iter().any(|(_, peer)| peer.is_refused_for(Cause::SecondProcess))
+    }
+}
+
+/// Where peers are.
+impl Admission {
+    /// The addresses of each member, in the order in which they are dialled. Without a log: those of the command line.
+    pub fn addresses_to_dial(&self) -> BTreeMap<NodeId, Vec<&Address>> {
+        let (told, roster) = (&self.own.peers, &self.log.newest);
+        if !self.log.has_begun() {
+            return told.iter().map(|(id, address)| (*id, vec![address])).collect();
+        }
+        let of_member = |id: &NodeId, logged: Option<_>| {
+            // A node that has moved may be a copy, and its log names the originals.
+            let ordered = if self.has_moved() { [told.get(id), logged] } else { [logged, told.get(id)] };
+            let mut addresses: Vec<&Address> = ordered.into_iter().flatten().collect();
+            addresses.dedup();
+            addresses
+        };
+        roster.named().map(|(id, member)| (*id, of_member(id, member.address.as_ref()))).collect()
+    }
+
+    /// Whether all addresses after `--join` are dialled although a peer is connected: that one may be unable to lead.
+    pub fn seeks_peers(&self) -> bool {
+        !self.log.has_leader
+    }
+
+    /// The addresses after `--join`.
+    pub fn join_addresses(&self) -> &[Address] {
+        &self.own.join
+    }
+
+    /// The address that a connected peer advertises, if that can be dialled.
+    pub fn advertised(&self, peer: Seat) -> Option<&Address> {
+        let contact = self
+            .connected(peer.id)
+            .filter(|contact| [contact.hello().disk, ANY_DISK].contains(&peer.disk))?;
+        Some(&contact.extension()?.process.address).filter(|address| can_be_dialled(address))
+    }
+
+    /// Whether the configuration has another address for this node than the one that it advertises.
+    pub(super) fn has_moved(&self) -> bool {
+        let (own, listed) = (&self.own.process.address, self.log.newest.member(self.own.hello.node));
+        can_be_dialled(own)
+            && listed.and_then(|member| member.address.as_ref()).is_some_and(|listed| listed != own)
+    }
+
+    pub(super) fn connected(&self, peer: NodeId) -> Option<&Contact> {
+        self.peers.get(peer)?.connected()
+    }
+}
+
+/// What this node's log says.
+impl Admission {
+    /// The cluster id, once this node knows that it is committed.
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.log.cluster_id
+    }
+
+    /// How often the cluster was restored. `None`: the log is empty.
+    pub fn era(&self) -> Option<u32> {
+        self.log.has_begun().then_some(self.log.settled.era)
+    }
+
+    /// This node on its data directory.
+    pub fn seat(&self) -> Seat {
+        Seat { id: self.own.hello.node, disk: self.own.hello.disk }
+    }
+}
+
+fn can_be_dialled(address: &Address) -> bool {
+    address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
+}

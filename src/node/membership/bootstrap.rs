@@ -1,0 +1,239 @@
+//! How an empty log begins: by the request of `raftmap init`, or by the node's command line.
+//!
+//! A node that was started with `--join` begins a log only for `init`. It is the only voter at first, adds the other initial
+//! members as learners, and serves once they all vote.
+//!
+//! A node that was started without `--join` asks its peers, by their handshakes, under which data directory they know it. One
+//! that comes late writes the same first entry as the others and is an ordinary follower. One that takes the place of another
+//! directory must not: that one may have made promises.
+//!
+//! | the peers                                                                   | so this node           |
+//! |-----------------------------------------------------------------------------|------------------------|
+//! | one knows it by another directory, or has a configuration that names some   | joins, and records that |
+//! | one is empty, and has heard of a cluster                                    | waits                  |
+//! | all have said hello                                                         | bootstraps             |
+//! | a majority with this node has, for [`MAJORITY_TIMEOUT`]                     | bootstraps             |
+//! | either, but only with those of 0.1.0, which remembers no directories        | joins                  |
+//! | none is listed, and none has called within [`ALONE_TIMEOUT`]                | bootstraps             |
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftmap_storage::types::NodeId;
+
+use super::Membership;
+use super::admission::Admission;
+use super::files::{ClusterRecord, NotStored, StateFile};
+use super::peers::Contact;
+use crate::config::ticks;
+use crate::node::fault::{Fault, chain};
+use crate::node::host::Host;
+use crate::raft::Raft;
+use crate::raft::entry::Bootstrap;
+use crate::raft::roster::LEVEL;
+use crate::raft::wishes::{Joiner, Seeks, Wish};
+use crate::wire::cluster::{BootstrapState, Init};
+use crate::wire::hello::{DiskMark, PROTOCOL};
+
+/// Longest election timeouts for which the initial members wait for one that does not come: 5 s by default. Programs that
+/// start a majority wait 10 s for a leader.
+const MAJORITY_TIMEOUT: u32 = 10;
+/// How long a node without peers listens for members that joined an earlier data directory of its id. Two of them dial every
+/// second; a first call has 5 s by default.
+const ALONE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What becomes of an empty log whose node was started without `--join`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// That is not known yet.
+    Wait,
+    /// The log begins with the bootstrap entry, though these initial members have not said hello.
+    Bootstrap { without: Vec<NodeId> },
+    /// A cluster exists, and its leader sends this node a snapshot.
+    Join,
+    /// A cluster may exist: these members of version 0.1.0 cannot tell.
+    AwaitUpgrade { older: Vec<NodeId> },
+}
+
+/// The tick from which a majority of the initial members is enough.
+pub(super) fn deadline(bootstrap: &Bootstrap, longest_election: u32) -> u64 {
+    match bootstrap.voters.len() {
+        1 => ticks(ALONE_TIMEOUT).into(),
+        _ => u64::from(longest_election) * u64::from(MAJORITY_TIMEOUT),
+    }
+}
+
+/// The table of the module's description.
+pub(super) fn verdict(admission: &Admission, bootstrap: &Bootstrap, is_late: bool) -> Verdict {
+    let own = admission.seat();
+    let contacts = || admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
+    // A node that only joins does not speak for the initial member whose id it has.
+    let bootstraps = |contact: &&Contact| {
+        bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min == PROTOCOL
+    };
+    let founders = || contacts().filter(bootstraps);
+    let names_directories =
+        |contact: &Contact| contact.hello().has_begun() && contact.hello().protocol_min > PROTOCOL;
+    let knows_another =
+        |contact: &Contact| contact.hello().knows().is_some_and(|disk| disk != DiskMark::of(own.disk));
+    if contacts().any(names_directories) || founders().any(knows_another) {
+        return Verdict::Join;
+    }
+    if admission.peers.connected().any(|contact| contact.extension().is_some_and(|said| said.awaits_leader)) {
+        return Verdict::Wait;
+    }
+    let is_missing = |id: &NodeId| *id != own.id && founders().all(|contact| contact.id != *id);
+    let without: Vec<NodeId> = bootstrap.voters.iter().copied().filter(is_missing).collect();
+    let is_majority = |others: usize| 2 * (others + 1) > bootstrap.voters.len();
+    let have_all_come = without.is_empty() && bootstrap.voters.len() > 1;
+    if !(have_all_come || is_late && is_majority(founders().count())) {
+        Verdict::Wait
+    } else if is_majority(founders().filter(|contact| contact.hello().remembers()).count()) {
+        Verdict::Bootstrap { without }
+    } else {
+        Verdict::AwaitUpgrade { older: older(admission) }
+    }
+}
+
+/// The peers that speak protocol 1 alone: they cannot fill an empty log.
+fn older(admission: &Admission) -> Vec<NodeId> {
+    let contacts = admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
+    contacts.filter(|contact| contact.hello().protocol_max == PROTOCOL).map(|contact| contact.id).collect()
+}
+
+impl Membership {
+    /// Begins an empty log, or records that this node never will, once that is known.
+    pub(super) fn bootstrap_or_join(&mut self, raft: &mut Raft, host: &mut impl Host) {
+        if raft.has_begun() {
+            self.bootstraps_at = None;
+            return;
+        }
+        // Also after a crash between the record and the log.
+        if self.init().is_some() {
+            return self.begin([self.admission.seat().id].into(), raft, host);
+        }
+        let Some(deadline) = self.bootstraps_at else {
+            if self.admission.peers.connected().any(|contact| contact.hello().has_begun()) {
+                self.update_record(host, |_| {});
+            }
+            return;
+        };
+        let older = match verdict(&self.admission, &self.bootstrap, self.now >= deadline) {
+            Verdict::Wait => return,
+            Verdict::Bootstrap { without } => {
+                if !without.is_empty() {
+                    tracing::warn!("begins a new, empty cluster without node {}", listed(&without));
+                }
+                return self.begin(self.bootstrap.voters.clone(), raft, host);
+            }
+            Verdict::Join => {
+                self.update_record(host, |_| {});
+                older(&self.admission)
+            }
+            Verdict::AwaitUpgrade { older } => older,
+        };
+        self.bootstraps_at = None;
+        match older.is_empty() {
+            true => tracing::info!("the log is empty, and the cluster has one: this node waits to be filled"),
+            false => tracing::warn!(
+                "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; to begin a new cluster \
+                 beside version 0.1.0, start it with --speak 1",
+                listed(&older)
+            ),
+        }
+    }
+
+    fn begin(&mut self, voters: BTreeSet<NodeId>, raft: &mut Raft, host: &mut impl Host) {
+        self.bootstraps_at = None;
+        self.bootstrapped_alone = voters.len() == 1;
+        if let Err(error) = raft.found(&Bootstrap { voters, ..self.bootstrap.clone() }) {
+            self.fault = Some(Fault::Log(chain(&error)));
+        }
+        // Peers do not remember an empty directory. Without new handshakes this node could be emptied and bootstrap again.
+        self.look_at_raft(raft, host);
+        host.reconnect();
+    }
+
+    /// How far this node is on its way into a cluster.
+    pub(super) fn state(&self, raft: &Raft) -> BootstrapState {
+        if self.init().is_some() {
+            BootstrapState::Initializing
+        } else if raft.has_begun() {
+            BootstrapState::HasLog
+        } else if self.has_heard_of_cluster() {
+            BootstrapState::AwaitsLeader
+        } else if self.admission.own.join.is_empty() {
+            BootstrapState::AwaitsPeers
+        } else {
+            BootstrapState::AwaitsInit
+        }
+    }
+
+    /// Bootstraps a cluster for `raftmap init`. The list of members is durable when this returns.
+    ///
+    /// # Errors
+    /// Why nothing was done.
+    pub fn request_init(&mut self, init: Init, raft: &mut Raft, host: &mut impl Host) -> Result<(), String> {
+        let own = self.admission.seat();
+        if self.state(raft) != BootstrapState::AwaitsInit {
+            return Err(format!("node {} does not wait for init", own.id));
+        }
+        let ids = || init.members.iter().map(|member| member.seat.id);
+        if !ids().is_sorted_by(|one, next| one < next)
+            || init.members.first().is_none_or(|first| first.seat != own)
+        {
+            return Err(format!(
+                "node {} on disk {} is not the first of the members, by rising ids",
+                own.id, own.disk
+            ));
+        }
+        let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
+        match host.store(StateFile::Cluster(record.clone())) {
+            Ok(()) => self.record = Some(record),
+            Err(NotStored::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
+            Err(NotStored::Failed(why)) => {
+                self.fault = Some(Fault::Log(why.clone()));
+                return Err(why);
+            }
+        }
+        tracing::info!("bootstraps a new cluster for init");
+        self.bootstrap_or_join(raft, host);
+        Ok(())
+    }
+
+    /// The request of `init`, until all initial members vote.
+    pub(super) fn init(&self) -> Option<&Init> {
+        self.record.as_ref()?.init.as_ref()
+    }
+
+    /// Whether this node has begun a cluster for `init`, and is still its only voter.
+    pub(super) fn awaits_initial_members(&self, raft: &Raft) -> bool {
+        self.init().is_some_and(|init| !init.members.iter().all(|member| raft.roster().has_vote(member.seat)))
+    }
+
+    /// Takes the next step towards a configuration in which all initial members vote.
+    pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl Host) {
+        let Some(init) = self.init() else { return };
+        let (own, settled) = (self.admission.seat(), raft.settled_roster());
+        let has_others = settled.voters().any(|voter| voter.id != own.id);
+        if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
+            raft.set_initial_voters(Vec::new());
+            return self.update_record(host, |record| record.init = None);
+        }
+        if raft.roster().voters().count() > 1 {
+            return raft.set_initial_voters(Vec::new());
+        }
+        raft.set_initial_voters(init.members.iter().map(|member| member.seat).collect());
+        let missing = init.members.iter().find(|member| !raft.roster().names(member.seat)).cloned();
+        if let Some(member) = missing.filter(|_| self.record_own_address(raft).is_ok()) {
+            let seeks = Seeks::Vote { instead_of: None };
+            let joiner =
+                Joiner { seat: member.seat, speaks: LEVEL, address: member.address, seeks, origin: None };
+            let _asked_again_at_the_next_tick = raft.wish(&Wish::Join(joiner));
+        }
+    }
+}
+
+fn listed(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}

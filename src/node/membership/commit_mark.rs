@@ -1,0 +1,168 @@
+//! The commit mark: an entry that this node knew to be committed is not cut after a restart.
+//!
+//! Raft does not persist the commit index, and needs none while data directories keep what they have synced. Where one was
+//! rolled back, a leader can be elected that lacks a committed entry, or has another one under the same index and term. So
+//! the node writes a recent committed entry's position and checksum to `COMMIT`, and after a start follows no leader before
+//! that one has confirmed the entry. If the leader lacks it, this node may hold the last copy: it is fenced.
+
+use raftmap_storage::types::{Entry, NodeId, Term};
+
+use super::Membership;
+use super::files::StateFile;
+use crate::node::fault::{Fault, chain};
+use crate::node::host::Host;
+use crate::raft::{Body, Lookup, Message, OlderEntries, Raft, RoleKind, Seat};
+use crate::wire::cluster::CommitMark;
+use crate::wire::handshake::Note;
+
+/// Ticks between two writes of `COMMIT`. None is synced, and no client waits for one.
+const WRITE_EVERY: u64 = 10;
+
+/// The marks of one run.
+#[derive(Debug, Default)]
+pub(super) struct CommitMarks {
+    /// The mark that this run started with, until this node knows again that the entry is committed.
+    unconfirmed: Option<CommitMark>,
+    /// The latest append of a leader that has not confirmed it yet.
+    held: Option<(Seat, Message)>,
+    /// The latest entry that was applied.
+    applied: Option<CommitMark>,
+    /// An applied entry that is written once it is durable here. Under load the latest one may never be.
+    next: Option<CommitMark>,
+    /// What `COMMIT` has from this run.
+    written: Option<CommitMark>,
+}
+
+impl CommitMarks {
+    /// The marks of a run that starts with this one, whose entry is in the log.
+    pub(super) fn new(mark: Option<CommitMark>) -> Self {
+        Self { unconfirmed: mark, ..Self::default() }
+    }
+}
+
+impl Membership {
+    /// Notes the last entry of those that were just applied, while this node is in `term`.
+    pub fn applied(&mut self, last: &Entry, term: Term) {
+        let marks = &mut self.marks;
+        marks.unconfirmed.take_if(|mark| mark.position.index <= last.position.index);
+        // An entry of an earlier term may be missing from a deposed leader of a term in between (Raft paper, Figure 8).
+        if last.position.term == term {
+            marks.applied = Some(CommitMark::of(last));
+        }
+    }
+
+    pub(super) fn write_commit_mark(&mut self, raft: &Raft, host: &mut impl Host) {
+        if self.now.is_multiple_of(WRITE_EVERY) {
+            self.store_commit_mark(false, raft, host);
+        }
+    }
+
+    /// Syncs the mark at an orderly stop.
+    pub fn stop(&mut self, raft: &Raft, host: &mut impl Host) {
+        self.store_commit_mark(true, raft, host);
+    }
+
+    fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl Host) {
+        let marks = &mut self.marks;
+        let is_durable = |mark: &CommitMark| mark.position.index <= raft.durable();
+        let durable = marks.applied.filter(is_durable).or(marks.next.filter(is_durable));
+        if durable.is_some() || marks.next.is_none() {
+            marks.next = marks.applied;
+        }
+        let due = if sync {
+            durable.or(marks.written)
+        } else {
+            durable.filter(|mark| marks.written != Some(*mark))
+        };
+        if let Some(mark) = due.filter(|_| self.admission.speaks_extension()) {
+            marks.written = Some(mark);
+            let _nothing_depends_on_it = host.store(StateFile::Commit { mark, sync });
+        }
+    }
+
+    /// The mark, if `peer` can confirm it and has not yet.
+    fn unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
+        let mark = self.marks.unconfirmed?;
+        let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_commit_mark)?;
+        peer.contact.as_ref()?.extension().map(|_| mark)
+    }
+
+    /// Asks a peer to confirm the mark. Returns whether an answer is needed before this node follows that peer.
+    pub fn awaits_confirmation(&self, peer: NodeId, host: &mut impl Host) -> bool {
+        let mark = self.unconfirmed_by(peer);
+        mark.into_iter().for_each(|mark| host.note(peer, Note::Compare(mark)));
+        mark.is_some()
+    }
+
+    /// The message, unless it is from a leader that has yet to confirm the mark.
+    pub(super) fn unless_unconfirmed(
+        &mut self,
+        from: Seat,
+        message: Message,
+        host: &mut impl Host,
+    ) -> Option<Message> {
+        let Some(mark) = self.marks.unconfirmed else { return Some(message) };
+        let leads = matches!(message.body, Body::Append(_) | Body::Heartbeat { .. })
+            && message.term >= mark.position.term;
+        if !leads || !self.awaits_confirmation(from.id, host) {
+            return Some(message);
+        }
+        if matches!(message.body, Body::Append(_)) {
+            self.marks.held = Some((from, message));
+        }
+        None
+    }
+
+    /// Answers the peers that have asked about an entry, as far as the entries are at hand.
+    pub fn compare_commit_marks(&mut self, raft: &Raft, older: &mut dyn OlderEntries, host: &mut impl Host) {
+        let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.asks_about?)));
+        for (peer, mark) in asked.collect::<Vec<_>>() {
+            let is_absent = match raft.look_up(mark.position, older) {
+                Ok(Lookup::Reading) => continue,
+                Ok(Lookup::Entry(checksum)) => checksum != mark.checksum,
+                Ok(Lookup::Absent) => true,
+                Ok(Lookup::Compacted) => false,
+                Err(error) => return self.fault = Some(Fault::Log(chain(&error))),
+            };
+            let state = raft.soft_state();
+            let leads = (state.role == RoleKind::Leader).then_some(state.term);
+            self.row(peer).asks_about = None;
+            host.note(peer, Note::Compared { mark, is_absent, leads });
+        }
+    }
+
+    /// A peer's log has the entry of `mark`.
+    pub(super) fn confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
+        if self.unconfirmed_by(peer) != Some(mark) {
+            return;
+        }
+        self.row(peer).has_commit_mark = true;
+        if let Some((from, message)) = self.marks.held.take_if(|(from, _)| from.id == peer) {
+            raft.step(from, message);
+        }
+    }
+
+    /// The leader of `term` lacks the entry of `mark`.
+    pub(super) fn contradicted(
+        &mut self,
+        leader: NodeId,
+        term: Term,
+        mark: CommitMark,
+        host: &mut impl Host,
+    ) {
+        if self.unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
+            return;
+        }
+        // A cluster that is only beginning is refused once it has an id of its own. Until then its leader is not followed.
+        let has_id =
+            self.admission.connected(leader).is_some_and(|contact| contact.handshake.cluster_id().is_some());
+        if has_id || self.cluster_id().is_none() {
+            let position = mark.position;
+            let why = format!(
+                "entry {position} of this log is committed, and node {leader}, which the others have elected, lacks it: another \
+                 member's data directory was rolled back, and this one may hold the last copy of acknowledged writes"
+            );
+            self.fence(&why, host);
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! What follows from a handshake, and from the end of a connection.
+
+use std::sync::Arc;
+
+use raftmap_storage::types::NodeId;
+
+use super::admission::{Cause, Refusal};
+use super::files::{Incarnation, StateFile};
+use super::peers::{Connection, Contact};
+use super::{Membership, legacy};
+use crate::node::fault::Fault;
+use crate::node::host::Host;
+use crate::raft::{Message, OlderEntries, Raft, Seat};
+use crate::wire::handshake::Note;
+
+/// Ticks for which a refusal counts without another handshake. The longest pause between two dials is 16 s.
+const REFUSAL_LASTS: u64 = 2_000;
+/// Ticks before the same error about one peer is logged again.
+const LOG_AGAIN: u64 = 6_000;
+
+/// What the network reports of a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerEvent {
+    /// Both sides have admitted each other. The peer's messages follow.
+    Connected(Contact),
+    /// The network has refused this handshake, by its copy of the admission.
+    Refused(Contact),
+    /// The connection to this peer has ended.
+    Disconnected(NodeId),
+    /// A connected peer has sent a note.
+    Note(NodeId, Note),
+}
+
+impl Membership {
+    /// Takes in what the network reports.
+    pub fn on_event(
+        &mut self,
+        event: PeerEvent,
+        raft: &mut Raft,
+        older: &mut dyn OlderEntries,
+        host: &mut impl Host,
+    ) {
+        match event {
+            PeerEvent::Connected(contact) => self.connected(contact, raft, host),
+            PeerEvent::Refused(contact) => {
+                if let Err(refusal) = self.admission.judge(&contact) {
+                    self.refused(&contact, refusal, host);
+                }
+            }
+            PeerEvent::Disconnected(id) if self.admission.connected(id).is_some() => {
+                self.row(id).connection = Connection::Down;
+            }
+            PeerEvent::Disconnected(_) => {}
+            PeerEvent::Note(id, note) => self.on_note(id, note, raft, older, host),
+        }
+        self.bootstrap_or_join(raft, host);
+        self.look_at_raft(raft, host);
+    }
+
+    /// The message, if Raft is to hear it.
+    pub fn screen(&mut self, from: Seat, message: Message, host: &mut impl Host) -> Option<Message> {
+        if self.hears(from.id) { self.unless_unconfirmed(from, message, host) } else { None }
+    }
+
+    /// Whether anything from this peer is taken.
+    pub fn hears(&self, peer: NodeId) -> bool {
+        !self.stands_back
+            && self.admission.peers.get(peer).is_none_or(|peer| peer.connection != Connection::Expelled)
+    }
+
+    fn connected(&mut self, contact: Contact, raft: &mut Raft, host: &mut impl Host) {
+        let (id, hello) = (contact.id, contact.hello());
+        let speaks = u16::try_from(hello.protocol_max).unwrap_or(u16::MAX);
+        let peer = self.row(id);
+        (peer.connection, peer.has_commit_mark, peer.asks_about) = (Connection::Down, false, None);
+        if !self.admit(&contact, host) {
+            return;
+        }
+        raft.met(contact.seat(), speaks, contact.socket);
+        if contact.extension().is_some() {
+            // The handshake that the network sent may be from before this node's latest change.
+            host.note(id, Note::Handshake(Box::new(self.admission.handshake(id))));
+            self.awaits_confirmation(id, host);
+        }
+    }
+
+    fn on_note(
+        &mut self,
+        id: NodeId,
+        note: Note,
+        raft: &mut Raft,
+        older: &mut dyn OlderEntries,
+        host: &mut impl Host,
+    ) {
+        let Some(contact) = self.admission.connected(id) else { return };
+        match note {
+            Note::Handshake(handshake) if handshake.hello.disk == contact.hello().disk => {
+                self.admit(&Contact { handshake: Arc::from(handshake), ..contact.clone() }, host);
+            }
+            Note::Handshake(_) => {}
+            Note::Compare(mark) => {
+                self.row(id).asks_about = Some(mark);
+                self.compare_commit_marks(raft, older, host);
+            }
+            Note::Compared { mark, is_absent: false, .. } => self.confirmed(id, mark, raft),
+            Note::Compared { mark, leads: Some(term), .. } => self.contradicted(id, term, mark, host),
+            Note::Compared { leads: None, .. } => {}
+        }
+    }
+
+    /// Judges the handshake of a connection that stands, and records it or ends the connection.
+    fn admit(&mut self, contact: &Contact, host: &mut impl Host) -> bool {
+        if let Err(refusal) = self.admission.judge(contact) {
+            self.row(contact.id).connection = Connection::Expelled;
+            host.disconnect(contact.id, &refusal.words);
+            self.refused(contact, refusal, host);
+            return false;
+        }
+        self.remember(contact, host);
+        let peer = self.row(contact.id);
+        (peer.contact, peer.connection, peer.refused) = (Some(contact.clone()), Connection::Up, None);
+        true
+    }
+
+    /// Judges every standing connection again: this node's log, or its place, has changed.
+    pub(super) fn admit_again(&mut self, host: &mut impl Host) {
+        for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
+            self.admit(&contact, host);
+        }
+    }
+
+    /// Records the peer's data directory. An empty one is not recorded: it must hear, after a restart too, that another one was
+    /// there before it.
+    fn remember(&mut self, contact: &Contact, host: &mut impl Host) {
+        let theirs = contact.hello();
+        if !theirs.has_begun() {
+            return;
+        }
+        let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
+        let (incarnation, peer) =
+            (Incarnation { disk: theirs.disk, boot: theirs.boot }, self.row(contact.id));
+        let before = peer.incarnation.replace(incarnation);
+        peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
+        if before == Some(incarnation) {
+            return;
+        }
+        if let Some(words) =
+            before.and_then(|before| legacy::changed(before, &self.admission.hello(contact.id), theirs))
+        {
+            self.log_error(contact, words);
+        }
+        let incarnations = self.admission.peers.incarnations(&self.admission.log.newest);
+        let _met_anew_if_lost = host.store(StateFile::Peers(incarnations));
+    }
+
+    fn refused(&mut self, contact: &Contact, Refusal { cause, words }: Refusal, host: &mut impl Host) {
+        if self.admission.connected(contact.id).is_none() {
+            self.row(contact.id).refused = Some((cause, self.now));
+        }
+        match cause {
+            Cause::Incompatible | Cause::StandsBack => {}
+            Cause::Fenced => self.fence(&words, host),
+            Cause::Successor if !self.admission.log.has_leader => self.fence(&words, host),
+            Cause::Indistinguishable => self.fault = Some(Fault::Log(words)),
+            Cause::OtherCluster | Cause::Successor | Cause::SecondProcess => self.log_error(contact, words),
+        }
+    }
+
+    /// Fences this node if it has met its cluster's successor lately, while it had a leader.
+    pub(super) fn lost_leader(&mut self, host: &mut impl Host) {
+        let successor = self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::Successor));
+        if let Some((words, _)) = successor.and_then(|(_, peer)| peer.logged.clone()) {
+            self.fence(&words, host);
+        }
+    }
+
+    /// Forgets refusals that no handshake has renewed: the peer may be gone.
+    pub(super) fn forget_refusals(&mut self) {
+        let is_over =
+            |refused: Option<(Cause, u64)>| refused.is_some_and(|(_, at)| self.now >= at + REFUSAL_LASTS);
+        let over: Vec<NodeId> =
+            self.admission.peers.iter().filter(|(_, peer)| is_over(peer.refused)).map(|(id, _)| id).collect();
+        over.into_iter().for_each(|id| self.row(id).refused = None);
+    }
+
+    /// Logs an error about a peer, unless that was done a moment ago: a refused peer dials again.
+    fn log_error(&mut self, contact: &Contact, words: String) {
+        let now = self.now;
+        let logged = &mut self.row(contact.id).logged;
+        if logged.as_ref().is_none_or(|(before, at)| *before != words || now >= at + LOG_AGAIN) {
+            tracing::error!(peer = %contact.id, disk = %contact.hello().disk, "{words}");
+            *logged = Some((words, now));
+        }
+    }
+}

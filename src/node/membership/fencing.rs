@@ -1,0 +1,113 @@
+//! The handshakes that fence this node: it exits, keeps its files, and does not start again while `FENCED` is there.
+//!
+//! A node bootstraps, or leads alone, because nobody answers. These handshakes prove that silence wrong. The list is short on
+//! purpose: every other stranger is only refused, or a stray process could stop a working cluster.
+
+use super::admission::{Admission, Cause, Refusal};
+use super::peers::Contact;
+use crate::raft::roster::{FIRST_LEVEL, GONE};
+use crate::wire::hello::DiskMark;
+
+impl Admission {
+    /// Refuses a handshake that fences this node, now or once it has no leader.
+    pub(super) fn check_fencing(&self, contact: &Contact) -> Result<(), Refusal> {
+        let (own, peer) = (self.own.hello.node, contact.id);
+        if self.is_successor(contact) {
+            return Err(Cause::Successor.because(format!(
+                "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to \
+                 join that cluster, start node {own} with an empty data directory and --join"
+            )));
+        }
+        let why = if self.is_rolled_back_to_alone(contact) {
+            format!(
+                "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the data \
+                 directory of node {own} is an older copy; start it with its current one, or with a new one and --join"
+            )
+        } else if !self.shows_other_cluster(contact) {
+            return Ok(());
+        } else if self.never_had(contact) {
+            format!(
+                "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
+                 volumes not mounted, or was --peers extended? Start node {own} with its own volume, or with a new data directory and --join"
+            )
+        } else if self.bootstrapped_in_place_of_a_member(contact) {
+            format!(
+                "node {own} began a new log alone, and is a member of the cluster of node {peer}: its volume is lost or not \
+                 mounted; start it with that volume, or with a new data directory and --join"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Cause::Fenced.because(why))
+    }
+
+    /// Whether the peer's log is known to be another cluster's.
+    fn shows_other_cluster(&self, contact: &Contact) -> bool {
+        // Without both ids: the peer's configuration names data directories, and not this one.
+        let by_hello = || {
+            let (theirs, own) = (contact.hello(), DiskMark::of(self.own.hello.disk));
+            let is_ours = [self.log.cluster_id, self.log.newest.cluster_id()]
+                .into_iter()
+                .flatten()
+                .any(|id| theirs.is_of(id));
+            self.log.has_begun() && theirs.origin().is_some() && !is_ours && theirs.knows() != Some(own)
+        };
+        self.is_same_cluster(contact).map_or_else(by_hello, |is_same| !is_same)
+    }
+
+    /// Whether the peer is an initial member that this cluster began without and has not met since, and its own cluster has
+    /// writes and expects this node.
+    fn never_had(&self, contact: &Contact) -> bool {
+        let roster = &self.log.newest;
+        let was_met = || {
+            self.peers.get(contact.id).is_some_and(|peer| peer.incarnation.is_some() && !peer.is_unconfirmed)
+        };
+        let is_missing = match roster.disk_of(contact.id) {
+            Some(_) if roster.level == FIRST_LEVEL => !was_met(),
+            disk => disk == Some(GONE),
+        };
+        let expects_this_node = match contact.extension() {
+            Some(said) => {
+                said.has_writes && (said.receiver.disk.is_some() || said.receiver.is_in_command_line)
+            }
+            None => contact.hello().knows().is_some(),
+        };
+        is_missing && expects_this_node
+    }
+
+    /// Whether this run began the log alone, and the peer's cluster knows this node by another data directory.
+    fn bootstrapped_in_place_of_a_member(&self, contact: &Contact) -> bool {
+        let own = DiskMark::of(self.own.hello.disk);
+        self.log.bootstrapped_alone
+            && self.is_only_voter()
+            && contact.hello().knows().is_some_and(|disk| disk != own)
+    }
+
+    /// Whether this node is the only voter, and a peer of its cluster has a later configuration with more voters and with this
+    /// node at its present address. A copy that has grown elsewhere has recorded another address first.
+    fn is_rolled_back_to_alone(&self, contact: &Contact) -> bool {
+        let (Some(said), Some(id)) = (contact.extension(), contact.handshake.cluster_id()) else {
+            return false;
+        };
+        let ours = self.log.positions[0];
+        let is_later =
+            said.configuration_of_several.is_some_and(|at| (at.term, at.index) > (ours.term, ours.index));
+        let is_here = said.receiver.address.as_ref() == Some(&self.own.process.address);
+        self.is_only_voter() && self.log.likely_id() == Some(id) && is_later && is_here
+    }
+
+    /// Whether the peer's cluster was restored from this one, and the peer is where this node looks for a voter.
+    fn is_successor(&self, contact: &Contact) -> bool {
+        let Some(said) = contact.extension() else { return false };
+        let voters = self.log.newest.voting();
+        let mut addresses = voters.values().filter_map(|voter| voter.address.as_ref());
+        let is_there = contact.dialled || addresses.any(|address| *address == said.process.address);
+        said.parent_id.is_some() && said.parent_id == self.log.likely_id() && is_there
+    }
+
+    fn is_only_voter(&self) -> bool {
+        let roster = &self.log.newest;
+        self.log.has_begun()
+            && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == self.own.hello.node)
+    }
+}

@@ -1,0 +1,402 @@
+//! How a node comes into a cluster, and how it notices that it is out.
+//!
+//! A node whose data directory its newest configuration does not name asks the leader to add it, once a second. So does one
+//! that has heard no leader for a while, because a removed member never sees the configuration that removes it, and one that
+//! has moved, so that the configuration gets its new address. An answer that waiting does not change stops the node.
+
+use std::net::SocketAddr;
+
+use raftmap_storage::types::NodeId;
+
+use super::Membership;
+use super::admission::Cause;
+use crate::node::fault::Fault;
+use crate::node::host::Host;
+use crate::raft::roster::{FIRST_LEVEL, GONE, Role};
+use crate::raft::{Raft, RoleKind};
+use crate::wire::hello::DiskMark;
+use crate::wire::members::{Joiner, MemberRole, Members, Seeks, Wish, WishError};
+
+/// Ticks between two looks at how this node stands.
+const LOOK_EVERY: u64 = 100;
+/// Ticks until the first look of a node that was started empty and with `--join`.
+const FIRST_LOOK: u64 = 10;
+/// Looks without a leader after which a member asks whether it still is one.
+const LEADERLESS: u32 = 5;
+/// Looks between two questions of a node that has no other reason to ask: at level 1 others may know of a configuration that
+/// names directories, and a learner may have been restarted with other flags.
+const SELDOM: u32 = 10;
+/// Ticks for which a refusal shows who is at a peer's address now.
+const REFUSED_LATELY: u64 = 300;
+/// Ticks between two log lines about one thing that goes on.
+const LOG_AGAIN: u64 = 1_000;
+
+/// A question for whichever node leads. The answer comes as [`Input::Answered`](crate::node::host::Input::Answered), or never.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Question {
+    /// The request to add this node, or to update its entry. `None` asks for the members.
+    pub joiner: Option<Joiner>,
+    /// More addresses at which to look for the leader: the command line may name nobody, or only members that have left.
+    pub connected: Vec<SocketAddr>,
+}
+
+/// The leader's answer to a [`Question`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaderAnswer {
+    /// The members.
+    Members(Box<Members>),
+    /// Why the request is not granted, or not yet.
+    NotGranted(WishError),
+}
+
+/// This node's way into its cluster.
+#[derive(Debug)]
+pub(super) struct Join {
+    /// The role that the command line asks for.
+    asked: Seeks,
+    /// The role that this node asks for: without a member to replace, once that replacement is over.
+    seeks: Seeks,
+    next_look: u64,
+    looks: u32,
+    /// Looks in a row without a leader.
+    leaderless: u32,
+    /// The leader has answered this node, which has no vote yet.
+    is_joining: bool,
+    /// This node has had the role that it asked for.
+    has_arrived: bool,
+    /// The latest log line: its topic, its words and its tick.
+    logged: Option<(Topic, String, u64)>,
+    /// What stands in the way now, for `status`.
+    pub(super) waits_for: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Topic {
+    Begins,
+    Waits,
+    Trouble,
+    Snapshot,
+    Ends,
+}
+
+/// How a node stands in its newest configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    Outside,
+    Learner,
+    Voter,
+}
+
+impl Join {
+    pub(super) fn new(seeks: Seeks, is_in_a_hurry: bool) -> Self {
+        Self {
+            asked: seeks,
+            seeks,
+            next_look: if is_in_a_hurry { FIRST_LOOK } else { LOOK_EVERY },
+            looks: 0,
+            leaderless: 0,
+            is_joining: false,
+            has_arrived: false,
+            logged: None,
+            waits_for: None,
+        }
+    }
+
+    /// Logs a line, unless that was done a moment ago.
+    fn log(&mut self, now: u64, topic: Topic, words: String) {
+        self.waits_for = matches!(topic, Topic::Waits | Topic::Trouble).then(|| words.clone());
+        let is_known = |(said, before, at): &(Topic, String, u64)| {
+            *said == topic && (*before == words || now < at + LOG_AGAIN)
+        };
+        if self.logged.as_ref().is_some_and(is_known) {
+            return;
+        }
+        match topic {
+            Topic::Trouble => tracing::warn!("{words}"),
+            Topic::Begins | Topic::Waits | Topic::Snapshot | Topic::Ends => tracing::info!("{words}"),
+        }
+        self.logged = Some((topic, words, now));
+    }
+}
+
+/// The side that asks.
+impl Membership {
+    /// Looks at how this node stands, when that is due.
+    pub(super) fn tend_join(&mut self, raft: &Raft, host: &mut impl Host) {
+        if self.now < self.join.next_look || !self.admission.speaks_extension() {
+            return;
+        }
+        let (id, standing, join) = (self.admission.seat().id, self.standing(raft), &mut self.join);
+        (join.next_look, join.looks) = (self.now + LOOK_EVERY, join.looks.wrapping_add(1));
+        join.leaderless =
+            if raft.soft_state().leader.is_some() { 0 } else { join.leaderless.saturating_add(1) };
+        if standing != Standing::Outside {
+            join.waits_for = None;
+        }
+        if self.admission.stands_back() {
+            return;
+        }
+        let is_leaderless = self.join.leaderless >= LEADERLESS;
+        if is_leaderless && self.is_among_strangers(raft) {
+            return self.stop_among_strangers();
+        }
+        if standing == Standing::Outside && !self.join.is_joining {
+            if self.join.leaderless >= SELDOM {
+                let words = format!(
+                    "node {id} has no vote, and finds no leader to let it in: start the other members, or bootstrap a new cluster \
+                     with raftmap init; where a majority of the disks is lost for good, see raftmap restore --help"
+                );
+                self.join.log(self.now, Topic::Trouble, words);
+            }
+            return self.ask_leader(None, host);
+        }
+        let is_due = (raft.roster().level == FIRST_LEVEL || standing == Standing::Learner)
+            && self.join.looks.is_multiple_of(SELDOM);
+        // A node in its startup check may yet turn out to be a copy.
+        let has_moved = self.admission.has_moved() && !raft.is_in_roll_call();
+        if standing == Standing::Outside || is_leaderless || has_moved || is_due {
+            self.ask_leader(Some(self.joiner(raft)), host);
+        } else if standing == Standing::Voter && self.join.is_joining {
+            self.ask_leader(None, host);
+        }
+        if let Some((here, of)) = host.snapshot_progress().filter(|_| standing != Standing::Voter) {
+            let words = format!("node {id} is being filled: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
+            self.join.log(self.now, Topic::Snapshot, words);
+        }
+        let wanted = if self.join.seeks == Seeks::Copy { Standing::Learner } else { Standing::Voter };
+        if standing >= wanted
+            && self.cluster_id().is_some()
+            && !std::mem::replace(&mut self.join.has_arrived, true)
+        {
+            self.release_quarantine(host);
+        }
+    }
+
+    fn standing(&self, raft: &Raft) -> Standing {
+        match (raft.roster().has_vote(self.admission.seat()), raft.is_named()) {
+            (true, _) => Standing::Voter,
+            (false, true) => Standing::Learner,
+            (false, false) => Standing::Outside,
+        }
+    }
+
+    fn joiner(&self, raft: &Raft) -> Joiner {
+        Joiner {
+            seat: self.admission.seat(),
+            speaks: u16::try_from(self.admission.own.hello.protocol_max).unwrap_or(u16::MAX),
+            address: self.admission.own.process.address.clone(),
+            seeks: self.join.seeks,
+            origin: raft.has_begun().then(|| raft.roster().origin),
+        }
+    }
+
+    fn ask_leader(&self, joiner: Option<Joiner>, host: &mut impl Host) {
+        let connected = self.admission.peers.connected().map(|contact| contact.socket);
+        let is_outside = !self.admission.log.newest.names(self.admission.seat());
+        host.ask_leader(Question { joiner, connected: connected.filter(|_| is_outside).collect() });
+    }
+
+    /// The leader has answered a [`Question`].
+    pub fn answered(&mut self, answer: LeaderAnswer, raft: &Raft, host: &mut impl Host) {
+        match answer {
+            LeaderAnswer::Members(members) => self.heard_members(&members, raft, host),
+            LeaderAnswer::NotGranted(error) => self.not_granted(&error, raft),
+        }
+    }
+
+    fn heard_members(&mut self, members: &Members, raft: &Raft, host: &mut impl Host) {
+        let (id, standing, join) = (self.admission.seat().id.0, self.standing(raft), &mut self.join);
+        if standing == Standing::Outside && !join.is_joining {
+            join.is_joining = true;
+            // This id has had its vote, so that replacement is over: whoever has the other id now came later.
+            if has_vote(members, id) && join.seeks != Seeks::Copy {
+                join.seeks = Seeks::Vote { instead_of: None };
+            }
+            join.log(self.now, Topic::Begins, format!("node {id} {}", whose_place(members, id)));
+            self.ask_leader(Some(self.joiner(raft)), host);
+        } else if standing == Standing::Voter && std::mem::take(&mut join.is_joining) {
+            let tolerates =
+                members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
+            join.log(self.now, Topic::Ends, format!("node {id} votes{}", tolerates.unwrap_or_default()));
+            if let Seeks::Vote { instead_of: Some(NodeId(other)) } = join.asked
+                && other != id
+                && has_vote(members, other)
+            {
+                tracing::info!(
+                    "node {other} stays: --instead-of counts only where a node comes in as one more"
+                );
+            }
+        }
+    }
+
+    fn not_granted(&mut self, error: &WishError, raft: &Raft) {
+        let (id, dir, now) = (self.admission.seat().id, &self.dir, self.now);
+        let over = match error {
+            WishError::NotLeader { .. } => return,
+            WishError::Older { ids } if ids.is_empty() => return,
+            WishError::UnderWay { waits_for } => {
+                let words = format!("node {id} is not let in yet: waiting for {waits_for}");
+                return self.join.log(now, Topic::Waits, words);
+            }
+            // Such a log does not say whose it is.
+            WishError::Retired { .. } if raft.roster().level == FIRST_LEVEL => format!(
+                "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
+                 in place of {dir}"
+            ),
+            WishError::Retired { disk } => format!(
+                "disk {} of node {id} was replaced, and what is on it counts no more; to use this machine again, start it with {dir} \
+                 empty, and with --join",
+                DiskMark::of(*disk)
+            ),
+            WishError::Closed { .. } => format!(
+                "node {id} was removed by hand; if it shall come back: raftmap member allow {id}, then start it with {dir} empty, and with --join"
+            ),
+            // A leader that tells its cluster id shows in the table of peers.
+            WishError::Foreign
+                if self
+                    .admission
+                    .peers
+                    .iter()
+                    .all(|(_, peer)| peer.contact.is_none() && peer.refused.is_none()) =>
+            {
+                return self.stop_among_strangers();
+            }
+            // A member that runs is heard several times a second.
+            WishError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
+                let words = format!(
+                    "node {id} is let in once its old disk has been silent for 20 of the longest election timeouts: 10 s by default"
+                );
+                return self.join.log(now, Topic::Waits, words);
+            }
+            WishError::Foreign
+            | WishError::NoMajority { .. }
+            | WishError::LastVoter
+            | WishError::Older { .. }
+            | WishError::Taken { .. }
+            | WishError::Refused(_) => {
+                return self.join.log(now, Topic::Trouble, format!("node {id} is not let in yet: {error}"));
+            }
+        };
+        self.fault = Some(Fault::Log(over));
+    }
+
+    /// Whether members of another cluster answer in place of so many voters that the rest are no quorum.
+    fn is_among_strangers(&self, raft: &Raft) -> bool {
+        let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.refused) {
+            Some((Cause::OtherCluster, at)) => self.now < at + REFUSED_LATELY,
+            Some(_) | None => false,
+        };
+        raft.has_begun() && !raft.roster().agrees(|voter| !is_stranger(voter.id))
+    }
+
+    fn stop_among_strangers(&mut self) {
+        self.fault = Some(Fault::Log(format!(
+            "{} belongs to another cluster than the nodes at the addresses that this one was given, and nothing was touched: keep \
+             the directory until you know which of the two is the right one",
+            self.dir
+        )));
+    }
+
+    /// Deletes the files that a repair has quarantined, if this node has the same cluster's log again.
+    fn release_quarantine(&self, host: &mut impl Host) {
+        match self.quarantine {
+            Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
+            Some(_) => {
+                tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")
+            }
+            None => {}
+        }
+    }
+}
+
+/// The side that leads.
+impl Membership {
+    /// Takes the next step towards what a node or an operator asks about the members.
+    ///
+    /// # Errors
+    /// See [`Raft::wish`].
+    pub fn wish(&self, wish: &Wish, raft: &mut Raft) -> Result<(), WishError> {
+        if raft.soft_state().role != RoleKind::Leader {
+            return raft.wish(wish);
+        }
+        if self.awaits_initial_members(raft) {
+            return Err(WishError::UnderWay { waits_for: "the initial members to catch up".into() });
+        }
+        if let Wish::Join(joiner) = wish {
+            let advertised =
+                self.admission.advertised(joiner.seat).filter(|_| raft.roster().names(joiner.seat));
+            let own = (joiner.seat == self.admission.seat()).then_some(&self.admission.own.process.address);
+            if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
+                return Err(WishError::UnderWay {
+                    waits_for: format!("its other process, at {first}, to stop"),
+                });
+            }
+            self.record_own_address(raft)?;
+        }
+        raft.wish(wish)
+    }
+
+    /// Writes this leader's address into the configuration, before it adds anybody: the members of a copy that has grown would
+    /// otherwise call its original, and fence it.
+    pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), WishError> {
+        let own = raft.roster().members.get(&self.admission.seat().id);
+        let is_recorded = !self.admission.has_moved() || own.is_none_or(|own| own.role != Role::Voter);
+        if is_recorded { Ok(()) } else { raft.wish(&Wish::Join(self.joiner(raft))) }
+    }
+}
+
+fn has_vote(members: &Members, id: u64) -> bool {
+    members.get(id).is_some_and(|member| member.role == MemberRole::Voter)
+}
+
+/// What a node with a new data directory finds in a cluster that exists.
+fn whose_place(members: &Members, id: u64) -> String {
+    let before = members.get(id).and_then(|member| Some((member.disk?, member.heard_ms)));
+    match before.filter(|(disk, _)| *disk != GONE) {
+        Some((disk, heard_ms)) => {
+            let silent = heard_ms.map_or_else(String::new, |ms| format!(", silent for {} s", ms / 1_000));
+            format!(
+                "has an empty directory and its cluster has a log: it takes the place of disk {}{silent}",
+                DiskMark::of(disk)
+            )
+        }
+        None => "joins a cluster that exists".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::DiskId;
+
+    use super::*;
+    use crate::wire::members::MemberStatus;
+
+    #[test]
+    fn a_new_disk_is_told_whose_place_it_takes() {
+        let check = |disk, heard_ms, words: &str| {
+            let member = MemberStatus { id: 3, disk, heard_ms, ..MemberStatus::default() };
+            let members = Members { members: vec![member], ..Members::default() };
+            let said = whose_place(&members, 3);
+            assert!(said.ends_with(words), "{said}");
+        };
+        let disk = Some(DiskId([0xd3; 16]));
+        check(disk, Some(41_234), "it takes the place of disk d3d3d3d3, silent for 41 s");
+        check(disk, None, "it takes the place of disk d3d3d3d3");
+        check(Some(GONE), None, "joins a cluster that exists");
+        check(None, None, "joins a cluster that exists");
+        assert_eq!(whose_place(&Members::default(), 3), "joins a cluster that exists");
+    }
+
+    #[test]
+    fn what_goes_on_is_logged_now_and_then() {
+        let mut join = Join::new(Seeks::Copy, false);
+        let mut log = |now, topic, words: &str| {
+            join.log(now, topic, words.into());
+            join.logged.as_ref().map(|(_, words, _)| words.clone()).unwrap()
+        };
+        log(0, Topic::Snapshot, "1 MiB");
+        assert_eq!(log(100, Topic::Snapshot, "2 MiB"), "1 MiB");
+        assert_eq!(log(LOG_AGAIN, Topic::Snapshot, "3 MiB"), "3 MiB");
+        assert_eq!(log(LOG_AGAIN, Topic::Trouble, "no majority"), "no majority");
+    }
+}

@@ -1,0 +1,127 @@
+//! The one table of peers: who is connected, what each said last, and which data directory it ran from before.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use raftmap_storage::types::NodeId;
+
+use super::admission::Cause;
+use super::files::{Incarnation, Incarnations};
+use crate::raft::Seat;
+use crate::raft::roster::{Roster, SEATS_MAX};
+use crate::wire::cluster::CommitMark;
+use crate::wire::handshake::{Extension, Handshake};
+use crate::wire::hello::Hello;
+
+/// Peers in the table. At the limit those go that are neither members nor connected.
+const PEERS_MAX: usize = 4 * SEATS_MAX;
+
+/// One handshake of a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contact {
+    /// The peer's node id, by its certificate.
+    pub id: NodeId,
+    /// The socket address at the other end of the connection.
+    pub socket: SocketAddr,
+    /// This node dialled the peer.
+    pub dialled: bool,
+    /// What the peer said.
+    pub handshake: Arc<Handshake>,
+}
+
+impl Contact {
+    /// The part of the handshake that every version sends.
+    pub fn hello(&self) -> &Hello {
+        &self.handshake.hello
+    }
+
+    /// The part that members of version 0.3.0 add.
+    pub fn extension(&self) -> Option<&Extension> {
+        self.handshake.extension.as_ref()
+    }
+
+    /// The peer on its data directory.
+    pub fn seat(&self) -> Seat {
+        Seat { id: self.id, disk: self.hello().disk }
+    }
+}
+
+/// What this node knows of one other node id.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Peer {
+    /// Its latest incarnation that had a log. `PEERS` keeps this across restarts.
+    pub(super) incarnation: Option<Incarnation>,
+    /// That incarnation was met before both sides had a cluster id, and may yet turn out to be of another cluster.
+    pub(super) is_unconfirmed: bool,
+    /// The latest handshake that was admitted in this run.
+    pub(super) contact: Option<Contact>,
+    pub(super) connection: Connection,
+    /// Why its latest handshake was refused, and at which tick. A connection ends that.
+    pub(super) refused: Option<(Cause, u64)>,
+    /// The latest error that was logged about it, and at which tick.
+    pub(super) logged: Option<(String, u64)>,
+    /// Its log has this node's commit mark, as it said on this connection.
+    pub(super) has_commit_mark: bool,
+    /// The entry that it asked about, while that is read from the disk.
+    pub(super) asks_about: Option<CommitMark>,
+}
+
+/// The state of the connection to a peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Connection {
+    #[default]
+    Down,
+    Up,
+    /// This node has closed it: messages that are still queued from it are dropped.
+    Expelled,
+}
+
+impl Peer {
+    /// Its handshake, while it is connected.
+    pub(super) fn connected(&self) -> Option<&Contact> {
+        self.contact.as_ref().filter(|_| self.connection == Connection::Up)
+    }
+
+    pub(super) fn is_refused_for(&self, cause: Cause) -> bool {
+        self.refused.is_some_and(|(found, _)| found == cause)
+    }
+}
+
+/// See the module's description.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Peers(BTreeMap<NodeId, Peer>);
+
+impl Peers {
+    pub(super) fn new(incarnations: Incarnations) -> Self {
+        let peer = |(id, incarnation)| (id, Peer { incarnation: Some(incarnation), ..Peer::default() });
+        Self(incarnations.into_iter().map(peer).collect())
+    }
+
+    pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {
+        self.0.get(&id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+        self.0.iter().map(|(id, peer)| (*id, peer))
+    }
+
+    /// The handshakes of all peers that are connected.
+    pub(super) fn connected(&self) -> impl Iterator<Item = &Contact> {
+        self.0.values().filter_map(Peer::connected)
+    }
+
+    /// The row of a peer, which is added if there is none. The transport bounds how many are connected.
+    pub(super) fn row(&mut self, id: NodeId, roster: &Roster) -> &mut Peer {
+        if self.0.len() >= PEERS_MAX && !self.0.contains_key(&id) {
+            self.0.retain(|id, peer| roster.member(*id).is_some() || peer.connected().is_some());
+        }
+        self.0.entry(id).or_default()
+    }
+
+    /// The content of `PEERS`: the incarnations of the members, or of anybody while the log is empty.
+    pub(super) fn incarnations(&self, roster: &Roster) -> Incarnations {
+        let members = self.iter().filter(|(id, _)| roster.members.is_empty() || roster.member(*id).is_some());
+        members.filter_map(|(id, peer)| Some((id, peer.incarnation?))).take(SEATS_MAX).collect()
+    }
+}

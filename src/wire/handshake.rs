@@ -1,0 +1,127 @@
+//! The handshake between members: the [`Hello`] that every version reads, and an extension for members that announce
+//! `raftmap-peer/2` in their TLS handshake. Such members also send each other [`Note`]s.
+
+use bytes::Bytes;
+use raftmap_storage::types::{DiskId, Position, Term};
+use serde::{Deserialize, Serialize};
+
+use super::WireError;
+use super::cluster::{ClusterUuid, CommitMark};
+use super::hello::{HELLO_MAX, Hello};
+use crate::codec;
+use crate::raft::roster::Address;
+
+/// What a member says first on a connection.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handshake {
+    /// What every version reads.
+    pub hello: Hello,
+    /// `None` from a member of version 0.2.0 or earlier, or of protocol 1.
+    pub extension: Option<Extension>,
+}
+
+/// What members of version 0.3.0 add to their hello.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extension {
+    /// The sender's process.
+    pub process: Process,
+    /// The cluster id, once the sender knows that it is committed.
+    pub cluster_id: Option<(ClusterUuid, IdSource)>,
+    /// The id of the cluster from which the sender's was restored.
+    pub parent_id: Option<ClusterUuid>,
+    /// The sender's log holds a client's command.
+    pub has_writes: bool,
+    /// The sender's log is empty, and the sender has heard of a cluster.
+    pub awaits_leader: bool,
+    /// Where the sender's newest committed configuration stands in its log, if that has more than one voter.
+    pub configuration_of_several: Option<Position>,
+    /// What the sender knows of the receiver.
+    pub receiver: Receiver,
+}
+
+/// One run of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Process {
+    /// Drawn at random at each start: a copy of a data directory has the same id and boot counter as its original.
+    pub id: u64,
+    /// The address that it advertises.
+    pub address: Address,
+}
+
+/// Where in a log the cluster id stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IdSource {
+    /// In an entry, at level 1.
+    Entry,
+    /// In the configuration.
+    Configuration,
+    /// In a configuration whose leader drew a new one, unaware of an id of level 1.
+    Replacement,
+}
+
+/// What the sender of a handshake knows of its receiver's node id.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receiver {
+    /// The sender's command line lists it among the peers.
+    pub is_in_command_line: bool,
+    /// Its data directory by the sender's newest configuration, if that names the node.
+    pub disk: Option<DiskId>,
+    /// Its address by that configuration.
+    pub address: Option<Address>,
+    /// The process that is connected to the sender under this node id, and its data directory.
+    pub connected: Option<(Process, DiskId)>,
+}
+
+/// What members tell each other outside of Raft, once they are connected.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Note {
+    /// The sender's handshake as it is now: its cluster id may have changed.
+    Handshake(Box<Handshake>),
+    /// Does the receiver's log have this entry, which the sender knows to be committed?
+    Compare(CommitMark),
+    /// The answer to [`Note::Compare`].
+    Compared {
+        /// The entry.
+        mark: CommitMark,
+        /// The sender's log lacks it. False also where a snapshot has replaced it.
+        is_absent: bool,
+        /// The term in which the sender leads, if it does.
+        leads: Option<Term>,
+    },
+}
+
+impl Handshake {
+    /// Its bytes: those of the hello, and behind them those of the extension.
+    pub fn encode(&self) -> Result<Bytes, WireError> {
+        match &self.extension {
+            Some(extension) => super::encode("handshake", &(&self.hello, extension), HELLO_MAX),
+            None => self.hello.encode(),
+        }
+    }
+
+    /// Reads one back.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        match codec::decode(bytes, HELLO_MAX) {
+            Ok((hello, extension)) => Ok(Self { hello, extension: Some(extension) }),
+            Err(_) => Hello::decode(bytes).map(|hello| Self { hello, extension: None }),
+        }
+    }
+
+    /// The sender's cluster id, if it has one and tells it.
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.extension.as_ref()?.cluster_id.map(|(id, _)| id)
+    }
+}
+
+impl Note {
+    /// Its bytes.
+    pub fn encode(&self) -> Result<Bytes, WireError> {
+        super::encode("note", self, HELLO_MAX)
+    }
+
+    /// Reads one back.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        codec::decode(bytes, HELLO_MAX)
+            .map_err(|_| WireError::Malformed { what: "note", length: bytes.len() })
+    }
+}
