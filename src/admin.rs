@@ -1,4 +1,9 @@
-//! Looking at one server, leader or not: its status, its counters, and the digest of its map.
+//! Looking at one server, leader or not: its status, its counters, and the digest of its map. And [`init`], which bootstraps a
+//! cluster.
+
+mod init;
+#[doc(hidden)]
+pub mod init_plan;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,6 +11,7 @@ use std::time::Duration;
 use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
+pub use self::init::{InitError, Initialized, init};
 use crate::clerk::ConnectOptions;
 use crate::clerk::link::{Connector, Handed, Link, Listener};
 use crate::clerk::servers::Cause;

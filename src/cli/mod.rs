@@ -6,6 +6,7 @@
 //! | file                                                              | its job                                         |
 //! |-------------------------------------------------------------------|-------------------------------------------------|
 //! | `serve`                                                           | a node                                          |
+//! | `init`                                                            | a cluster bootstrapped, once                    |
 //! | `calls`, `status`, `log`, `cert`, `check`, `bench`, `completions` | one command each, or a few                      |
 //! | `transact`                                                        | several keys at once                            |
 //! | `lock`                                                            | a command that runs while a lock is held        |
@@ -37,6 +38,7 @@ mod exit;
 mod export;
 mod files;
 mod import;
+mod init;
 mod lock;
 mod log;
 mod mapreduce;
@@ -112,6 +114,8 @@ struct Cli {
 enum Command {
     /// Run a node
     Serve(serve::Args),
+    /// Bootstrap a cluster on nodes that were started with --join
+    Init(init::Args),
     /// Store a value under a key
     Put(calls::Put),
     /// Append a value to what a key holds, creating it
@@ -215,6 +219,7 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
     signals::fail_large_writes().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
     let ended = match command {
         Command::Serve(args) => serve::run(args).await,
+        Command::Init(args) => init::run(args, style).await,
         Command::Put(args) => args.run(style).await,
         Command::Append(args) => args.run(style).await,
         Command::Add(args) => args.run(style).await,

@@ -34,8 +34,9 @@ It stops as well when its terminal closes, unless it was started with nohup. Wit
 SIGHUP does nothing, as SIGUSR1 and SIGUSR2 never do. Nobody has to read its log: lines that are not
 taken in time are dropped and counted.
 
-A further member joins by --join, and a machine with an empty directory by the line of the one that it
-replaces: it is filled by the others, and votes when it has everything.
+On several machines start each member with --join and the addresses of all, then run `raftmap init`
+once. A further member joins by the same flag, and a machine with an empty directory by the command
+line of the one that it replaces: it catches up from the others, and then votes.
 
 Without --id and --peers it runs alone. Its data lies in
 raftmap/data of the user's state directory (XDG_STATE_HOME, otherwise ~/.local/state), unless --dir
@@ -48,8 +49,7 @@ user's state directory (~/.local/state), and only commands that find the same on
 Examples:
   raftmap serve
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\
-      --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
-  raftmap serve --id 4 --dir data/4 --listen 127.0.0.1:7004 --join 127.0.0.1:7001,127.0.0.1:7002";
+      --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 /// Run a node.
 #[derive(Debug, clap::Args)]
@@ -64,11 +64,11 @@ pub(crate) struct Args {
     /// Where it listens (UDP), for members and clients
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
-    /// All members, this one included; leave it out for a single node, and where --join says enough
+    /// All members, this one included: without --join, a majority with empty directories bootstraps a cluster by itself
     #[arg(long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', value_parser = members::parse)]
     #[arg(requires_all = ["id", "dir", "listen"])]
     peers: Vec<(u64, Address)>,
-    /// Some members of a cluster that exists: this node becomes one more of them, and never begins a cluster
+    /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_server)]
     #[arg(requires_all = ["id", "dir", "listen"])]
     join: Vec<Address>,

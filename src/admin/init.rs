@@ -1,0 +1,195 @@
+//! `init`: bootstraps a cluster on nodes that were started with `--join`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::init_plan::{self, Inspected, Step};
+use crate::clerk::{Clerk, ConnectError, ConnectOptions};
+use crate::error::{Error, chain};
+use crate::wire::client::{Answer, Ask};
+use crate::wire::cluster::{ClusterUuid, Init};
+use crate::wire::members::{Address, SEATS_MAX};
+
+/// How long one node may take to answer one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Between two looks at the nodes.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A cluster that serves, as [`init`] has left it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Initialized {
+    /// The cluster id.
+    pub cluster_id: ClusterUuid,
+    /// A node has confirmed that this call bootstrapped the cluster. False where the cluster existed.
+    pub created: bool,
+}
+
+/// Why [`init`] has not left a cluster that serves.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InitError {
+    /// The list of members is wrong in itself. Nothing was sent.
+    #[error("{0}")]
+    Members(String),
+    /// There is no identity, or it cannot be used. Nothing was sent.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// The nodes can never become one cluster as they are: mend what the message says.
+    #[error("init is refused: {0}")]
+    Refused(String),
+    /// Not every node was ready in time, and this call has changed nothing. Call again.
+    #[error("no cluster was bootstrapped: {0}")]
+    NotReady(String),
+    /// A cluster has begun, or may have, and did not serve in time. It goes on by itself; call again to see the end.
+    #[error("the cluster does not serve yet: waiting for {waits_for}; run init again to see the end")]
+    Unfinished {
+        /// What has to happen first, in words.
+        waits_for: String,
+    },
+}
+
+/// Bootstraps a cluster of these members, and returns once it serves. Each of them runs with
+/// [`NodeOptions::join`](crate::NodeOptions::join), and so never bootstraps by itself. The identity must be a member's or an
+/// operator's.
+///
+/// A cluster begins only if every listed node answers under its id, is empty, and has heard of no cluster. Where one exists,
+/// nothing is changed. So the call may be repeated, made twice at once, or cancelled.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+/// use raftmap::{Address, ConnectOptions, Node, NodeConfig, NodeOptions, admin};
+///
+/// let addresses = raftmap::free_addresses(3)?;
+/// let members: Vec<(u64, Address)> = addresses.iter().map(|(id, address)| (*id, (*address).into())).collect();
+/// let mut nodes = Vec::new();
+/// for (id, address) in addresses {
+///     let config = NodeConfig::new(id, dir.path().join(id.to_string()), address);
+///     let all = members.iter().map(|(_, address)| address.clone());
+///     nodes.push(Node::start(NodeOptions::of(config).join(all)).await?);
+/// }
+/// let timeout = std::time::Duration::from_secs(60);
+/// let cluster = admin::init(&members, &ConnectOptions::default(), timeout).await?;
+/// let again = admin::init(&members, &ConnectOptions::default(), timeout).await?;
+/// assert_eq!((again.cluster_id, again.created), (cluster.cluster_id, false));
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+/// See [`InitError`].
+pub async fn init(
+    members: &[(u64, Address)],
+    options: &ConnectOptions,
+    timeout: Duration,
+) -> Result<Initialized, InitError> {
+    check(members)?;
+    let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
+    options.endpoint(&addresses)?;
+    let mut run = Run { options, created: false, has_begun: false, waits_for: "the nodes to answer".into() };
+    let end = Instant::now().checked_add(timeout);
+    let steps = async {
+        loop {
+            if let Some(cluster_id) = run.step(members).await? {
+                return Ok(cluster_id);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    let ended = match end {
+        Some(end) => tokio::time::timeout_at(end, steps).await.ok(),
+        None => Some(steps.await),
+    };
+    match ended {
+        Some(cluster_id) => cluster_id.map(|cluster_id| Initialized { cluster_id, created: run.created }),
+        None if run.has_begun => Err(InitError::Unfinished { waits_for: run.waits_for }),
+        None => Err(InitError::NotReady(run.waits_for)),
+    }
+}
+
+fn check(members: &[(u64, Address)]) -> Result<(), InitError> {
+    let refuse = |why: String| Err(InitError::Members(why));
+    if !(1..=SEATS_MAX).contains(&members.len()) {
+        return refuse(format!("{} members are listed: a cluster has 1 to {SEATS_MAX}", members.len()));
+    }
+    for (at, (id, address)) in members.iter().enumerate() {
+        match members.iter().take(at).find(|(other, there)| other == id || there == address) {
+            _ if *id == 0 => return refuse("node 0 is listed: node ids begin at 1".into()),
+            Some((other, _)) if other == id => return refuse(format!("node {id} is listed twice")),
+            Some((other, _)) => {
+                return refuse(format!("nodes {other} and {id} have the same address {address}"));
+            }
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// One call of [`init`].
+struct Run<'a> {
+    options: &'a ConnectOptions,
+    created: bool,
+    /// A cluster was seen, or a request to bootstrap one was sent.
+    has_begun: bool,
+    waits_for: String,
+}
+
+impl Run<'_> {
+    /// Looks at all nodes and does what follows. Returns the id of a cluster that serves.
+    async fn step(&mut self, members: &[(u64, Address)]) -> Result<Option<ClusterUuid>, InitError> {
+        match init_plan::next(&inspect_all(members, self.options).await?)? {
+            Step::Bootstrap(init) => self.bootstrap(init).await?,
+            Step::AwaitRead(cluster_id, addresses) => {
+                (self.has_begun, self.waits_for) = (true, format!("cluster {cluster_id} to have a quorum"));
+                let clerk = Clerk::connect_by_name(&addresses, self.options)?.with_deadline(REQUEST_TIMEOUT);
+                return Ok(clerk.read_index().await.ok().map(|_| cluster_id));
+            }
+            Step::AwaitCluster(what) => (self.has_begun, self.waits_for) = (true, what),
+            Step::AwaitNodes(why) => self.waits_for = why,
+        }
+        Ok(None)
+    }
+
+    async fn bootstrap(&mut self, init: Init) -> Result<(), InitError> {
+        let Some(first) = init.members.first().cloned() else { return Ok(()) };
+        (self.has_begun, self.waits_for) = (true, format!("node {} to bootstrap", first.seat.id));
+        match ask(&first.address, self.options, Ask::Init(init)).await {
+            Some(Ok(_granted)) => self.created = true,
+            Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
+            // Another call may have been first: the next look shows it.
+            Some(Err(error)) => self.waits_for = format!("{} ({})", self.waits_for, chain(&error)),
+            None => {}
+        }
+        Ok(())
+    }
+}
+
+/// Asks all nodes at once which cluster they belong to.
+async fn inspect_all(
+    members: &[(u64, Address)],
+    options: &ConnectOptions,
+) -> Result<BTreeMap<u64, Inspected>, InitError> {
+    let mut asking = tokio::task::JoinSet::new();
+    for (id, address) in members.iter().cloned() {
+        let options = options.clone();
+        asking.spawn(async move { (id, ask(&address, &options, Ask::ClusterInfo).await, address) });
+    }
+    let inspected = |(id, answer, address)| match answer {
+        Some(Ok(Answer::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
+        Some(Ok(_) | Err(Error::Unsupported(_))) => Err(InitError::Refused(format!(
+            "node {id} at {address} is of a version before 0.3.0: upgrade it"
+        ))),
+        Some(Err(error)) => Ok((id, (address, Err(chain(&error))))),
+        None => Ok((id, (address, Err("the name is not resolved".into())))),
+    };
+    asking.join_all().await.into_iter().map(inspected).collect()
+}
+
+/// Asks the node at an address. `None`: its name is not resolved, which may change while `init` runs.
+async fn ask(address: &Address, options: &ConnectOptions, body: Ask) -> Option<Result<Answer, Error>> {
+    // Few nodes listen on the IPv6 address of `localhost`, which comes first.
+    let server = tokio::net::lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
+    Some(super::ask(server, options, REQUEST_TIMEOUT, body).await)
+}

@@ -1,0 +1,127 @@
+//! What `init` does next, by what the listed nodes say of themselves. No I/O: the simulator runs this too.
+
+use std::collections::BTreeMap;
+
+use raftmap_storage::types::NodeId;
+
+use super::InitError;
+use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid, Init, InitialMember};
+use crate::wire::members::{Address, Seat};
+
+/// One listed node's address, and its answer or why there is none.
+pub type Inspected = (Address, Result<ClusterInfo, String>);
+
+/// The next step of `init`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Send this request to its first member, then look again.
+    Bootstrap(Init),
+    /// A cluster exists on the nodes at these addresses: `init` is done once that answers a read.
+    AwaitRead(ClusterUuid, Vec<Address>),
+    /// A cluster is on its way, and this is missing. Look again.
+    AwaitCluster(String),
+    /// Nothing may be bootstrapped, for this reason. Look again.
+    AwaitNodes(String),
+}
+
+/// The next step, where every listed node was just asked.
+///
+/// # Errors
+/// The nodes can never become one cluster as they are.
+pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
+    let answered =
+        || nodes.iter().filter_map(|(id, (address, info))| Some((*id, address, info.as_ref().ok()?)));
+    if let Some((id, address, info)) = answered().find(|(id, _, info)| info.node != *id) {
+        return Err(InitError::Refused(format!(
+            "node {} answers at {address}, which is listed for node {id}",
+            info.node
+        )));
+    }
+    let with_id = || answered().filter_map(|(id, address, info)| Some((id, address, info.cluster_id?)));
+    let first = with_id().next();
+    if let Some(((one, _, ours), (other, _, theirs))) =
+        first.zip(with_id().find(|(.., id)| first.is_some_and(|(.., first)| first != *id)))
+    {
+        return Err(InitError::Refused(format!(
+            "node {one} is of cluster {ours}, and node {other} of cluster {theirs}: one of the two has the wrong data directory, or \
+             init was run with two different lists"
+        )));
+    }
+    let in_state = |state| answered().find(move |(.., info)| info.state == state).map(|(id, ..)| id);
+    if let Some(id) = in_state(BootstrapState::Initializing) {
+        return Ok(Step::AwaitCluster(format!(
+            "all nodes that were listed when node {id} began the cluster to join it, with the data directories that they had then"
+        )));
+    }
+    if let Some((.., id)) = first {
+        return Ok(Step::AwaitRead(id, with_id().map(|(_, address, _)| address.clone()).collect()));
+    }
+    if let Some(id) = in_state(BootstrapState::HasLog) {
+        return Ok(Step::AwaitCluster(format!(
+            "the cluster of node {id} to elect a leader and commit its id"
+        )));
+    }
+    if let Some(id) = in_state(BootstrapState::AwaitsPeers) {
+        return Err(InitError::Refused(format!(
+            "node {id} bootstraps by its command line: start it with --join"
+        )));
+    }
+    if let Some(id) = in_state(BootstrapState::AwaitsLeader) {
+        return Ok(Step::AwaitNodes(format!(
+            "node {id} is empty, and has heard of a cluster: start that cluster's members; to begin a new one instead, stop all \
+             nodes and give each a new data directory"
+        )));
+    }
+    // Every one of them: the node that is silent may hold the only log that is left.
+    let member = |(id, (address, info)): (&u64, &Inspected)| match info {
+        Ok(info) => {
+            Ok(InitialMember { seat: Seat { id: NodeId(*id), disk: info.disk }, address: address.clone() })
+        }
+        Err(why) => Err(format!("node {id} does not answer at {address}: {why}")),
+    };
+    let members = nodes.iter().map(member).collect::<Result<_, _>>();
+    Ok(members.map_or_else(Step::AwaitNodes, |members| Step::Bootstrap(Init { members })))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::DiskId;
+
+    use super::*;
+    use crate::wire::cluster::BootstrapState::{AwaitsInit, AwaitsLeader, AwaitsPeers, HasLog, Initializing};
+
+    /// Nodes 1, 2, … in these states and with cluster ids of these bytes; `None` does not answer.
+    fn plan(nodes: &[Option<(BootstrapState, Option<u8>)>]) -> String {
+        let inspected = |(node, said): (u64, &Option<(BootstrapState, Option<u8>)>)| {
+            let info = said.map(|(state, id)| {
+                let cluster_id = id.map(|byte| ClusterUuid::from_bytes([byte; 16]));
+                ClusterInfo { node, disk: DiskId([node as u8; 16]), cluster_id, state, advises_join: false }
+            });
+            (node, (format!("n{node}:1").parse().unwrap(), info.ok_or_else(|| "silence".into())))
+        };
+        format!("{:?}", next(&(1..).zip(nodes).map(inspected).collect()))
+    }
+
+    #[track_caller]
+    fn check(nodes: &[Option<(BootstrapState, Option<u8>)>], words: &str) {
+        assert!(plan(nodes).contains(words), "{}", plan(nodes));
+    }
+
+    #[test]
+    fn only_nodes_that_all_answer_and_know_of_no_cluster_are_bootstrapped() {
+        let empty = Some((AwaitsInit, None));
+        check(&[empty, empty, empty], "Bootstrap(");
+        check(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
+        check(&[empty, Some((AwaitsLeader, None))], "AwaitNodes(\"node 2 is empty, and has heard");
+        check(&[empty, Some((AwaitsPeers, None))], "start it with --join");
+        check(&[empty, Some((HasLog, None))], "AwaitCluster(");
+    }
+
+    #[test]
+    fn a_cluster_that_exists_is_only_waited_for() {
+        let member = Some((HasLog, Some(7)));
+        check(&[Some((AwaitsInit, None)), member, None], "AwaitRead(0707");
+        check(&[Some((Initializing, Some(7))), member], "AwaitCluster(");
+        check(&[Some((Initializing, Some(8))), member], "two different lists");
+    }
+}
