@@ -227,6 +227,10 @@ impl World {
     pub fn restart_client(&mut self) {
         let at = self.nemesis.place(self.clients.len());
         self.trace.sometimes("a client began anew");
+        self.restart_client_at(at);
+    }
+
+    pub fn restart_client_at(&mut self, at: usize) {
         let client = &mut self.clients[at];
         let calls: Vec<CallId> = client.calls.keys().copied().collect();
         client.lives += 1;
@@ -290,6 +294,7 @@ impl World {
             self.last_write = self.last_write.max(done.invoked);
         }
         done.end = end;
+        self.note_ending(number);
         if let Some(tap) = &mut self.tap {
             tap.ended.push((at, number));
         }

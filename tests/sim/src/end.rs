@@ -78,6 +78,9 @@ impl World {
         self.trace.note(self.now, 0, "calm", 0, 0);
         self.calm = Some(self.now);
         self.links.calm();
+        if self.has_operator() {
+            return self.operator_goes_home();
+        }
         if self.rests_before_total_damage() || self.ends_in_total_damage() {
             return;
         }

@@ -34,6 +34,7 @@ enum Kind {
     ClientCrash,
     Leave,
     Members,
+    Slip,
 }
 
 /// Those that the seed allows.
@@ -55,6 +56,10 @@ fn kinds(faults: &Faults, nodes: usize) -> Vec<Kind> {
         (Kind::ClientCrash, faults.clients),
         (Kind::Leave, faults.leave),
         (Kind::Members, faults.members),
+        // Three cards in the deck.
+        (Kind::Slip, faults.slips),
+        (Kind::Slip, faults.slips),
+        (Kind::Slip, faults.slips),
     ];
     kinds.into_iter().filter(|(_, on)| *on).map(|(kind, _)| kind).collect()
 }
@@ -168,6 +173,10 @@ impl World {
                 Kind::ClientCrash => world.restart_client(),
                 Kind::Leave => world.ask_to_stop(),
                 Kind::Members => world.change_members(),
+                Kind::Slip => world.slip(),
+            }
+            if world.has_operator() {
+                world.keep_snapshots();
             }
         });
     }

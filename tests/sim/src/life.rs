@@ -33,7 +33,12 @@ pub enum Crash {
 impl World {
     pub fn start(&mut self, at: usize) {
         let node = &self.nodes[at];
-        if node.life.is_some() || node.locked_out || node.is_out || self.broken.contains(&at) {
+        if node.life.is_some()
+            || node.locked_out
+            || node.is_out
+            || node.refuses_to_start
+            || self.broken.contains(&at)
+        {
             return;
         }
         if self.awaits_repair(at) {
@@ -55,6 +60,9 @@ impl World {
             return self.crash_in_recovery(at);
         }
         if let Err(error) = self.nodes[at].open(self.now) {
+            if self.has_operator() && self.operator_sees_refusal(at, &error) {
+                return;
+            }
             assert!(self.nodes[at].excuse.is_given(), "node {} does not start: {error}", at + 1);
             return self.start_later(at);
         }
@@ -72,10 +80,12 @@ impl World {
         if self.is_alone(at) {
             self.watch.reborn_alone(recovered.hard_state.term);
         }
-        self.restored(at);
-        self.knows_nobody(at);
-        if self.setup.speaks.may_change() {
-            self.ask_for_a_seat(at);
+        match self.has_operator() {
+            true => self.note_start(at),
+            false => self.restored(at),
+        }
+        if self.setup.speaks.need_to_meet() {
+            self.call_others(at);
         }
         self.relapse(at);
         self.tick(at);
@@ -238,6 +248,15 @@ impl World {
 
     /// The node stops by itself, and is started again.
     pub fn halt(&mut self, at: usize, why: &str) {
+        if self.has_operator() {
+            return self.operator_sees_stop(at, why);
+        }
+        // A founder that its cluster has gone on without may be fenced before a leader tells it that it is out.
+        let (node, is_fenced) = (&self.nodes[at], why.contains("This node is fenced"));
+        let is_out = self.watch.roster().is_some_and(|roster| !roster.names(node.seat()));
+        if node.life.as_ref().is_some_and(|life| life.is_dismissed) || is_fenced && is_out {
+            return self.retire(at);
+        }
         assert!(self.nodes[at].excuse.covers(why), "node {} stops by itself: {why}", at + 1);
         self.trace.sometimes("a node stopped by itself");
         self.die(at);
@@ -250,6 +269,7 @@ impl World {
         for connection in clients {
             self.after(Duration::from_millis(1), Event::Disconnect { connection });
         }
+        self.hang_up_on_all(at);
         self.crash(at, Crash::Kill);
         let time = Duration::from_millis(self.aftermath.between(10, 1_000));
         self.after(time, Event::Start(at));

@@ -1,162 +1,306 @@
-//! Who is connected to whom, where members may change: lives that have said hello to each other. Each node
-//! calls everybody whose address it knows, again and again until they meet, and a call that comes in is as
-//! good. What is said to an id reaches one disk under it: that which the roster names, or else the first.
+//! Connections between members, as the transport makes them. Whom a node dials, what it says and whom it admits is decided by
+//! the product's [`Admission`]; this file has only the pauses, the timeouts and the order of the frames.
 //!
 //! Where all nodes speak the first protocol nobody need meet: members are who they are, each at its place.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::node::replica::{Input, Met};
-use raftmap::raft::roster::{ANY_DISK, FIRST_LEVEL};
+use raftmap::node::membership::{Admission, Contact, PeerEvent};
+use raftmap::node::replica::Input;
 use raftmap::storage::types::NodeId;
-use raftmap::wire::hello::DiskMark;
+use raftmap::wire::handshake::{Handshake, Note};
 
 use crate::net::End;
-use crate::setup::place;
+use crate::setup::{address, place};
 use crate::world::{Event, Inner, World};
 
-/// How often a node calls those whom it has not met.
-const CALL_EVERY: Duration = Duration::from_millis(100);
+/// How often a node looks at its connections.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// A connection on which nothing is heard for so long is dead.
+const IDLE: Duration = Duration::from_millis(1_500);
+/// A dial that nobody answers is given up after this.
+const HANDSHAKE: Duration = Duration::from_millis(500);
+/// The pause before the larger id of two dials again, and between two dials of an address after `--join`.
+const SECOND: Duration = Duration::from_secs(1);
 
-/// Whom each node has met in its present life: by place and id, where and in which life.
+/// The connections of one life of a node.
 #[derive(Debug, Default)]
-pub struct Meetings(BTreeMap<(usize, NodeId), (usize, u64)>);
+pub struct Meetings {
+    links: BTreeMap<NodeId, Link>,
+    /// When each target is dialled next; at once where it is not listed.
+    next_dial: BTreeMap<Target, Duration>,
+}
+
+/// What a node dials.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Target {
+    Member(NodeId),
+    /// An address after `--join`.
+    Place(usize),
+}
+
+/// One end of a connection.
+#[derive(Debug)]
+struct Link {
+    /// The same at both ends.
+    number: u64,
+    other: usize,
+    life: u64,
+    contact: Contact,
+    heard: Duration,
+    /// Notes on their way from the other end, in order.
+    notes: VecDeque<Note>,
+}
+
+/// A dial that is under way.
+#[derive(Clone, Debug)]
+pub struct Dial {
+    target: Target,
+    /// The places that are left to try, the next one first.
+    places: Vec<usize>,
+}
 
 impl World {
-    /// Whom this node reaches under an id; `None`: nobody has said hello.
+    fn link(&self, at: usize, id: NodeId) -> Option<&Link> {
+        self.nodes[at].life.as_ref()?.meetings.links.get(&id)
+    }
+
+    /// Whom this node reaches under an id; `None`: there is no connection.
     pub fn behind(&self, at: usize, id: NodeId) -> Option<usize> {
         if !self.setup.speaks.need_to_meet() {
             return Some(id.0 as usize - 1);
         }
-        self.meetings.0.get(&(at, id)).map(|(place, _)| *place)
+        self.link(at, id).map(|link| link.other)
     }
 
-    /// Whether what comes from there is heard: a connection belongs to two lives.
+    /// Whether what comes from there is heard.
     pub fn has_met(&self, at: usize, other: usize) -> bool {
-        let met = || self.meetings.0.get(&(at, self.nodes[other].id()));
-        !self.setup.speaks.need_to_meet() || met().is_some_and(|(place, _)| *place == other)
+        !self.setup.speaks.need_to_meet() || self.behind(at, self.nodes[other].id()) == Some(other)
     }
 
     /// Whether a later life of the other one has said hello since.
     pub fn has_met_since(&self, at: usize, other: usize, life: u64) -> bool {
-        let met = self.meetings.0.get(&(at, self.nodes[other].id()));
-        met.is_some_and(|(place, latest)| *place == other && *latest > life)
+        self.link(at, self.nodes[other].id()).is_some_and(|link| link.other == other && link.life > life)
     }
 
-    /// A life begins: it has met nobody.
-    pub fn knows_nobody(&mut self, at: usize) {
-        self.meetings.0.retain(|(of, _), _| *of != at);
-        if self.setup.speaks.need_to_meet() {
-            self.call_others(at);
-        }
+    /// The place of the process that is connected to this node under an id, where both ends of the connection stand.
+    pub fn connected_to(&self, at: usize, id: NodeId) -> Option<usize> {
+        let link = self.link(at, id)?;
+        self.link(link.other, self.nodes[at].id())
+            .filter(|back| back.number == link.number)
+            .map(|_| link.other)
     }
 
-    /// Its connections end, and are made anew.
-    pub fn meets_again(&mut self, at: usize) {
-        self.meetings.0.retain(|(of, _), (other, _)| *of != at && *other != at);
+    pub fn admission(&self, at: usize) -> Option<&Arc<Admission>> {
+        self.nodes[at].life.as_ref().map(|life| life.replica.membership().admission())
     }
 
-    /// Calls everybody whom it has not met, and will again.
+    /// Whether the process runs and is not paused.
+    pub fn answers(&self, at: usize) -> bool {
+        self.nodes[at].life.as_ref().is_some_and(|life| life.paused.is_none())
+    }
+
+    fn is_open(&self, one: usize, other: usize) -> bool {
+        !self.links.is_cut(End::Node(one), End::Node(other))
+            && !self.links.is_cut(End::Node(other), End::Node(one))
+    }
+
+    /// Ends connections that have been silent for too long, dials whom that is due for, and will again.
     pub fn call_others(&mut self, at: usize) {
-        let life = self.nodes[at].lives;
-        for other in self.known_to(at) {
-            let met = |at: usize, other: usize| {
-                let now = (other, self.nodes[other].lives);
-                self.meetings.0.get(&(at, self.nodes[other].id())) == Some(&now)
-            };
-            if other == at || met(at, other) && met(other, at) {
-                continue;
-            }
-            let there = self.links.carry(End::Node(at), End::Node(other));
-            let back = self.links.carry(End::Node(other), End::Node(at));
-            if let Some(time) = there.zip(back).map(|(there, back)| there + back) {
-                self.after(time, Event::Hello { from: at, life, to: other });
+        let ids: Vec<NodeId> = self.meetings(at).links.keys().copied().collect();
+        for id in ids {
+            let is_alive =
+                self.connected_to(at, id).is_some_and(|other| self.answers(other) && self.is_open(at, other));
+            let now = self.now;
+            let Some(link) = self.meetings(at).links.get_mut(&id) else { continue };
+            if is_alive {
+                link.heard = now;
+            } else if now >= link.heard + IDLE {
+                self.lose_link(at, id);
             }
         }
-        self.inside(at, CALL_EVERY, Inner::Call);
+        for dial in self.dials_due(at) {
+            self.meetings(at).next_dial.insert(dial.target, Duration::MAX);
+            self.dial(at, dial);
+        }
+        self.inside(at, LOOK_EVERY, Inner::Call);
     }
 
-    /// Places whose addresses this node knows: from its roster, or from what it was started with.
-    fn known_to(&self, at: usize) -> Vec<usize> {
-        let node = &self.nodes[at];
-        let Some(life) = &node.life else { return Vec::new() };
+    fn meetings(&mut self, at: usize) -> &mut Meetings {
+        &mut self.nodes[at].life.as_mut().expect("it runs").meetings
+    }
+
+    fn dials_due(&self, at: usize) -> Vec<Dial> {
+        let (Some(life), own) = (&self.nodes[at].life, self.nodes[at].id()) else { return Vec::new() };
+        let (admission, Meetings { links, next_dial }) =
+            (life.replica.membership().admission(), &life.meetings);
         let roster = life.replica.raft().roster();
-        let named = roster.named().filter_map(|(_, member)| member.address.as_ref()?.socket());
-        let told = node.config.peers.values().copied().chain(node.join.iter().copied());
-        // Whoever is connected to nobody looks everywhere.
-        let is_lost =
-            !self.meetings.0.iter().any(|((of, _), (other, life))| *of == at && self.runs(*other, *life));
-        let told = told.filter(|_| is_lost || roster.level == FIRST_LEVEL);
-        let addresses: Vec<SocketAddr> = named.chain(told).collect();
-        addresses.into_iter().map(place).collect()
-    }
-
-    /// Two lives meet: each tells the other who it is.
-    pub fn meet(&mut self, from: usize, life: u64, to: usize) {
-        let runs = |at: usize| self.nodes[at].life.as_ref().is_some_and(|life| life.paused.is_none());
-        if self.nodes[from].lives != life
-            || !runs(from)
-            || !runs(to)
-            || self.nodes[from].id() == self.nodes[to].id()
+        if !admission.seeks_peers()
+            && roster.named().all(|(id, _)| *id == own || links.contains_key(id))
+            && !links.is_empty()
         {
-            return;
+            return Vec::new();
         }
-        if self.prefers_another(to, from) || self.prefers_another(from, to) {
-            return;
-        }
-        let (one, other) = (self.introduces(from, to), self.introduces(to, from));
-        for (at, of, met) in [(to, from, one), (from, to, other)] {
-            let (id, disk) = (met.seat.id, met.seat.disk);
-            self.meetings.0.insert((at, id), (of, self.nodes[of].lives));
-            // One that is empty may never be filled.
-            if met.begun {
-                self.nodes[at].known.insert(id, disk);
-            }
-            self.push(at, Input::Met(met));
-        }
-        self.trace.note(self.now, from, "meets", to as u64, life);
-    }
-
-    /// Whether this node is connected to another disk under the caller's id, and stays so: only the disk that the
-    /// roster names takes the place of one that it does not name.
-    fn prefers_another(&self, at: usize, caller: usize) -> bool {
-        let standing = self.meetings.0.get(&(at, self.nodes[caller].id()));
-        let Some((standing, _)) =
-            standing.filter(|(other, life)| *other != caller && self.runs(*other, *life))
-        else {
-            return false;
+        let dials = |id: &NodeId| {
+            *id != own && !links.contains_key(id) && (own < *id || admission.members_may_change())
         };
-        let roster = self.nodes[at].life.as_ref().map(|life| life.replica.raft().roster());
-        let names = |other: usize| roster.is_some_and(|roster| roster.names(self.nodes[other].seat()));
-        // Of two processes on one disk the later call wins.
-        self.nodes[caller].seat() != self.nodes[*standing].seat() && (!names(caller) || names(*standing))
+        let members =
+            admission.addresses_to_dial().into_iter().filter(|(id, _)| dials(id)).map(|(id, addresses)| {
+                Dial {
+                    target: Target::Member(id),
+                    places: addresses.iter().filter_map(|address| address.socket()).map(place).collect(),
+                }
+            });
+        let seeks = links.is_empty() || admission.seeks_peers();
+        let joined = admission.join_addresses().iter().filter_map(|address| address.socket()).map(place);
+        let sought = joined.filter(|to| seeks && links.values().all(|link| link.other != *to));
+        let sought = sought.map(|to| Dial { target: Target::Place(to), places: vec![to] });
+        let first =
+            |target| if matches!(target, Target::Place(_)) { life.born + SECOND } else { Duration::ZERO };
+        let is_due =
+            |dial: &Dial| next_dial.get(&dial.target).copied().unwrap_or(first(dial.target)) <= self.now;
+        members.chain(sought).filter(is_due).collect()
     }
 
-    fn runs(&self, at: usize, life: u64) -> bool {
-        self.nodes[at].lives == life && self.nodes[at].life.is_some()
+    /// Tries the next address.
+    fn dial(&mut self, from: usize, dial: Dial) {
+        let Some(to) = dial.places.first().copied() else { return self.dial_later(from, dial.target) };
+        let there = self.links.carry(End::Node(from), End::Node(to));
+        let back = self.links.carry(End::Node(to), End::Node(from));
+        let time = there.zip(back).filter(|_| self.answers(to)).map(|(there, back)| there + back);
+        let life = self.nodes[from].lives;
+        self.after(time.unwrap_or(HANDSHAKE), Event::Hello { from, life, dial, is_answered: time.is_some() });
     }
 
-    /// What a node says of itself to another one.
-    fn introduces(&self, at: usize, to: usize) -> Met {
-        let (node, other) = (&self.nodes[at], &self.nodes[to]);
-        let raft = node.life.as_ref().map(|life| life.replica.raft());
-        let begun = raft.is_some_and(|raft| raft.status().last.index.0 > 0);
-        let settled = raft.and_then(|raft| raft.roster_at(raft.status().committed));
-        let joins = !begun && !node.join.is_empty();
-        let requires = settled.map_or(1, |roster| roster.level).max(1 + u16::from(joins));
-        let named = raft.and_then(|raft| raft.roster().disk_of(other.id())).filter(|disk| *disk != ANY_DISK);
-        let knows = named.or_else(|| node.known.get(&other.id()).copied()).map(DiskMark::of);
-        let address = node.config.listen;
-        Met {
-            seat: node.seat(),
-            speaks: node.speaks as u16,
-            requires,
-            begun,
-            knows,
-            remembers: true,
-            address,
+    fn dial_later(&mut self, at: usize, target: Target) {
+        let longest = match target {
+            Target::Member(id) if self.nodes[at].id() < id => HANDSHAKE,
+            Target::Member(_) | Target::Place(_) => SECOND,
+        };
+        let next = self.now + self.schedule.time(longest / 8, longest);
+        self.meetings(at).next_dial.insert(target, next);
+    }
+
+    /// A dial has come through, or its time is over.
+    pub fn meet(&mut self, from: usize, mut dial: Dial, is_answered: bool) {
+        let to = dial.places.remove(0);
+        let is_needed = match dial.target {
+            Target::Member(id) => self.link(from, id).is_none(),
+            Target::Place(_) => self.link(from, self.nodes[to].id()).is_none(),
+        };
+        let is_through = is_answered && self.answers(to) && self.nodes[from].id() != self.nodes[to].id();
+        if !is_needed || is_through && self.shake_hands(from, to, dial.target) {
+            dial.places.clear();
         }
+        self.dial(from, dial);
+    }
+
+    /// Both sides say who they are, and judge the other. Returns whether they are connected.
+    fn shake_hands(&mut self, from: usize, to: usize, target: Target) -> bool {
+        let (ours, theirs) = (self.nodes[from].id(), self.nodes[to].id());
+        let is_extended = !self.nodes[from].says_short_hello && !self.nodes[to].says_short_hello;
+        let is_wanted = !matches!(target, Target::Member(id) if id != theirs);
+        let is_fixed = self.admission(to).is_some_and(|admission| !admission.members_may_change());
+        if is_fixed && ours > theirs || !is_wanted && !is_extended {
+            return false;
+        }
+        let (at_acceptor, at_dialler) =
+            (self.contact(to, from, false, is_extended), self.contact(from, to, true, is_extended));
+        let accepts = self.admits(to, from, &at_acceptor);
+        // The older protocol refuses without a hello.
+        let takes = (accepts || is_extended) && self.admits(from, to, &at_dialler);
+        if !(accepts && takes && is_wanted) {
+            return false;
+        }
+        self.connections_made += 1;
+        for (at, other, contact) in [(to, from, at_acceptor), (from, to, at_dialler)] {
+            self.before_connection(at, other);
+            self.hang_up_on(at, contact.id);
+            let (number, life, heard) = (self.connections_made, self.nodes[other].lives, self.now);
+            let link = Link { number, other, life, contact: contact.clone(), heard, notes: VecDeque::new() };
+            self.meetings(at).links.insert(contact.id, link);
+            self.push(at, Input::Link(PeerEvent::Connected(Contact { dialled: false, ..contact })));
+        }
+        self.trace.note(self.now, from, "meets", to as u64, self.nodes[from].lives);
+        true
+    }
+
+    /// What the node at `of` says, in bytes, as the node at `at` takes it.
+    fn contact(&mut self, at: usize, of: usize, dialled: bool, is_extended: bool) -> Contact {
+        let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[at].id());
+        let bytes = if is_extended { speaker.handshake(id).encode() } else { speaker.hello(id).encode() };
+        let bytes = bytes.expect("a handshake has bytes");
+        self.trace.bytes(&bytes);
+        let said = Handshake::decode(&bytes).expect("the simulated net harms nothing");
+        self.admission(at).expect("it runs").contact(self.nodes[of].id(), address(of), dialled, said)
+    }
+
+    fn admits(&mut self, at: usize, other: usize, contact: &Contact) -> bool {
+        self.saw_handshake(at, other, contact.dialled);
+        let admission = self.admission(at).expect("it runs");
+        if admission.judge(contact).is_err() {
+            self.trace.note(self.now, at, "refuses", other as u64, 0);
+            self.push(at, Input::Link(PeerEvent::Refused(contact.clone())));
+            return false;
+        }
+        self.link(at, contact.id)
+            .is_none_or(|standing| admission.displaces(&standing.contact, contact).is_ok())
+    }
+
+    /// The node ends a connection, and the other side hears of it if it can.
+    pub fn hang_up_on(&mut self, at: usize, id: NodeId) {
+        if let Some(other) = self.connected_to(at, id).filter(|other| self.is_open(at, *other)) {
+            self.lose_link(other, self.nodes[at].id());
+        }
+        self.lose_link(at, id);
+    }
+
+    /// The node ends all of its connections.
+    pub fn hang_up_on_all(&mut self, at: usize) {
+        let ids: Vec<NodeId> =
+            self.nodes[at].life.iter().flat_map(|life| life.meetings.links.keys().copied()).collect();
+        ids.into_iter().for_each(|id| self.hang_up_on(at, id));
+    }
+
+    fn lose_link(&mut self, at: usize, id: NodeId) {
+        let pause = if self.nodes[at].id() < id { Duration::ZERO } else { SECOND };
+        let Some(Meetings { links, next_dial }) = self.nodes[at].life.as_mut().map(|life| &mut life.meetings)
+        else {
+            return;
+        };
+        if links.remove(&id).is_none() {
+            return;
+        }
+        // A dial that is under way goes on.
+        if let Some(next) = next_dial.get_mut(&Target::Member(id)).filter(|next| **next != Duration::MAX) {
+            *next = self.now + pause;
+        }
+        self.push(at, Input::Link(PeerEvent::Disconnected(id)));
+    }
+
+    /// A note sets out. Notes arrive in order, or their connection ends.
+    pub fn send_note(&mut self, from: usize, id: NodeId, note: &Note) {
+        let (Some(to), own) = (self.connected_to(from, id), self.nodes[from].id()) else { return };
+        let bytes = note.encode().expect("a note has bytes");
+        self.trace.bytes(&bytes);
+        let link = self.meetings(to).links.get_mut(&own).expect("both ends stand");
+        link.notes.push_back(Note::decode(&bytes).expect("the simulated net harms nothing"));
+        let number = link.number;
+        let time = self.links.carry(End::Node(from), End::Node(to)).unwrap_or(LOOK_EVERY);
+        self.after(time, Event::Note { to, from: own, number });
+    }
+
+    pub fn note_arrives(&mut self, to: usize, from: NodeId, number: u64) {
+        let Some(other) = self.link(to, from).filter(|link| link.number == number).map(|link| link.other)
+        else {
+            return;
+        };
+        if self.links.is_cut(End::Node(other), End::Node(to)) {
+            return self.after(LOOK_EVERY, Event::Note { to, from, number });
+        }
+        let note = self.meetings(to).links.get_mut(&from).and_then(|link| link.notes.pop_front());
+        note.into_iter().for_each(|note| self.push(to, Input::Link(PeerEvent::Note(from, note))));
     }
 }

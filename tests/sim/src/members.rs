@@ -6,11 +6,12 @@
 
 use std::time::Duration;
 
+use raftmap::node::membership::Question;
 use raftmap::node::replica::ClientId;
 use raftmap::node::serve::submit;
 use raftmap::raft::Seat;
 use raftmap::raft::roster::{Address, FIRST_LEVEL, Role, Roster};
-use raftmap::raft::wishes::{Joiner, Seeks, Wish, WishError};
+use raftmap::raft::wishes::{Seeks, Wish, WishError};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId};
 use raftmap::wire::client::{Answer, Ask, Refusal, Request, Response};
@@ -20,17 +21,15 @@ use crate::client::OWNER;
 use crate::life::Crash;
 use crate::mishaps::Mishaps;
 use crate::node::Node;
+use crate::operator::Command;
 use crate::seats;
 use crate::setup::{Speaks, address, place};
-use crate::world::{Event, Inner, World};
+use crate::world::{Event, World};
 
 /// Machines that run at once, at most.
 const MACHINES_MAX: usize = 7;
-/// How often a node asks to be let in, and a person for what is not done yet.
-const ASK_EVERY: Duration = Duration::from_millis(1_000);
+/// How often a person asks for what is not done yet.
 const WISH_EVERY: Duration = Duration::from_millis(200);
-/// A node that has heard no leader for this long asks whether it is still a member.
-const UNLED: Duration = Duration::from_secs(5);
 /// Clients from here on are whoever asks about members, and no connections.
 const ASKERS: u64 = 1 << 40;
 /// A wish is about as long as that.
@@ -51,10 +50,12 @@ enum Change {
 }
 
 /// Who asks about members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum By {
-    /// The node in this place, in this life.
-    Node(usize, u64),
+#[derive(Clone, Debug)]
+pub enum By {
+    /// The node in this place, in this life, whose question may follow so many more redirects.
+    Node { at: usize, life: u64, question: Question, hops: u32 },
+    /// A command of the operator.
+    Operator(Command),
     /// A person, whose wish has this number.
     Person(u64),
 }
@@ -237,8 +238,15 @@ impl World {
         }
     }
 
-    /// A machine that knows where the others are; its place.
+    /// Starts a machine that knows where the others are; its place.
     pub fn install(&mut self, id: NodeId, disk: ModelFs, seeks: Seeks) -> usize {
+        let at = self.machine(id, disk, seeks);
+        self.after(Duration::from_millis(10), Event::Start(at));
+        at
+    }
+
+    /// The same, and it is not started.
+    pub fn machine(&mut self, id: NodeId, disk: ModelFs, seeks: Seeks) -> usize {
         let at = self.nodes.len();
         let mut config = self.setup.node(0);
         (config.id, config.listen) = (id.0, address(at));
@@ -248,8 +256,8 @@ impl World {
         (node.inbox, node.seeks, node.speaks) = (self.setup.inbox, seeks, 2);
         node.log_follows_map = self.setup.log_follows_map;
         node.join = self.machines().map(address).collect();
+        node.says_short_hello = self.setup.short_hellos >> (at % 64) & 1 == 1;
         self.nodes.push(node);
-        self.after(Duration::from_millis(10), Event::Start(at));
         at
     }
 
@@ -268,7 +276,6 @@ impl World {
         let shadow = std::mem::take(&mut node.shadow);
         self.watch.lost.push((node.seat(), shadow.durable));
         (node.disk, node.disk_id, node.roster, node.harm) = (ModelFs::new(seed), None, None, Harm::None);
-        node.known.clear();
         (node.losses, node.short_of) = (Vec::new(), None);
         node.mishaps = Mishaps::default();
         // As the manual says: the line of a node that began alone names another one, once there are others.
@@ -287,11 +294,10 @@ impl World {
         let node = &mut self.nodes[at];
         node.is_out = true;
         let shadow = std::mem::take(&mut node.shadow);
-        let (disk_id, roster, known) =
-            (node.disk_id.take(), node.roster.take(), std::mem::take(&mut node.known));
+        let (disk_id, roster) = (node.disk_id.take(), node.roster.take());
         let (losses, was_full) = (std::mem::take(&mut node.losses), node.was_full);
         let node = &mut self.nodes[to];
-        (node.shadow, node.disk_id, node.roster, node.known) = (shadow, disk_id, roster, known);
+        (node.shadow, node.disk_id, node.roster) = (shadow, disk_id, roster);
         (node.losses, node.was_full) = (losses, was_full);
         self.nodes[to].mishaps.is_suspect = self.nodes[at].mishaps.is_suspect;
     }
@@ -355,50 +361,15 @@ impl World {
         let (wish, leader) = (wish.clone(), leader.take());
         let machines: Vec<usize> = self.machines().collect();
         let to = leader.unwrap_or_else(|| self.aftermath.pick(&machines));
-        self.ask(By::Person(number), to, wish);
+        self.ask(By::Person(number), to, Ask::Wish(wish));
         self.after(WISH_EVERY, Event::Wish(number));
     }
 
-    /// Once a second: whoever is not named, has moved, or hears no leader, asks for a seat.
-    pub fn ask_for_a_seat(&mut self, at: usize) {
-        let (now, node) = (self.now, &mut self.nodes[at]);
-        let (seat, own, seeks, life) = (node.seat(), address(at), node.seeks, node.lives);
-        let Some(running) = &mut node.life else { return };
-        let raft = running.replica.raft();
-        let roster = raft.roster().clone();
-        if raft.soft_state().leader.is_some() {
-            running.led_until = now;
-        }
-        let is_known_here =
-            roster.members.get(&seat.id).and_then(|member| member.address.as_ref()?.socket()) == Some(own);
-        let is_first = roster.level == FIRST_LEVEL && !roster.members.is_empty();
-        let is_in = (is_first || raft.is_named() && is_known_here) && now < running.led_until + UNLED;
-        // A clone is found out before its first second is over.
-        if !is_in && !node.mishaps.is_clone() {
-            let origin = (!roster.members.is_empty()).then_some(roster.origin);
-            let (speaks, address) = (node.speaks as u16, own.into());
-            let wish = Wish::Join(Joiner { seat, speaks, address, seeks, origin });
-            let machines: Vec<usize> = self.machines().filter(|other| *other != at).collect();
-            let leader = self.nodes[at].leader.take().filter(|leader| machines.contains(leader));
-            if !machines.is_empty() {
-                let to = leader.unwrap_or_else(|| self.aftermath.pick(&machines));
-                let to = if self.leader() == Some(at) { at } else { to };
-                self.ask(By::Node(at, life), to, wish);
-            }
-        }
-        self.inside(at, ASK_EVERY, Inner::Report);
-    }
-
-    fn ask(&mut self, by: By, to: usize, wish: Wish) {
-        if let By::Node(at, _) = by
-            && self.links.is_cut(crate::net::End::Node(at), crate::net::End::Node(to))
-        {
-            return;
-        }
+    pub fn ask(&mut self, by: By, to: usize, body: Ask) {
         let Some(life) = self.nodes[to].life.as_ref().filter(|life| life.paused.is_none()) else { return };
         self.wishes.count += 1;
         let id = self.wishes.count;
-        let request = Request { id, body: Ask::Wish(wish) };
+        let request = Request { id, body };
         if submit(&life.inbox, ClientId(ASKERS + id), OWNER, request, WISH_BYTES).is_ok() {
             self.wishes.asked.insert(id, by);
             self.rouse(to, Duration::from_micros(100));
@@ -412,8 +383,11 @@ impl World {
         self.trace.note(self.now, 0, "members", id, u64::from(response.body.is_ok()));
         match by {
             By::Person(number) => self.tell_person(number, response),
-            By::Node(at, life) if self.nodes[at].lives == life => self.tell_node(at, response),
-            By::Node(..) => {}
+            By::Node { at, life, question, hops } if self.nodes[at].lives == life => {
+                self.tell_node(at, question, hops, response)
+            }
+            By::Node { .. } => {}
+            By::Operator(command) => self.tell_operator(command, response),
         }
         true
     }
@@ -435,31 +409,6 @@ impl World {
             Err(Refusal::Wish(WishError::Refused(_) | WishError::LastVoter)) => {
                 self.wishes.wanted.remove(&number);
                 self.trace.sometimes("a wish about members was refused");
-            }
-            Err(Refusal::Wish(_) | Refusal::Busy) => {}
-            other => panic!("an answer to another question: {other:?}"),
-        }
-    }
-
-    fn tell_node(&mut self, at: usize, response: &Response) {
-        match &response.body {
-            Ok(Answer::Granted) => {}
-            Err(Refusal::NotLeader { leader }) => {
-                self.nodes[at].leader = leader.map(|(_, address)| place(address));
-            }
-            Err(Refusal::Wish(WishError::Retired { .. })) => {
-                let seat = self.nodes[at].seat();
-                let gone = self.watch.roster().is_none_or(|roster| !roster.names(seat));
-                assert!(gone, "{seat:?} is told that it is out, and has a seat");
-                self.trace.sometimes("a member that was replaced or removed was told so");
-                self.retire(at);
-            }
-            Err(Refusal::Wish(WishError::Closed { .. })) => {
-                self.trace.sometimes("a member that was removed by hand was not let in again");
-                self.retire(at);
-            }
-            Err(Refusal::Wish(WishError::Taken { .. })) => {
-                self.trace.sometimes("a second machine under an id was told so");
             }
             Err(Refusal::Wish(_) | Refusal::Busy) => {}
             other => panic!("an answer to another question: {other:?}"),

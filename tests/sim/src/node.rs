@@ -10,9 +10,12 @@ use std::time::Duration;
 use raftmap::node::arrivals::Arrivals;
 use raftmap::node::driver::Ticker;
 use raftmap::node::inbox::{Bounds, Inbox};
+use raftmap::node::membership::Question;
+use raftmap::node::membership::files::{NotStored, StateFile};
 use raftmap::node::older::Errand;
 use raftmap::node::open::{self, Opened, Sizes};
 use raftmap::node::replica::{ClientId, Host, Job, Replica};
+use raftmap::node::state_files::StateFiles;
 use raftmap::raft::roster::{ANY_DISK, Roster};
 use raftmap::raft::wishes::Seeks;
 use raftmap::raft::{BatchNumber, Outbound, Seat, SoftState};
@@ -20,6 +23,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, ClusterId, DiskId, Index, NodeId, Term};
 use raftmap::storage::{Identity, Recovered};
 use raftmap::wire::client::Response;
+use raftmap::wire::handshake::Note;
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig, NodeOptions, StartError};
 
 use crate::atlas::Harm;
@@ -27,8 +31,9 @@ use crate::clocks::Leap;
 use crate::dice::Dice;
 use crate::disk_threads::Calls;
 use crate::excuse::Excuse;
+use crate::meetings::Meetings;
 use crate::mishaps::Mishaps;
-
+use crate::operator::{Run, Volume};
 use crate::setup::place;
 use crate::shadow::{Log, Shadow};
 use crate::writer::Writer;
@@ -77,11 +82,19 @@ pub struct Node {
     pub seeks: Seeks,
     /// Where it asks to be let in, if it never founds a cluster.
     pub join: Vec<SocketAddr>,
-    /// By which disk it knows each other node.
-    pub known: BTreeMap<NodeId, DiskId>,
+    /// Members that have confirmed a repair: its next run joins them.
+    pub repaired_by: Vec<SocketAddr>,
+    /// It says the hello of version 0.2.0, without the extension.
+    pub says_short_hello: bool,
+    /// What the operator's world knows of its data directory.
+    pub volume: Volume,
+    /// A copy of that directory from some time ago.
+    pub snapshot: Option<(ModelFs, Volume)>,
+    /// It is fenced or out, or its command line contradicts its log.
+    pub refuses_to_start: bool,
     /// The newest roster that it had.
     pub roster: Option<Arc<Roster>>,
-    /// Where it was told that the leader is, when it asked to be let in.
+    /// Whom it asked last to be let in.
     pub leader: Option<usize>,
     /// Its machine is gone for good, or it was told that it is no member any more.
     pub is_out: bool,
@@ -140,8 +153,15 @@ pub struct Life {
     /// Regressions named so far, and of each member in each term.
     pub named: u64,
     pub named_of: BTreeMap<(Term, NodeId), u64>,
-    /// When it last knew a leader.
-    pub led_until: Duration,
+    pub meetings: Meetings,
+    /// The small files beside its log.
+    pub files: Arc<StateFiles<ModelFs>>,
+    /// Its `--peers` and its `--join`.
+    pub line: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
+    /// A leader has told it that it is out.
+    pub is_dismissed: bool,
+    /// What the operator's world knows of it.
+    pub run: Run,
     /// Checked up to here.
     pub committed: Index,
     pub applied: Index,
@@ -170,7 +190,11 @@ pub enum Effect {
     Reply(ClientId, Response),
     Start(Job),
     Changed(SoftState),
-    Founded,
+    Note(NodeId, Note),
+    Disconnect(NodeId),
+    Reconnect,
+    AskLeader(Question),
+    DeleteQuarantine,
     Forgot(String),
 }
 
@@ -181,6 +205,8 @@ pub struct Tray {
     pub others: Vec<Effect>,
     /// The latest batch that may be waited for.
     pub at_once: Option<BatchNumber>,
+    /// The files of the node whose turn it is.
+    pub files: Option<Arc<StateFiles<ModelFs>>>,
 }
 
 impl Host for Tray {
@@ -213,8 +239,28 @@ impl Host for Tray {
         self.others.push(Effect::Forgot(why.into()));
     }
 
-    fn founded(&mut self, _roster: &Arc<Roster>) {
-        self.others.push(Effect::Founded);
+    fn note(&mut self, to: NodeId, note: Note) {
+        self.others.push(Effect::Note(to, note));
+    }
+
+    fn disconnect(&mut self, peer: NodeId, _why: &str) {
+        self.others.push(Effect::Disconnect(peer));
+    }
+
+    fn reconnect(&mut self) {
+        self.others.push(Effect::Reconnect);
+    }
+
+    fn ask_leader(&mut self, question: Question) {
+        self.others.push(Effect::AskLeader(question));
+    }
+
+    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+        self.files.as_ref().map_or(Ok(()), |files| files.store(&file))
+    }
+
+    fn delete_quarantine(&mut self) {
+        self.others.push(Effect::DeleteQuarantine);
     }
 }
 
@@ -244,7 +290,11 @@ impl Node {
             speaks: 1,
             seeks: Seeks::Vote { instead_of: None },
             join: Vec::new(),
-            known: BTreeMap::new(),
+            repaired_by: Vec::new(),
+            says_short_hello: false,
+            volume: Volume::default(),
+            snapshot: None,
+            refuses_to_start: false,
             roster: None,
             leader: None,
             is_out: false,
@@ -320,7 +370,12 @@ impl Node {
     fn options(&self, config: NodeConfig) -> NodeOptions {
         let options = NodeOptions::of(config)
             .speak(self.speaks)
-            .join(self.join.iter().map(|address| (*address).into()));
+            .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
+        let options = match self.seeks {
+            Seeks::Copy => options.without_vote(),
+            Seeks::Vote { instead_of: Some(NodeId(id)) } => options.instead_of(id),
+            Seeks::Vote { instead_of: None } => options,
+        };
         if self.log_follows_map { options.let_log_follow_map() } else { options }
     }
 
@@ -339,6 +394,7 @@ impl Node {
         let opened = open::open_sized(&self.disk, &self.options(config), CLUSTER, &self.sizes);
         let opened = opened.map_err(|error| raftmap_error(&error))?;
         self.lives += 1;
+        self.repaired_by.clear();
         self.disk_id = Some(opened.wal.disk_id());
         self.life = Some(Life {
             born: now,
@@ -362,7 +418,11 @@ impl Node {
             rosters: Vec::new(),
             rounds: BTreeMap::new(),
             led: Term(0),
-            led_until: now,
+            meetings: Meetings::default(),
+            files: Arc::new(opened.files),
+            line: (self.config.peers.clone(), self.join.clone()),
+            is_dismissed: false,
+            run: Run::default(),
             named: 0,
             named_of: BTreeMap::new(),
         });

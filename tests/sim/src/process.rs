@@ -7,7 +7,9 @@ use bytes::Bytes;
 use raftmap::node::inbox::Lane;
 use raftmap::node::replica::{Advanced, ClientId, Durable, Input};
 use raftmap::node::serve::submit;
+use raftmap::node::state_files::StateFiles;
 use raftmap::raft::{BatchNumber, Body, Message, Outbound, Regression, RoleKind, Seat, SoftState};
+use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};
 use raftmap::wire::client::{Answer, Ask, Response, encode_response};
 use raftmap::wire::peer;
@@ -43,7 +45,6 @@ impl World {
             Inner::Job => self.job(at),
             Inner::Errand => self.errand(at),
             Inner::Call => self.call_others(at),
-            Inner::Report => self.ask_for_a_seat(at),
         }
     }
 
@@ -102,6 +103,7 @@ impl World {
             return;
         }
         let mut tray = std::mem::take(&mut self.tray);
+        tray.files = Some(life.files.clone());
         let ticks =
             life.ticker.step(clock, life.inbox.drain().unwrap_or_default(), &mut life.replica, &mut tray);
         let advanced = life.replica.advance(clock, &mut tray);
@@ -112,6 +114,7 @@ impl World {
             life.waits_for_disk = true;
             self.trace.sometimes("a follower synced a batch on the spot");
         }
+        tray.files = None;
         let number = self.nodes[at].lives;
         self.effects(at, &mut tray);
         self.tray = tray;
@@ -132,7 +135,17 @@ impl World {
         }
     }
 
+    /// The replica takes one last input, and nothing that it says is heard.
+    pub fn step_now(&mut self, at: usize, input: Input) {
+        let clock = self.nodes[at].clock(self.now);
+        let Some(life) = &mut self.nodes[at].life else { return };
+        life.replica.step(clock, input, &mut Tray { files: Some(life.files.clone()), ..Tray::default() });
+    }
+
     fn moved(&mut self, at: usize) {
+        if self.has_operator() {
+            return self.note_turn(at);
+        }
         if !self.setup.watched {
             return;
         }
@@ -206,13 +219,30 @@ impl World {
                 Effect::Reply(client, response) => self.reply(at, client, response),
                 Effect::Start(job) => self.start_job(at, job),
                 Effect::Changed(state) => self.changed(at, state),
+                Effect::Forgot(why) if self.has_operator() => {
+                    self.files(at, |files| files.note_rollback(&why))
+                }
                 Effect::Forgot(why) => self.was_found_out(at, &why),
-                Effect::Founded => self.meets_again(at),
+                Effect::Note(to, note) => self.send_note(at, to, &note),
+                Effect::Disconnect(peer) => self.hang_up_on(at, peer),
+                Effect::Reconnect => self.hang_up_on_all(at),
+                Effect::AskLeader(question) => self.ask_leader(at, question),
+                Effect::DeleteQuarantine => {
+                    self.note_deleted_quarantine(at);
+                    self.files(at, StateFiles::delete_quarantine);
+                }
             }
         }
     }
 
+    fn files(&self, at: usize, act: impl FnOnce(&StateFiles<ModelFs>)) {
+        self.nodes[at].life.as_ref().map(|life| &*life.files).map(act);
+    }
+
     fn submit(&mut self, at: usize, number: BatchNumber, batch: Batch) {
+        if self.has_operator() {
+            self.note_write(at, number.0, &batch);
+        }
         self.note_batch(at, &batch);
         if let Some(tap) = &mut self.tap {
             tap.submitted(&batch);
@@ -281,6 +311,9 @@ impl World {
         self.trace.bytes(&bytes);
         self.note_round(at, &outbound.message);
         let Some(to) = to else { return };
+        if self.has_operator() {
+            self.note_message(at, to, outbound);
+        }
         let disk = self.nodes[at].seat().disk;
         let late = self.tap.as_mut().map_or(Duration::ZERO, |tap| tap.sent(&outbound.message, bytes.len()));
         for time in self.links.travel(self.now, End::Node(at), End::Node(to)).into_iter().flatten() {
@@ -372,6 +405,9 @@ impl World {
         if self.setup.watched {
             let checked = self.answered(at, client, &response);
             self.must(checked);
+        }
+        if self.has_operator() {
+            self.note_response(at, client.0, &response);
         }
         if let Some(tap) = self.tap.as_mut().filter(|_| client == SCRIPT) {
             return tap.answered(response);

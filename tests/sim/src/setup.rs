@@ -14,6 +14,7 @@ use raftmap::{Limits, NodeConfig, Timing};
 use crate::dice::Dice;
 use crate::faults::names;
 use crate::less::Less;
+use crate::operator::Operator;
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -37,6 +38,10 @@ pub struct Setup {
     pub recipes: bool,
     /// Whether all machines are lost at the end, and the cluster is restored from what is left.
     pub restores: bool,
+    /// The operator who makes mistakes, if there is one.
+    pub operator: Option<Operator>,
+    /// Bits of the places whose nodes say the hello of version 0.2.0, without its extension.
+    pub short_hellos: u64,
     pub limits: Limits,
     pub sizes: Sizes,
     /// What may wait for a replica.
@@ -176,6 +181,8 @@ pub struct Faults {
     pub members: bool,
     /// Some that come are learners, and some were removed before and are allowed back.
     pub guests: bool,
+    /// The operator makes mistakes.
+    pub slips: bool,
 }
 
 /// How links are when nothing is cut.
@@ -218,13 +225,18 @@ impl Sabotage {
 }
 
 impl Setup {
-    /// Everything by the seed.
+    /// Everything by the seed. One seed of four has an operator.
     pub fn draw(seed: u64) -> Self {
+        if seed.is_multiple_of(4) {
+            return Self::with_operator(seed);
+        }
         let mut setup = Self::fixed(seed);
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);
         let mut dice = Dice::new(seed, "manners");
         (setup.log_follows_map, setup.dozes) = (dice.below(3) == 0, dice.below(4) > 0);
         setup.load.keeps_up = true;
+        let mut hellos = Dice::new(seed, "hellos");
+        setup.short_hellos = if hellos.below(4) == 0 { hellos.number() } else { 0 };
         if setup.speaks.need_to_meet() {
             // At the end all are upgraded, which needs everybody.
             (setup.faults.crippled, setup.faults.total) = (false, false);
@@ -320,6 +332,8 @@ impl Setup {
             dozes: false,
             recipes: false,
             restores: false,
+            operator: None,
+            short_hellos: 0,
             timing,
             max_raft_state,
             rebound: Dice::new(seed, "bounds").below(6) == 0,
@@ -467,6 +481,7 @@ impl Faults {
             leave: false,
             members: false,
             guests: false,
+            slips: false,
         }
     }
 
@@ -494,6 +509,7 @@ impl Faults {
             leave: false,
             members: false,
             guests: false,
+            slips: false,
         }
     }
 }

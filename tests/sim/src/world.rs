@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftmap::clerk::machine::ServerId;
 use raftmap::storage::marks::take as take_marks;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
-use raftmap::storage::types::DiskId;
+use raftmap::storage::types::{DiskId, NodeId};
 use raftmap::wire::client::Response;
 
 use crate::client::Client;
@@ -20,12 +20,13 @@ use crate::end::Gained;
 use crate::end::PATIENCE;
 use crate::faults;
 use crate::history::Call;
-use crate::meetings::Meetings;
+use crate::meetings::Dial;
 use crate::members::Wishes;
 use crate::model::Model;
 use crate::nemesis::{Schedule, Struck};
 use crate::net::{End, Links};
 use crate::node::{Connections, Node, Tray};
+use crate::operator::{Ledger, Step};
 use crate::promises::Promises;
 use crate::queue::Queue;
 use crate::recipes::Recipe;
@@ -54,12 +55,20 @@ pub enum Event {
         to: usize,
         bytes: Bytes,
     },
-    /// A call has come through: the two say hello.
+    /// A dial has come through, or its time is over.
     Hello {
         from: usize,
         life: u64,
-        to: usize,
+        dial: Dial,
+        is_answered: bool,
     },
+    /// A note arrives on the connection with this number.
+    Note {
+        to: usize,
+        from: NodeId,
+        number: u64,
+    },
+    Operator(Step),
     /// A person asks for what is wanted of the members.
     Wish(u64),
     Request {
@@ -114,7 +123,9 @@ impl Event {
         match self {
             Self::Node(at, life, inner) => [inner.number(), *at as u64, *life],
             Self::Peer { from, to, .. } => pair(20, *from, *to),
-            Self::Hello { from, to, life } => [43, (*from as u64) << 32 | *to as u64, *life],
+            Self::Hello { from, life, .. } => [43, *from as u64, *life],
+            Self::Note { to, number, .. } => [46, *to as u64, *number],
+            Self::Operator(_) => [47, 0, 0],
             Self::Wish(number) => [44, *number, 0],
             Self::Request { connection, .. } => [21, *connection, 0],
             Self::Response { connection, response } => [22, *connection, response.id],
@@ -153,7 +164,6 @@ impl Inner {
             Self::Job => 6,
             Self::Errand => 7,
             Self::Call => 8,
-            Self::Report => 9,
         }
     }
 }
@@ -170,8 +180,6 @@ pub enum Inner {
     Errand,
     /// Calls other members.
     Call,
-    /// Looks whether it is one.
-    Report,
 }
 
 /// See the module's description.
@@ -187,7 +195,9 @@ pub struct World {
     pub clients: Vec<Client>,
     pub connections: Connections,
     pub promises: Promises,
-    pub meetings: Meetings,
+    /// Connections between members so far.
+    pub connections_made: u64,
+    pub ledger: Ledger,
     pub wishes: Wishes,
     pub links: Links,
     pub transfers: BTreeMap<u64, Transfer>,
@@ -310,6 +320,7 @@ impl World {
             match self.setup.watched {
                 true if self.halted => self.judge_history(),
                 true => self.judge(),
+                false if self.has_operator() => self.judge_clusters(),
                 false => {}
             }
         }));
@@ -404,6 +415,7 @@ impl World {
             node.inbox = setup.inbox;
             node.log_follows_map = setup.log_follows_map;
             node.speaks = setup.speaks.of(at);
+            node.says_short_hello = setup.short_hellos >> at & 1 == 1;
             node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));
             node.ahead = setup.offsets.get(at).copied().unwrap_or_default();
             if setup.sabotage == Some(Sabotage::LyingDisks) {
@@ -419,7 +431,8 @@ impl World {
             clients: (0..setup.load.clients).map(client).collect(),
             connections: Connections::default(),
             promises: Promises::default(),
-            meetings: Meetings::default(),
+            connections_made: 0,
+            ledger: Ledger::default(),
             wishes: Wishes::default(),
             links: Links::new(setup.net.clone(), Dice::new(seed, "net"), Dice::new(seed, "each link")),
             transfers: BTreeMap::new(),
@@ -459,7 +472,10 @@ impl World {
     }
 
     fn begin(&mut self) {
-        (0..self.nodes.len()).for_each(|at| self.at(Duration::ZERO, Event::Start(at)));
+        match self.has_operator() {
+            true => self.deploy(),
+            false => (0..self.nodes.len()).for_each(|at| self.at(Duration::ZERO, Event::Start(at))),
+        }
         for client in 0..self.clients.len() {
             (0..self.setup.load.pipeline).for_each(|_| self.at(Duration::ZERO, Event::Issue(client)));
             self.begin_recipes(client);
@@ -497,7 +513,17 @@ impl World {
                 let event = Event::Peer { from, life, disk, to, bytes: bytes.clone() };
                 self.in_node(to, event, |world| world.heard(from, life, disk, to, &bytes));
             }
-            Event::Hello { from, life, to } => self.meet(from, life, to),
+            Event::Hello { from, life, .. } if self.nodes[from].lives != life => {}
+            Event::Hello { from, life, dial, is_answered } => {
+                let event = Event::Hello { from, life, dial: dial.clone(), is_answered };
+                self.in_node(from, event, |world| world.meet(from, dial, is_answered));
+            }
+            Event::Note { to, from, number } => {
+                self.in_node(to, Event::Note { to, from, number }, |world| {
+                    world.note_arrives(to, from, number)
+                });
+            }
+            Event::Operator(step) => self.operator_step(step),
             Event::Wish(number) => self.wish(number),
             Event::Request { connection, bytes } => {
                 let Some(found) = self.connections.open.get(&connection).copied() else { return };
@@ -506,7 +532,10 @@ impl World {
                     self.in_node(found.node, event, |world| world.asked(connection, found.node, &bytes));
                 }
             }
-            Event::Response { connection, response } => self.responded(connection, *response),
+            Event::Response { connection, response } => {
+                self.note_reading(connection, &response);
+                self.responded(connection, *response);
+            }
             Event::Connected { client, life, server, node, ok } => {
                 self.connected(client, life, server, node, ok);
             }
@@ -541,7 +570,7 @@ impl World {
             |(kind, count): (&String, &u64)| *count == 0 && !faults::AT_THE_END.contains(&kind.as_str());
         less.until.is_none()
             && self.now < *safety * 3
-            && (self.done < DONE_LEAST || self.faults_by_kind().iter().any(waits))
+            && (self.done < DONE_LEAST && !self.has_operator() || self.faults_by_kind().iter().any(waits))
     }
 
     /// Lets it happen, now or when the process runs again.
@@ -578,6 +607,15 @@ impl World {
             let status = life.map(|life| (life.replica.raft().status(), life.replica.status()));
             let roster = life.map(|life| life.replica.raft().roster());
             story.push_str(&format!("{:?}, {roster:?}\n{status:#?}\n", node.seat()));
+            if self.has_operator() {
+                story.push_str(&format!(
+                    "machine {}: {:?} {:?} {:?}\n",
+                    node.place(),
+                    node.config.peers,
+                    node.join,
+                    node.volume
+                ));
+            }
         }
         let Self { setup, now, .. } = self;
         story += &format!("members: {}\n", self.wishes.story.join(", "));

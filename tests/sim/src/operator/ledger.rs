@@ -1,0 +1,430 @@
+//! Safety where several clusters may exist.
+//!
+//! - Each cluster id has one history: equal entries and maps on all its nodes, and linearizable calls.
+//! - No node cuts an acknowledged write, follows another cluster's leader, or deletes another cluster's quarantined files.
+//! - No node bootstraps that has heard of a log, and `init` begins no cluster beside one that is left.
+//!
+//! One schedule excuses a cluster from the first two, and the world records it itself: a data directory that lacks what its disk
+//! id has promised takes part, and the others have not all answered its startup check. That covers a directory that was rolled
+//! back, a copy while each side has a quorum, and an emptied initial member at level 1 that meets nobody who knew it. Even then
+//! a node must not follow a leader that lacks its commit mark.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raftmap::ClusterUuid;
+use raftmap::node::membership::files::decode_commit;
+use raftmap::raft::roster::{FIRST_LEVEL, Roster};
+use raftmap::raft::{AppendOutcome, Body, Outbound};
+use raftmap::storage::model::ModelFs;
+use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
+use raftmap::wire::client::{Answer, Response};
+
+use super::commands::Init;
+use super::ending::Ending;
+use crate::history::{self, Call, End};
+use crate::shadow::Mark;
+use crate::world::World;
+
+/// What the world knows of one data directory. It travels with the directory, and a copy has a copy of it.
+#[derive(Clone, Debug, Default)]
+pub struct Volume {
+    /// The first cluster id that its node has had.
+    pub cluster: Option<ClusterUuid>,
+    pub disk: Option<DiskId>,
+    /// Its log is empty, and its node was connected to a member whose configuration names directories, or was repaired.
+    pub has_heard: bool,
+    /// The cluster of the files that a repair has quarantined.
+    pub quarantined: Option<ClusterUuid>,
+    /// The cluster from which `restore` has made it.
+    pub parent: Option<ClusterUuid>,
+    /// The `init` that its node has accepted.
+    pub init: Option<Init>,
+    /// How often its disk id had taken part when this directory last did.
+    pub progress: u64,
+    /// It lacks something that its disk id has promised, until it has caught up.
+    pub is_stale: bool,
+    /// Its node has bootstrapped at level 1, and an earlier directory of that node had a log.
+    pub is_second_founder: bool,
+    pub has_begun: bool,
+    /// It was copied from a directory that may have gone on since.
+    pub is_copy: bool,
+    pub is_damaged: bool,
+    pub is_restored: bool,
+    pub mounted: Duration,
+}
+
+/// One cluster.
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    entries: BTreeMap<Index, Mark>,
+    digests: BTreeMap<Index, [u8; 32]>,
+    /// The entries that were acknowledged as writes.
+    pub(super) acknowledged: BTreeSet<Index>,
+    /// The newest configuration that was committed.
+    pub(super) roster: Option<(Index, std::sync::Arc<Roster>)>,
+    pub(super) parent: Option<ClusterUuid>,
+    is_restored: bool,
+    init: Option<Init>,
+    /// The machines that have held its log.
+    places: BTreeSet<usize>,
+    pub(super) is_excused: bool,
+    /// When it last committed something for the ending.
+    pub(super) served: Option<Duration>,
+}
+
+/// See the module's description.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    pub(super) clusters: BTreeMap<ClusterUuid, Cluster>,
+    /// How often each disk id has taken part, from any of its directories.
+    progress: BTreeMap<DiskId, u64>,
+    /// Disk ids of which a copy was made and started.
+    pub(super) forked: BTreeSet<DiskId>,
+    /// The node ids that each disk id was connected to while they had a log.
+    pub(super) has_met: BTreeSet<(DiskId, NodeId)>,
+    /// Node ids that have had a log since all directories were last emptied.
+    pub(super) had_log: BTreeSet<NodeId>,
+    /// Volumes that are not mounted, with the id of their node; `None` once they are again.
+    pub(super) shelf: Vec<Option<(NodeId, ModelFs, Volume)>>,
+    /// Which cluster gave each response that is on its way, by connection and request.
+    responses: BTreeMap<(u64, u64), Option<ClusterUuid>>,
+    /// Which cluster answered each call of the history.
+    answered_by: BTreeMap<usize, ClusterUuid>,
+    /// The cluster of the response that a client is reading.
+    reading: Option<ClusterUuid>,
+    pub(super) ending: Ending,
+}
+
+impl World {
+    pub fn has_operator(&self) -> bool {
+        self.setup.operator.is_some()
+    }
+
+    pub(super) fn cluster(&mut self, id: ClusterUuid) -> &mut Cluster {
+        self.ledger.clusters.entry(id).or_default()
+    }
+
+    pub(super) fn is_excused(&self, id: Option<ClusterUuid>) -> bool {
+        id.and_then(|id| self.ledger.clusters.get(&id)).is_some_and(|cluster| cluster.is_excused)
+    }
+
+    /// The cluster of the node's log, also while the node does not know that its id is committed.
+    pub(super) fn cluster_of(&self, at: usize) -> Option<ClusterUuid> {
+        let node = &self.nodes[at];
+        let logged = || node.life.as_ref()?.replica.raft().roster().cluster_id();
+        node.volume.cluster.or_else(logged)
+    }
+
+    /// A node has started.
+    pub fn note_start(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        node.volume.disk = node.disk_id;
+        let marked = node.disk.peek(&node.dir().join("COMMIT")).and_then(|bytes| decode_commit(&bytes));
+        let marked = marked.filter(|(disk, _)| Some(*disk) == node.disk_id).map(|(_, mark)| mark);
+        let marked = marked.map(|mark| (mark.position.index, (mark.position.term, mark.checksum)));
+        let log = &node.shadow.durable;
+        let marked = marked.filter(|(index, mark)| *index > log.base.index && log.holds(*index, *mark));
+        node.life.iter_mut().for_each(|life| life.run.marked = marked);
+        self.note_turn(at);
+    }
+
+    /// A replica has taken its turn.
+    pub fn note_turn(&mut self, at: usize) {
+        let Some(life) = &self.nodes[at].life else { return };
+        let (raft, id) = (life.replica.raft(), life.replica.membership().cluster_id());
+        let (has_begun, committed, from) = (raft.has_begun(), raft.status().committed, life.committed);
+        let roster = raft.roster_at(committed).cloned();
+        let map = life.replica.map();
+        let digest = (map.applied_index() > life.applied && map.applied_index().0.is_multiple_of(16))
+            .then(|| map.digest());
+        let applied = map.applied_index();
+        if has_begun && !self.nodes[at].volume.has_begun {
+            self.note_beginning(at);
+        }
+        self.note_run(at);
+        let node = &mut self.nodes[at];
+        node.roster = node.life.as_ref().map(|life| life.replica.raft().roster().clone());
+        let Some(id) = id else { return };
+        let first = *node.volume.cluster.get_or_insert(id);
+        assert!(first == id, "node {} was of cluster {first}, and is of cluster {id} now", node.id());
+        let committed = committed.min(node.shadow.log.last());
+        let entries = node.shadow.log.entries.from(from.next()).take_while(|(index, _)| *index <= committed);
+        let (entries, volume, node) = (entries.collect::<Vec<_>>(), node.volume.clone(), node.id());
+        self.nodes[at].life.iter_mut().for_each(|life| (life.committed, life.applied) = (committed, applied));
+        let cluster = self.cluster(id);
+        cluster.places.insert(at);
+        (cluster.parent, cluster.is_restored) =
+            (cluster.parent.or(volume.parent), cluster.is_restored || volume.is_restored);
+        cluster.init = cluster.init.take().or(volume.init);
+        if cluster.roster.as_ref().is_none_or(|(index, _)| *index < committed) {
+            cluster.roster = roster.map(|roster| (committed, roster));
+        }
+        let differs =
+            entries.into_iter().find(|(index, mark)| cluster.entries.entry(*index).or_insert(*mark) != mark);
+        let is_other_map =
+            digest.is_some_and(|digest| *cluster.digests.entry(applied).or_insert(digest) != digest);
+        if !cluster.is_excused {
+            assert!(
+                differs.is_none(),
+                "cluster {id} has two histories: node {node} has committed {differs:?}"
+            );
+            assert!(
+                !is_other_map,
+                "cluster {id} has two histories: node {node} has another map at {applied}"
+            );
+        }
+    }
+
+    /// The log of this directory has begun, by a snapshot or by its own first entry.
+    fn note_beginning(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        let Some(life) = &mut node.life else { return };
+        let roster = life.replica.raft().roster();
+        let has_bootstrapped = roster.level == FIRST_LEVEL;
+        life.run.has_bootstrapped_alone = has_bootstrapped && roster.members.len() == 1;
+        let had_log = !self.ledger.had_log.insert(NodeId(node.config.id));
+        node.volume.has_begun = true;
+        node.volume.is_second_founder = has_bootstrapped && had_log;
+        if has_bootstrapped {
+            assert!(!node.volume.has_heard, "node {} has heard of a log, and bootstraps", node.id());
+            self.trace.sometimes("a node bootstrapped");
+        }
+    }
+
+    /// A node writes this batch.
+    pub fn note_write(&mut self, at: usize, number: u64, batch: &Batch) {
+        self.takes_part(at);
+        let node = &self.nodes[at];
+        let log = &node.shadow.log;
+        let reset = batch.snapshot.filter(|mark| mark.reset).map(|mark| mark.snapshot.position.index);
+        let kept = batch.truncate.map(|to| to.index).or(reset);
+        if let Some((kept, cluster)) =
+            kept.zip(node.volume.cluster.and_then(|id| self.ledger.clusters.get(&id)))
+        {
+            let is_here = |index: &&Index| log.entries.get(**index) == cluster.entries.get(*index).copied();
+            let cut = cluster.acknowledged.range(kept.next()..).find(is_here);
+            assert!(
+                cut.is_none() || cluster.is_excused,
+                "node {} cuts entry {cut:?}, an acknowledged write",
+                node.id()
+            );
+        }
+        let checked = self.nodes[at].shadow.submit(number, batch);
+        self.must(checked);
+    }
+
+    /// A node says this to the node in place `to`.
+    pub fn note_message(&mut self, at: usize, to: usize, outbound: &Outbound) {
+        let body = &outbound.message.body;
+        let counts = match body {
+            Body::AppendReply(outcome) => matches!(outcome, AppendOutcome::Accepted { .. }),
+            Body::VoteReply { granted } => *granted,
+            Body::HeartbeatReply { .. } | Body::Vote { .. } => true,
+            _ => false,
+        };
+        if !counts || self.connected_to(at, outbound.to) != Some(to) {
+            return;
+        }
+        self.takes_part(at);
+        self.check_second_process(at, body);
+        let (node, other) = (&self.nodes[at], &self.nodes[to]);
+        let (id, ours, theirs) = (node.id(), node.volume.cluster, other.volume.cluster);
+        if let Body::AppendReply(AppendOutcome::Accepted { matched, .. }) = body
+            && self.leads(to)
+            && other.life.as_ref().is_some_and(|life| life.replica.soft_state().term == outbound.message.term)
+        {
+            let marked = node.life.as_ref().and_then(|life| life.run.marked);
+            if let Some((index, mark)) =
+                marked.filter(|(index, mark)| index <= matched && mark.0 <= outbound.message.term)
+            {
+                let has_it = other.shadow.log.holds(index, mark);
+                assert!(
+                    has_it,
+                    "node {id} follows a leader that lacks entry {index}, which it knew to be committed"
+                );
+            }
+            let is_other = ours.zip(theirs).is_some_and(|(ours, theirs)| ours != theirs);
+            let holds_theirs = node
+                .shadow
+                .log
+                .entries
+                .get(*matched)
+                .is_some_and(|mark| other.shadow.log.holds(*matched, mark));
+            let is_established = |id: Option<ClusterUuid>| {
+                id.is_some_and(|id| !self.ledger.clusters[&id].acknowledged.is_empty())
+            };
+            assert!(
+                !(is_other && holds_theirs && is_established(ours) && is_established(theirs)),
+                "node {id} of cluster {ours:?} follows a leader of cluster {theirs:?}"
+            );
+        }
+        // It votes, or is counted, in place of a directory that may have promised something else.
+        if node.volume.is_second_founder && ours.is_none_or(|ours| theirs == Some(ours)) {
+            let earlier = theirs.filter(|id| self.ledger.clusters[id].places.contains(&at));
+            earlier.into_iter().for_each(|id| self.excuse_cluster(id));
+        }
+    }
+
+    fn excuse_cluster(&mut self, id: ClusterUuid) {
+        if !std::mem::replace(&mut self.cluster(id).is_excused, true) {
+            self.wishes.story.push(format!("{:.2?} cluster {id} is excused", self.now));
+            self.trace.sometimes("a stale directory took part unchecked, which excuses its cluster");
+        }
+    }
+
+    /// Whether another directory of its disk id has taken part since this one did, or this one has not caught up since.
+    pub(super) fn is_stale(&self, at: usize) -> bool {
+        let volume = &self.nodes[at].volume;
+        volume.is_stale
+            || volume
+                .disk
+                .and_then(|disk| self.ledger.progress.get(&disk))
+                .is_some_and(|all| *all > volume.progress)
+    }
+
+    /// The node writes, votes or acknowledges.
+    fn takes_part(&mut self, at: usize) {
+        let (is_stale, Some(disk)) = (self.is_stale(at), self.nodes[at].disk_id) else { return };
+        let progress = self.ledger.progress.entry(disk).or_default();
+        *progress += 1;
+        let volume = &mut self.nodes[at].volume;
+        (volume.progress, volume.is_stale) = (*progress, is_stale);
+        if !is_stale {
+            return;
+        }
+        let twins = self
+            .nodes
+            .iter()
+            .map(|node| &node.volume)
+            .chain(self.ledger.shelf.iter().flatten().map(|(.., volume)| volume));
+        let cluster = self
+            .cluster_of(at)
+            .or_else(|| twins.filter(|twin| twin.disk == Some(disk)).find_map(|twin| twin.cluster));
+        // A copy from before the cluster had an id may be of any.
+        let clusters: Vec<ClusterUuid> = match cluster {
+            Some(id) => vec![id],
+            None => self.ledger.clusters.keys().copied().collect(),
+        };
+        if !self.was_checked_by_all(at) {
+            clusters.iter().for_each(|id| self.excuse_cluster(*id));
+        }
+        if cluster.is_some_and(|id| self.has_caught_up(at, id)) {
+            self.nodes[at].volume.is_stale = false;
+            self.trace.sometimes("a stale directory caught up");
+        }
+    }
+
+    /// Whether all other voters are connected and sound, and the startup check of this run cannot have timed out.
+    fn was_checked_by_all(&self, at: usize) -> bool {
+        let node = &self.nodes[at];
+        let latest = self.cluster_of(at).and_then(|id| self.ledger.clusters.get(&id)?.roster.as_ref());
+        let (Some(life), Some((_, roster))) = (&node.life, latest) else { return false };
+        let others: Vec<_> =
+            roster.voters().chain(roster.outgoing()).filter(|voter| voter.id != node.id()).collect();
+        let is_sound = |other: usize| !self.is_stale(other) && self.nodes[other].volume.has_begun;
+        let is_there = |voter: &raftmap::raft::Seat| {
+            self.connected_to(at, voter.id)
+                .is_some_and(|other| self.nodes[other].has_seat(*voter) && is_sound(other))
+        };
+        let is_early = node.clock(self.now) - node.ahead < self.setup.timing.election_max * 2
+            && life.born > Duration::ZERO;
+        let knew_of_them = life.replica.raft().roster().voters().count() > 1;
+        is_early && knew_of_them && !others.is_empty() && others.iter().all(is_there)
+    }
+
+    fn has_caught_up(&self, at: usize, id: ClusterUuid) -> bool {
+        let node = &self.nodes[at];
+        let Some(status) = node.life.as_ref().map(|life| life.replica.raft().status()) else { return false };
+        let held = status.committed.min(node.shadow.durable.last());
+        let latest = self.ledger.clusters.get(&id).and_then(|cluster| cluster.entries.keys().next_back());
+        let terms = self
+            .nodes
+            .iter()
+            .filter(|other| other.volume.cluster == Some(id))
+            .map(|other| other.shadow.log.hard_state.term);
+        status.leader.is_some()
+            && latest.is_some_and(|latest| held >= *latest)
+            && node.shadow.durable.term_at(held) == Some(status.term)
+            && terms.max() <= Some(status.term)
+    }
+
+    /// A node answers a client.
+    pub fn note_response(&mut self, at: usize, connection: u64, response: &Response) {
+        let (node, id) = (self.nodes[at].id(), self.nodes[at].volume.cluster);
+        self.ledger.responses.insert((connection, response.id), id);
+        if matches!(response.body, Ok(Answer::Got { .. })) {
+            self.takes_part(at);
+        }
+        let Ok(Answer::Written { index, .. }) = &response.body else { return };
+        let Some(id) = id else { panic!("node {node} acknowledges a write before its cluster has an id") };
+        self.check_not_fenced(at);
+        if self.cluster(id).acknowledged.is_empty() {
+            self.check_first_write(id);
+        }
+        self.cluster(id).acknowledged.insert(*index);
+    }
+
+    /// A cluster of `init` acknowledges only once each listed machine has held its log, and never beside an earlier cluster whose
+    /// directory one of them has had all along.
+    fn check_first_write(&mut self, id: ClusterUuid) {
+        if self.ledger.clusters.values().any(|cluster| !cluster.acknowledged.is_empty()) {
+            self.trace.sometimes("a second cluster acknowledged a write");
+        }
+        let cluster = &self.ledger.clusters[&id];
+        let Some(Init { places, begun }) = &cluster.init else { return };
+        for (at, volume) in places.iter().map(|at| (at, &self.nodes[*at].volume)) {
+            let earlier = volume
+                .cluster
+                .filter(|other| *other != id && volume.mounted < *begun && !cluster.places.contains(at));
+            assert!(
+                earlier.is_none(),
+                "init has begun cluster {id}, while machine {at} holds the log of cluster {earlier:?}"
+            );
+            assert!(
+                cluster.places.contains(at),
+                "cluster {id} acknowledges a write before machine {at}, which init lists, has joined"
+            );
+        }
+        self.trace.sometimes("a cluster of init acknowledged a write");
+    }
+
+    /// A node deletes the files that a repair has quarantined.
+    pub fn note_deleted_quarantine(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        let (had, has) = (node.volume.quarantined.take(), node.volume.cluster);
+        assert!(
+            had.is_none() || had == has,
+            "node {} of cluster {has:?} deletes the files of cluster {had:?}",
+            node.id()
+        );
+        self.trace.sometimes("quarantined files were deleted after a refill");
+    }
+
+    /// A client reads this response next.
+    pub fn note_reading(&mut self, connection: u64, response: &Response) {
+        self.ledger.reading = self.ledger.responses.remove(&(connection, response.id)).flatten();
+    }
+
+    /// The call at this place of the history has ended.
+    pub fn note_ending(&mut self, number: usize) {
+        self.ledger.answered_by.extend(self.ledger.reading.map(|id| (number, id)));
+    }
+
+    /// What the clients of each cluster saw can be true. A restored cluster begins with what its parent had, and is left out.
+    pub fn judge_clusters(&mut self) {
+        let judged =
+            self.ledger.clusters.iter().filter(|(_, cluster)| !cluster.is_excused && !cluster.is_restored);
+        for id in judged.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let is_ours = |(number, call): &(usize, &Call)| {
+                matches!(call.end, End::Unknown | End::NotDone)
+                    || self.ledger.answered_by.get(number) == Some(&id)
+            };
+            let calls: Vec<Call> =
+                self.history.iter().enumerate().filter(is_ours).map(|(_, call)| call.clone()).collect();
+            let verdict = history::judge(&calls);
+            assert!(verdict.is_clean(), "the history of a cluster is not linearizable: {id}: {verdict}");
+            *self.checked.entry(history::CALLS).or_default() += verdict.operations;
+        }
+    }
+}
