@@ -18,7 +18,7 @@ use crate::record::{self, Found, Frame, Record, Seed};
 use crate::recover;
 use crate::segment::{self, HEADER_LEN, Header};
 use crate::snapshot;
-use crate::types::{Entry, Index, Position, Term};
+use crate::types::{DiskId, Entry, Index, Position, Term};
 
 /// A log that nobody has open, as far as it can be read. Holds the directory for as long as it lives, and changes nothing
 /// in it.
@@ -26,6 +26,7 @@ pub struct Salvaged<F: Fs> {
     fs: F,
     dir: PathBuf,
     identity: Option<Identity>,
+    disk: Option<DiskId>,
     damage: Option<Damage>,
     term: Term,
     places: BTreeMap<Index, Place>,
@@ -68,14 +69,29 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
         Err(OpenError::Damaged(damage)) => (Lsn(u64::MAX), Some(damage)),
         Err(error) => return Err(error),
     };
-    let identity = node_file::read(&fs, dir).ok().map(|node| node.identity);
+    let node = node_file::read(&fs, dir).ok();
+    let (identity, disk) = node.map(|node| (node.identity, node.disk)).unzip();
     let (dir, places) = (dir.to_owned(), BTreeMap::new());
     let (term, piece, pieces, next, kept, loaded) = (Term(0), Piece(0), 0, Lsn(0), Vec::new(), None);
-    let mut log =
-        Salvaged { fs, dir, identity, damage, term, places, piece, pieces, next, kept, loaded, _lock: lock };
+    let mut log = Salvaged {
+        fs,
+        dir,
+        identity,
+        disk,
+        damage,
+        term,
+        places,
+        piece,
+        pieces,
+        next,
+        kept,
+        loaded,
+        _lock: lock,
+    };
     for id in ids {
-        if let Some((seed, bytes)) = load(&log.fs, &log.dir, id) {
-            log.scan(id, &seed, &bytes, end, keep);
+        if let Some((header, bytes)) = load(&log.fs, &log.dir, id) {
+            log.disk.get_or_insert(header.disk);
+            log.scan(id, &Seed::new(&header), &bytes, end, keep);
         }
     }
     Ok(log)
@@ -85,6 +101,16 @@ impl<F: Fs> Salvaged<F> {
     /// Whose log it is; `None` where that is lost.
     pub fn identity(&self) -> Option<Identity> {
         self.identity
+    }
+
+    /// The id of the data directory: from `NODE`, or else from a segment's header.
+    pub fn disk(&self) -> Option<DiskId> {
+        self.disk
+    }
+
+    /// The index of every entry that the log has, or once had, in order.
+    pub fn indexes(&self) -> Vec<Index> {
+        self.places.keys().copied().collect()
     }
 
     /// Why the log would not open. A damaged snapshot is found out when it is read.
@@ -124,8 +150,8 @@ impl<F: Fs> Salvaged<F> {
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
         let at = self.places.get(&index)?.at?;
         if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
-            let (seed, bytes) = load(&self.fs, &self.dir, at.segment_id())?;
-            self.loaded = Some((at.segment_id(), seed, bytes));
+            let (header, bytes) = load(&self.fs, &self.dir, at.segment_id())?;
+            self.loaded = Some((at.segment_id(), Seed::new(&header), bytes));
         }
         let (_, seed, bytes) = self.loaded.as_ref()?;
         match record::read(seed, bytes, at.offset()) {
@@ -239,7 +265,7 @@ fn entry(frame: &Frame<'_>) -> Entry {
 
 /// A segment with zeros for what the disk does not give back; `None` where its header is lost, and with it the key to its
 /// frames.
-fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Option<(Seed, Vec<u8>)> {
+fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Option<(Header, Vec<u8>)> {
     let file = fs.open(&dir.join(segment::file_name(id)), false).ok()?;
     let mut bytes = vec![0; file.len().ok().filter(|len| *len <= segment::CAPACITY_MAX)? as usize];
     for (part, at) in bytes.chunks_mut(PART).zip((0..).step_by(PART)) {
@@ -254,7 +280,7 @@ fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Option<(Seed, Vec<u8>)> {
     // Behind its fields a header has zeros, and nobody needs them.
     bytes.get_mut(segment::FIELDS_LEN..HEADER_LEN as usize)?.fill(0);
     let header = Header::decode(bytes.get(..HEADER_LEN as usize)?).ok().filter(|header| header.id == id)?;
-    Some((Seed::new(&header), bytes))
+    Some((header, bytes))
 }
 
 const PART: usize = 1 << 20;

@@ -29,7 +29,7 @@ use crate::types::{ClusterId, Index, Membership, Position, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
 pub(crate) use read::verify_recorded;
-pub use read::{Content, Reader, verify, verify_file};
+pub use read::{Content, Reader, read_header, verify, verify_file};
 pub use write::{Receiver, SYNC_STEP, Writer};
 
 /// What a snapshot says of itself, ahead of its content.

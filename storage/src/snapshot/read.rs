@@ -193,6 +193,17 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, Header), S
     Ok((checked.id, checked.header))
 }
 
+/// The header of a snapshot file and the configuration in it, as [`Reader::roster`] gives it. The header has a checksum of
+/// its own, so it identifies a file whose content is corrupt or cut short.
+///
+/// # Errors
+/// As [`verify`], for the header alone.
+pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(Header, Bytes), SnapshotError> {
+    let file = open(fs, path)?;
+    let (header, roster, _) = Check::new(path).header(&file, file_len(&file, path)?)?;
+    Ok((header, roster))
+}
+
 const BAD_CHUNK: &str = "a chunk's checksum does not match";
 
 /// What a check found.
