@@ -4,6 +4,9 @@
 //! The new cluster has one member. The others are started with empty directories and join it. What was acknowledged and is
 //! in no source is lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
 //!
+//! The result is one history. Sources of different clusters are refused, and so are sources whose logs contradict each other.
+//! The new cluster gets a random cluster id, and its configuration records the id of the sources' cluster.
+//!
 //! ```
 //! use raftmap::restore::{self, AcceptLostWrites};
 //! use raftmap::{Node, NodeConfig, NodeOptions};
@@ -30,8 +33,19 @@
 //! # }
 //! ```
 
+// | file            | its job                                                     |
+// |-----------------|-------------------------------------------------------------|
+// | `source`        | one backup or data directory, opened for reading            |
+// | `evidence`      | what one source shows of the cluster that it belongs to     |
+// | `lineage`       | whether the sources hold one history, and which may be used |
+// | `lineage_tests` | sources of several clusters, sound and damaged              |
+// | `left`          | the newest snapshot and the log after it, put together      |
+mod evidence;
 mod left;
+mod lineage;
+mod source;
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -39,12 +53,14 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::os::OsFs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
-use raftmap_storage::{Identity, OpenError, Options, StoreError};
+use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
 use self::left::Left;
+use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
+use crate::node::state_files::StateFiles;
 use crate::node::{NodeOptions, OptionsError, StartError, jobs, open};
 use crate::raft::entry::ROSTER;
-use crate::raft::roster::{Address, FIRST_LEVEL, Member, Role, Roster};
+use crate::raft::roster::{Address, ClusterUuid, FIRST_LEVEL, Member, Role, Roster};
 
 /// Places in the log that the new cluster leaves out. Versions and sessions are named by them, and those that the lost members
 /// may have given after what is left must never come again with another meaning.
@@ -67,6 +83,11 @@ pub struct Source {
     pub term: u64,
     /// What is damaged, in words: other sources stand in for it as far as they can.
     pub damage: Option<String>,
+    /// The cluster id that the source shows. A source may have none: a backup of a cluster at level 1, a log that version
+    /// 0.2.0 or earlier began at that level, or a damaged one.
+    pub cluster_id: Option<ClusterUuid>,
+    /// Nothing is taken from this source, because nothing shows that it belongs to the cluster of the others.
+    pub ignored: bool,
 }
 
 /// What the sources have, put together. The directories among them stay locked for as long as it lives.
@@ -88,6 +109,10 @@ pub struct Restored {
     pub index: u64,
     /// Pairs in its map.
     pub pairs: u64,
+    /// The id of the new cluster.
+    pub cluster_id: ClusterUuid,
+    /// The id of the cluster that the sources belong to, if they show one.
+    pub source_cluster_id: Option<ClusterUuid>,
 }
 
 /// Why nothing was restored.
@@ -110,7 +135,7 @@ pub enum RestoreError {
     Snapshot(SnapshotError),
     /// Two sources have nothing in common.
     #[error(
-        "{} and {} are of different clusters, or of one cluster before and after it was restored: name sources of one",
+        "{} and {} are of different clusters, or of one cluster before and after it was restored: keep both, and name sources of one",
         one.display(), other.display()
     )]
     OtherCluster {
@@ -144,9 +169,38 @@ pub enum RestoreError {
     /// The new directory cannot be made. It may be tried again.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The new directory's disk has failed. Empty the directory before another try.
+    /// The new directory's disk has failed. Name another new directory for the next try.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// Two sources hold different histories: they differ at one index and term, or the newest log lacks an entry that the
+    /// other source knew to be committed.
+    #[error(
+        "{} and {} hold different histories at entry {index}, so they are of different clusters, or of copies that ran apart: \
+         keep both, look at each alone, and name sources of one",
+        one.display(), other.display()
+    )]
+    #[non_exhaustive]
+    Diverged {
+        /// The one.
+        one: PathBuf,
+        /// The other.
+        other: PathBuf,
+        /// An index at which they differ.
+        index: u64,
+    },
+    /// A source without a cluster id would decide the result, and nothing shows that it belongs to the cluster of the others.
+    #[error(
+        "{} shows no cluster id and goes beyond what the other sources restore, and nothing shows that it belongs to the \
+         cluster of {}: keep both, look at each alone, and name sources of one",
+        path.display(), other.display()
+    )]
+    #[non_exhaustive]
+    Unidentified {
+        /// The source without an id.
+        path: PathBuf,
+        /// The newest of the other sources.
+        other: PathBuf,
+    },
 }
 
 /// Reads everything that `sources` have: backups, and the directories of stopped members, damaged ones too. An entry that is
@@ -162,6 +216,18 @@ pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
     Ok(Found(left::gather(&fs, sources)?, fs))
+}
+
+/// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
+/// log there, which may hold writes that no source has.
+pub fn unlisted_damaged(sources: &[PathBuf]) -> Vec<PathBuf> {
+    let has_files = |folder: &PathBuf| OsFs.list(folder).is_ok_and(|names| !names.is_empty());
+    let is_listed = |folder: &PathBuf| sources.iter().any(|source| resolved(source) == resolved(folder));
+    sources.iter().map(|source| source.join(DAMAGED)).filter(|it| has_files(it) && !is_listed(it)).collect()
+}
+
+fn resolved(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.into())
 }
 
 impl<F: Fs> Found<F> {
@@ -185,6 +251,17 @@ impl<F: Fs> Found<F> {
         self.0.missing.map(|index| index.0)
     }
 
+    /// The id of the cluster that the sources belong to, if they show one.
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.0.cluster_id
+    }
+
+    /// The sources whose last entry lies beyond [`index`](Self::index). Their further entries are damaged, or a log of a later
+    /// term has replaced them; they are not restored, and may have been acknowledged.
+    pub fn ends_below(&self) -> Vec<&Source> {
+        self.sources().iter().filter(|source| source.index > self.index()).collect()
+    }
+
     /// Makes the directory of a new cluster whose only member is the node of `options`. Start that node then, and the others with
     /// empty directories. Until this returns, the directory has no log that counts.
     ///
@@ -201,7 +278,6 @@ impl<F: Fs> Found<F> {
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
-        let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
         if left.sources.iter().any(|source| resolved(&source.path) == resolved(dir)) {
             return Err(not_empty());
         }
@@ -218,14 +294,35 @@ impl<F: Fs> Found<F> {
         map.pass_to(Position { index, term });
         let seat = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
         let roster = next_era(&fs, roster, node, seat, dir)?;
+        let (cluster_id, source_cluster_id) = (ClusterUuid::of_origin(&roster.origin), left.cluster_id);
+        let roster = Roster { origin: cluster_id.origin(source_cluster_id), ..roster };
+        record_id(&StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard()), cluster_id, dir)?;
         let written = jobs::write(&fs, dir, identity.cluster, &map.image(), &roster, Some(&wal.guard()));
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
         open::settle(&mut wal)?;
         wal.idle()?;
-        Ok(Restored { era: roster.era, index: index.0, pairs: map.len() as u64 })
+        Ok(Restored {
+            era: roster.era,
+            index: index.0,
+            pairs: map.len() as u64,
+            cluster_id,
+            source_cluster_id,
+        })
     }
+}
+
+/// Writes `CLUSTER` ahead of the log: a data directory with an empty log may already have one that names the old cluster.
+fn record_id<F: Fs>(files: &StateFiles<F>, id: ClusterUuid, dir: &Path) -> Result<(), OpenError> {
+    let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
+    files.store(&StateFile::Cluster(record)).map_err(|error| {
+        let source = match error {
+            NotStored::NoSpace => io::ErrorKind::StorageFull.into(),
+            NotStored::Failed(why) => io::Error::other(why),
+        };
+        OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
+    })
 }
 
 /// Where the others will call the new member.
@@ -239,7 +336,7 @@ fn address(options: &NodeOptions) -> Result<Address, StartError> {
     }
 }
 
-/// What was agreed on stays, but for who is there.
+/// The first configuration of the new cluster: a new cluster id and one member. Closed ids and revoked keys stay.
 fn next_era(
     fs: &impl Fs,
     before: Roster,
@@ -247,13 +344,8 @@ fn next_era(
     seat: Member,
     dir: &Path,
 ) -> Result<Roster, OpenError> {
-    let random = || {
-        let failed = |source| OpenError::Io { op: "draw an origin for", path: dir.to_path_buf(), source };
-        fs.entropy().map_err(failed)
-    };
-    let mut origin = [0; 32];
-    origin[..16].copy_from_slice(&random()?);
-    origin[16..].copy_from_slice(&random()?);
+    let failed = |source| OpenError::Io { op: "draw a cluster id for", path: dir.to_path_buf(), source };
+    let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).origin(None);
     let mut roster = Roster {
         level: before.level.max(FIRST_LEVEL + 1),
         era: before.era.saturating_add(1),
@@ -266,5 +358,7 @@ fn next_era(
     Ok(roster)
 }
 
+#[cfg(test)]
+mod lineage_tests;
 #[cfg(test)]
 mod tests;

@@ -84,7 +84,17 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
         cut.json()["missing"] == place(10) && cut.json()["pairs"] == 10 && cut.json()["era"] == 1,
         "{cut:?}"
     );
+    assert!(cut.stderr.contains(&format!("the result ends at entry {}, below", place(10) - 1)), "{cut:?}");
+    let (old_id, new_id) = (&cut.json()["source_cluster_id"], &cut.json()["cluster_id"]);
+    assert!(old_id.is_string() && new_id.is_string() && old_id != new_id, "{cut:?}");
+    assert_eq!(cut.json()["ends_below"][0], path(1));
+    let mixed = run(&[&args[..3], &[&short], &["--dir", &new_dir], &args[5..]].concat()).code(5);
+    assert!(mixed.stderr.contains("different clusters"), "{mixed:?}");
     let done = restore(&["--accept-lost-writes"]).code(0);
+    assert!(
+        done.text().contains(old_id.as_str().unwrap()) && done.text().contains("new cluster id"),
+        "{done:?}"
+    );
     assert!(done.text().starts_with("node 1 begins era 1 at entry 42949"), "{done:?}");
     assert!(["stop all old members", "--join"].iter().all(|step| done.text().contains(step)), "{done:?}");
     assert_eq!([1, 2].map(|id| files(&cluster.node_dir(id))), before, "the sources are as they were");
@@ -129,6 +139,10 @@ fn what_cannot_be_restored_is_said() {
     fs::create_dir(path("empty")).unwrap();
     let empty = restore(&path("empty")).code(5);
     assert!(empty.stderr.contains("holds no log"), "{empty:?}");
+    fs::create_dir(path("empty/damaged")).unwrap();
+    fs::write(path("empty/damaged/NODE"), "").unwrap();
+    let quarantined = restore(&path("empty")).code(5);
+    assert!(quarantined.stderr.contains("damaged holds a quarantined log"), "{quarantined:?}");
     let missing = restore(&path("missing")).code(5);
     assert!(missing.stderr.contains("missing"), "{missing:?}");
     fs::write(path("file"), "no backup").unwrap();

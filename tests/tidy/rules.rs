@@ -108,6 +108,8 @@ const ARROWS: &[(&str, &[&str])] = &[
             "crate::node",
             "crate::raft",
             "raftmap_storage",
+            // Of its tests.
+            "crate::wire::cluster::CommitMark",
         ],
     ),
     // An application of the map: of ours it knows the public face, and nobody knows it.

@@ -1,0 +1,199 @@
+//! What one source shows of the cluster that it belongs to. Damage may have destroyed any part of it.
+//!
+//! The cluster id is taken from the first of these that the source has:
+//!
+//! | where                                          | the id is known to be committed                           |
+//! |------------------------------------------------|-----------------------------------------------------------|
+//! | a snapshot's header, also of a corrupt file    | always                                                    |
+//! | the newest configuration in the log            | if `CLUSTER` or an earlier configuration has the same id  |
+//! | the file `CLUSTER`                             | always                                                    |
+//! | the id entry, the first command at level 1     | never                                                     |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use raftmap_storage::Salvaged;
+use raftmap_storage::fs::{File, Fs, read_exact_at};
+use raftmap_storage::names::COMMIT;
+use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
+
+use super::RestoreError;
+use super::source::Opened;
+use crate::kv::{Limits, Proposal, Request, StateMachine};
+use crate::node::membership::files::{FILE_BYTES_MAX, decode_commit};
+use crate::node::membership::id_entry;
+use crate::node::state_files::cluster_id_of;
+use crate::raft::entry::{self, Kind};
+use crate::raft::roster::{ANY_DISK, ClusterUuid, GONE, Roster};
+
+/// See the module's description.
+pub(super) struct Evidence {
+    pub(super) path: PathBuf,
+    /// The last entry that the source has, or had.
+    pub(super) last: Position,
+    /// The certificate authority.
+    pub(super) authority: Option<ClusterId>,
+    pub(super) claim: Option<Claim>,
+    /// The id that the cluster had at level 1, where it is not that of `claim`.
+    pub(super) earlier_id: Option<ClusterUuid>,
+    /// Whether any configuration can be read, of whatever level.
+    pub(super) has_configuration: bool,
+    /// Whether a snapshot or a client's write can be read.
+    pub(super) has_data: bool,
+    /// The source's own data directory, and all that its configurations name.
+    pub(super) disks: BTreeSet<DiskId>,
+    /// The entries that can be read.
+    pub(super) entries: BTreeMap<Index, Fingerprint>,
+    /// Entries that the source knows to be committed.
+    pub(super) committed: Vec<Position>,
+}
+
+/// The cluster id of a source.
+#[derive(Clone, Copy)]
+pub(super) struct Claim {
+    pub(super) id: ClusterUuid,
+    /// The term of the entry that carries the id, unless that entry is known to be committed.
+    pub(super) pending: Option<Term>,
+    /// The id is in a configuration.
+    pub(super) configured: bool,
+    /// The configuration's leader did not know the id of level 1: [`Roster::replaces_cluster_id`].
+    pub(super) replaces: bool,
+}
+
+/// Enough of an entry to compare it with another source's.
+#[derive(Clone, Copy)]
+pub(super) struct Fingerprint {
+    pub(super) term: Term,
+    pub(super) checksum: u32,
+    /// The entry holds random numbers, so no other cluster has an equal one. No-ops, the bootstrap entry and a session's
+    /// opening may be equal everywhere.
+    pub(super) is_unique: bool,
+}
+
+impl Evidence {
+    /// # Errors
+    /// [`RestoreError::OtherCluster`]: a snapshot file of another cluster was put into the data directory.
+    pub(super) fn of<F: Fs>(fs: &F, source: &mut Opened<F>) -> Result<Self, RestoreError> {
+        let bootstrap = source.bootstrap().map(|(bootstrap, _)| bootstrap.cluster);
+        let named = source.log.as_ref().and_then(Salvaged::identity).map(|identity| identity.cluster);
+        let kept = source.log.iter().flat_map(Salvaged::kept);
+        let logged: Vec<(Position, Roster)> =
+            kept.filter_map(|entry| Some((entry.position, Roster::decode(&entry.payload).ok()?))).collect();
+        let configurations =
+            || source.headers.iter().map(|it| &it.configuration).chain(logged.iter().map(|(_, it)| it));
+        let disks = configurations().flat_map(Roster::named).map(|(_, member)| member.disk);
+        let disks = disks.chain(source.log.as_ref().and_then(Salvaged::disk));
+        let mut evidence = Self {
+            path: source.path.clone(),
+            last: source.last(),
+            authority: named.or(source.headers.first().map(|header| header.authority)).or(bootstrap),
+            claim: None,
+            earlier_id: None,
+            has_configuration: bootstrap.is_some() || configurations().next().is_some(),
+            has_data: source.snapshot.is_some(),
+            disks: disks.filter(|disk| ![ANY_DISK, GONE].contains(disk)).collect(),
+            entries: BTreeMap::new(),
+            committed: source.headers.iter().map(|header| header.position).collect(),
+        };
+        let (mut recorded, mut in_entry) = (None, None);
+        if let Some(log) = &mut source.log {
+            (recorded, in_entry) = (cluster_id_of(fs, &source.path), id_in_entry(log));
+            evidence.read_entries(log);
+            evidence.read_commit_mark(fs, &source.path);
+        }
+        check_snapshots(source, &logged, recorded)?;
+        evidence.find_claim(source, &logged, recorded, in_entry);
+        Ok(evidence)
+    }
+
+    fn read_entries<F: Fs>(&mut self, log: &mut Salvaged<F>) {
+        for entry in log.indexes().into_iter().filter_map(|index| log.entry(index)) {
+            let is_write = is_write(&entry);
+            let is_unique = is_write || entry::kind(&entry.payload) == Ok(Kind::Roster);
+            let Position { index, term } = entry.position;
+            self.entries.insert(index, Fingerprint { term, checksum: entry.payload_crc, is_unique });
+            self.has_data |= is_write;
+        }
+    }
+
+    /// `COMMIT` counts only if the log has the very entry that it names.
+    fn read_commit_mark(&mut self, fs: &impl Fs, dir: &Path) {
+        let read = || {
+            let file = fs.open(&dir.join(COMMIT), false).ok()?;
+            let mut bytes = vec![0; file.len().ok()?.min(FILE_BYTES_MAX as u64) as usize];
+            read_exact_at(&file, &mut bytes, 0).ok()?;
+            let (_, mark) = decode_commit(&bytes)?;
+            let found = self.entries.get(&mark.position.index)?;
+            (found.term == mark.position.term && found.checksum == mark.checksum).then_some(mark.position)
+        };
+        let mark = read();
+        self.committed.extend(mark);
+    }
+
+    fn find_claim<F: Fs>(
+        &mut self,
+        source: &Opened<F>,
+        logged: &[(Position, Roster)],
+        recorded: Option<ClusterUuid>,
+        in_entry: Option<(Position, ClusterUuid)>,
+    ) {
+        let configured = |configuration: &Roster, pending| {
+            let (id, replaces) = (configuration.cluster_id()?, configuration.replaces_cluster_id());
+            Some(Claim { id, pending, configured: true, replaces })
+        };
+        let plain = |id, pending| Claim { id, pending, configured: false, replaces: false };
+        let in_header = source.headers.iter().find_map(|header| configured(&header.configuration, None));
+        let in_log = logged.split_last().and_then(|((position, newest), before)| {
+            // A leader appends a configuration only after the one before it is committed.
+            let first = before.iter().find(|(_, it)| it.origin == newest.origin).map(|(first, _)| *first);
+            let committed =
+                first.or(recorded.filter(|id| newest.cluster_id() == Some(*id)).map(|_| *position));
+            self.committed.extend(committed);
+            configured(newest, committed.is_none().then_some(position.term))
+        });
+        self.committed.extend(in_entry.filter(|(_, id)| Some(*id) == recorded).map(|(position, _)| position));
+        self.claim = in_header
+            .or(in_log)
+            .or(recorded.map(|id| plain(id, None)))
+            .or(in_entry.map(|(position, id)| plain(id, Some(position.term))));
+        let mut ids = recorded.into_iter().chain(in_entry.map(|(_, id)| id));
+        self.earlier_id = ids.find(|id| self.claim.is_some_and(|claim| claim.id != *id));
+    }
+
+    /// Every id that the source's cluster has or had.
+    pub(super) fn ids(&self) -> impl Iterator<Item = ClusterUuid> {
+        self.claim.map(|claim| claim.id).into_iter().chain(self.earlier_id)
+    }
+}
+
+/// A snapshot's cluster id is committed, so everything later in the same data directory must have it too.
+fn check_snapshots<F: Fs>(
+    source: &Opened<F>,
+    logged: &[(Position, Roster)],
+    recorded: Option<ClusterUuid>,
+) -> Result<(), RestoreError> {
+    for header in &source.headers {
+        let Some(id) = header.configuration.cluster_id() else { continue };
+        let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
+        let others = source.headers.iter().map(|it| &it.configuration).chain(newest.map(|(_, it)| it));
+        let recorded = recorded.filter(|_| !header.configuration.replaces_cluster_id());
+        if others.filter_map(Roster::cluster_id).chain(recorded).any(|other| other != id) {
+            return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
+        }
+    }
+    Ok(())
+}
+
+/// The id entry counts only as the log's first command, so all entries before it must be readable.
+fn id_in_entry<F: Fs>(log: &mut Salvaged<F>) -> Option<(Position, ClusterUuid)> {
+    let mut entries = (1..).map_while(|index| log.entry(Index(index)));
+    let (position, body) = entries.find_map(|it| Some((it.position, entry::command_body(&it.payload)?)))?;
+    Some((position, id_entry::cluster_id(&StateMachine::new(Limits::default()), &body)?))
+}
+
+/// A client's write has a random sequence number.
+fn is_write(entry: &Entry) -> bool {
+    let proposal =
+        entry::command_body(&entry.payload).and_then(|it| Proposal::decode(&it, &Limits::WIDEST).ok());
+    proposal.is_some_and(|it| matches!(it.request, Request::Write { .. } | Request::Transact { .. }))
+}

@@ -1,0 +1,231 @@
+//! Whether the sources of a restore hold one history, and which of them may contribute to it. All pairs are compared.
+//!
+//! | the sources                                                                    | result         |
+//! |--------------------------------------------------------------------------------|----------------|
+//! | two have different certificate authorities or cluster ids                      | `OtherCluster` |
+//! | two differ at one index and term, in an entry or in the map                    | `Diverged`     |
+//! | the newest lacks an entry that another one knew to be committed                | `Diverged`     |
+//! | one has no id and no link to the others, and goes beyond what they restore     | `Unidentified` |
+//! | the same, but it does not                                                      | it is ignored  |
+//!
+//! Two sources are *linked* if they share something random: a cluster id, the id of a data directory that one of them is or
+//! that a configuration names, a client's write, or a map that was written to. Links are transitive.
+//!
+//! One cluster can show two ids. A leader may have died before its id was committed, and a leader of version 0.2.0 draws a new id
+//! when it raises a cluster to level 2. Logs at level 1 that released versions began have no id at all: where no source has one,
+//! all sources with a configuration count as linked.
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::{Index, Position};
+
+use super::evidence::{Claim, Evidence};
+use super::source::{Opened, rank};
+use super::{RestoreError, Source};
+use crate::node::jobs;
+use crate::node::membership::id_entry::has_writes;
+use crate::raft::roster::ClusterUuid;
+
+/// The verdict on the sources. All lists are in the order of the sources.
+pub(super) struct Lineage<'a> {
+    sources: &'a [Evidence],
+    /// Equal for linked sources.
+    groups: Vec<usize>,
+    /// The cluster ids, without those that a later leader has replaced before their commit.
+    claims: Vec<Option<Claim>>,
+    /// The newest source with an id, or else with a configuration: its group is restored.
+    anchor: usize,
+}
+
+impl<'a> Lineage<'a> {
+    /// Compares the sources, of which there is at least one.
+    pub(super) fn of<F: Fs>(sources: &'a [Evidence], opened: &mut [Opened<F>]) -> Result<Self, RestoreError> {
+        let claims = sources.iter().map(|source| source.claim).collect();
+        let mut lineage = Self { sources, groups: (0..sources.len()).collect(), claims, anchor: 0 };
+        for (one, other) in
+            lineage.pairs().filter(|(one, other)| are_linked(&sources[*one], &sources[*other]))
+        {
+            lineage.link(one, other);
+        }
+        lineage.drop_uncommitted_ids();
+        lineage.check_ids()?;
+        lineage.check_entries()?;
+        lineage.check_maps(opened)?;
+        lineage.choose_anchor();
+        lineage.check_committed(opened)?;
+        Ok(lineage)
+    }
+
+    /// Whether the source may contribute to the result.
+    pub(super) fn uses(&self, source: usize) -> bool {
+        self.groups[source] == self.groups[self.anchor]
+    }
+
+    /// The id of the cluster that is restored.
+    pub(super) fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.claims[self.anchor].map(|claim| claim.id)
+    }
+
+    pub(super) fn describe<F: Fs>(&self, at: usize, source: &Opened<F>) -> Source {
+        let Evidence { path, last, claim, .. } = &self.sources[at];
+        Source {
+            path: path.clone(),
+            index: last.index.0,
+            term: last.term.0,
+            damage: source.damage.clone(),
+            cluster_id: claim.map(|claim| claim.id),
+            ignored: !self.uses(at),
+        }
+    }
+
+    /// Refuses a result that ends at `end` if an ignored source goes beyond it: that one may be the cluster that is wanted.
+    pub(super) fn check_ignored(&self, end: Position) -> Result<(), RestoreError> {
+        for source in self.all().filter(|source| !self.uses(*source)).map(|source| &self.sources[source]) {
+            let outranks = !source.entries.is_empty() && rank(source.last) > rank(end);
+            let has_more = source.has_data && (source.last.index > end.index || source.last.term > end.term);
+            if outranks || has_more {
+                let (path, other) = (source.path.clone(), self.sources[self.anchor].path.clone());
+                return Err(RestoreError::Unidentified { path, other });
+            }
+        }
+        Ok(())
+    }
+
+    fn all(&self) -> impl Iterator<Item = usize> + use<> {
+        0..self.sources.len()
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
+        let count = self.sources.len();
+        (0..count).flat_map(move |one| (one + 1..count).map(move |other| (one, other)))
+    }
+
+    fn link(&mut self, one: usize, other: usize) {
+        let (kept, merged) = (self.groups[one], self.groups[other]);
+        self.groups.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
+    }
+
+    /// An id that is not known to be committed is void if a log of a later term went on without it. That log must be linked to
+    /// this one, unless this one has nothing but an id entry: logs at level 1 have no link before their first write.
+    fn drop_uncommitted_ids(&mut self) {
+        for (at, source) in self.sources.iter().enumerate() {
+            let Some(Claim { id, pending: Some(term), configured, .. }) = source.claim else { continue };
+            let is_blank = !configured && !source.has_data;
+            let replaces = |(other_at, other): (usize, &Evidence)| {
+                let is_later = other.last.term > term && rank(other.last) >= rank(source.last);
+                // A log without an id may have lost this very one to damage or compaction.
+                let lacks_id = other.claim.map_or(is_blank, |_| other.ids().all(|other| other != id));
+                is_later && lacks_id && (is_blank || self.groups[at] == self.groups[other_at])
+            };
+            if self.sources.iter().enumerate().any(replaces) {
+                self.claims[at] = None;
+            }
+        }
+    }
+
+    fn check_ids(&self) -> Result<(), RestoreError> {
+        for (one, other) in self.pairs() {
+            let authorities = self.sources[one].authority.zip(self.sources[other].authority);
+            let ids_differ = self.claims[one].zip(self.claims[other]).is_some_and(|(a, b)| a.id != b.id)
+                && !self.has_replaced(one, other)
+                && !self.has_replaced(other, one);
+            if ids_differ || authorities.is_some_and(|(one, other)| one != other) {
+                let (one, other) = (self.sources[one].path.clone(), self.sources[other].path.clone());
+                return Err(RestoreError::OtherCluster { one, other });
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the id of `raised` took the place of the id that `behind` still has at level 1.
+    fn has_replaced(&self, raised: usize, behind: usize) -> bool {
+        let (Some(new), Some(old)) = (self.claims[raised], self.claims[behind]) else { return false };
+        let is_linked = self.groups[raised] == self.groups[behind];
+        !old.configured && (new.replaces && is_linked || self.sources[raised].earlier_id == Some(old.id))
+    }
+
+    /// One leader writes one entry at an index (the Log Matching property, Raft paper 5.3).
+    fn check_entries(&self) -> Result<(), RestoreError> {
+        for (one, other) in self.pairs() {
+            let mut common = common_entries(&self.sources[one], &self.sources[other]);
+            if let Some(entry) = common.find(|entry| !entry.is_equal) {
+                return Err(self.diverged(one, other, entry.index));
+            }
+        }
+        Ok(())
+    }
+
+    /// A snapshot has no entries to compare. Another source that reaches its position must compute the same map there.
+    fn check_maps<F: Fs>(&mut self, opened: &mut [Opened<F>]) -> Result<(), RestoreError> {
+        for one in self.all() {
+            let Some(snapshot) = opened[one].snapshot.clone() else { continue };
+            let (position, mut digest) = (snapshot.id().position, None);
+            for other in self.all().filter(|other| *other != one) {
+                // Loading a map is slow, and a later entry in common settles the question.
+                let mut common = common_entries(&self.sources[one], &self.sources[other]);
+                if common.any(|entry| entry.is_unique && entry.index >= position.index) {
+                    continue;
+                }
+                let summary = |map| (has_writes(&map), map.digest());
+                let Some((is_written, theirs)) = opened[other].map_at(position).map(summary) else {
+                    continue;
+                };
+                match digest.get_or_insert_with(|| jobs::map_of(&snapshot).ok().map(|map| map.digest())) {
+                    Some(ours) if *ours != theirs => return Err(self.diverged(one, other, position.index)),
+                    Some(_) if is_written => self.link(one, other),
+                    Some(_) | None => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn choose_anchor(&mut self) {
+        let standing = |at: usize| {
+            (self.claims[at].is_some(), self.claims[at].is_some() || self.sources[at].has_configuration)
+        };
+        let anchor =
+            self.all().max_by_key(|at| (standing(*at), rank(self.sources[*at].last))).unwrap_or_default();
+        let peers: Vec<usize> = self.all().filter(|at| standing(*at) == standing(anchor)).collect();
+        peers.into_iter().for_each(|peer| self.link(anchor, peer));
+        self.anchor = anchor;
+    }
+
+    /// The newest log decides the result, so it must have all that is committed (Leader Completeness, Raft paper 5.4).
+    fn check_committed<F: Fs>(&self, opened: &[Opened<F>]) -> Result<(), RestoreError> {
+        let used = || self.all().filter(|source| self.uses(*source));
+        let newest = used().max_by_key(|source| rank(self.sources[*source].last)).unwrap_or(self.anchor);
+        for other in used().filter(|other| *other != newest) {
+            if let Some(entry) =
+                self.sources[other].committed.iter().find(|it| opened[newest].contradicts(**it))
+            {
+                return Err(self.diverged(other, newest, entry.index));
+            }
+        }
+        Ok(())
+    }
+
+    fn diverged(&self, one: usize, other: usize, index: Index) -> RestoreError {
+        let (one, other) = (self.sources[one].path.clone(), self.sources[other].path.clone());
+        RestoreError::Diverged { one, other, index: index.0 }
+    }
+}
+
+fn are_linked(one: &Evidence, other: &Evidence) -> bool {
+    one.ids().any(|id| other.ids().any(|other| other == id))
+        || !one.disks.is_disjoint(&other.disks)
+        || common_entries(one, other).any(|entry| entry.is_unique && entry.is_equal)
+}
+
+/// An index at which two sources have entries of one term.
+struct Common {
+    index: Index,
+    is_equal: bool,
+    is_unique: bool,
+}
+
+fn common_entries<'a>(one: &'a Evidence, other: &'a Evidence) -> impl Iterator<Item = Common> + use<'a> {
+    one.entries.iter().filter_map(|(index, ours)| {
+        let theirs = other.entries.get(index).filter(|theirs| theirs.term == ours.term)?;
+        Some(Common { index: *index, is_equal: ours.checksum == theirs.checksum, is_unique: ours.is_unique })
+    })
+}

@@ -1,0 +1,433 @@
+//! Sources of one cluster and of several, sound and damaged: which ones are restored together.
+
+use std::fs;
+
+use bytes::Bytes;
+use raftmap_storage::names::{CLUSTER, COMMIT, FENCED};
+use raftmap_storage::snapshot::file_name;
+use raftmap_storage::types::{ClusterId, DiskId, Entry, Term};
+use raftmap_storage::{DumpLine, disk_of};
+use tempfile::TempDir;
+
+use super::*;
+use crate::config::NodeConfig;
+use crate::kv::{Command, Limits, LogTime, Owner, Proposal, Request, SessionId, StateMachine, Write};
+use crate::node::membership::{files, id_entry};
+use crate::node::state_files::cluster_id_of;
+use crate::raft::entry::{self, Bootstrap};
+use crate::wire::cluster::CommitMark;
+
+const AUTHORITY: ClusterId = ClusterId([7; 16]);
+const X: ClusterUuid = ClusterUuid::from_bytes([0xA1; 16]);
+const Y: ClusterUuid = ClusterUuid::from_bytes([0xB2; 16]);
+/// A data directory that is not among the sources.
+const ELSEWHERE: DiskId = DiskId([9; 16]);
+
+/// A log, built entry by entry.
+#[derive(Clone)]
+struct Log(Vec<Entry>);
+
+impl Log {
+    /// The bootstrap entry, and the no-op of the leader of `term`.
+    fn new(term: u64) -> Self {
+        let (voters, limits) = ([1, 2, 3].map(NodeId).into(), Limits::default().encode().unwrap().into());
+        Self(vec![Bootstrap { cluster: AUTHORITY, voters, limits }.entry().unwrap()]).term(term)
+    }
+
+    fn term(mut self, term: u64) -> Self {
+        self.0.push(Entry::new(Position::new(self.last() + 1, term), entry::no_op()));
+        self
+    }
+
+    fn last(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    fn push(mut self, payload: Bytes) -> Self {
+        let term = self.0.last().unwrap().position.term.0;
+        self.0.push(Entry::new(Position::new(self.last() + 1, term), payload));
+        self
+    }
+
+    fn command(self, proposal: Proposal) -> Self {
+        let mut body = Vec::new();
+        proposal.encode_into(&mut body, &Limits::default()).unwrap();
+        self.push(entry::command(&body))
+    }
+
+    fn id_entry(self, id: ClusterUuid) -> Self {
+        self.command(id_entry::proposal(id))
+    }
+
+    /// A configuration of level 2 that names one data directory.
+    fn configuration(self, origin: [u8; 32], disk: DiskId) -> Self {
+        let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
+        let members = [(NodeId(1), member)].into();
+        self.push(Roster { level: 2, origin, members, ..Roster::first(&[].into()) }.encode().unwrap())
+    }
+
+    /// The configuration of a cluster that shares no data directory with another one.
+    fn id(self, id: ClusterUuid) -> Self {
+        self.configuration(id.origin(None), DiskId(id.to_bytes()))
+    }
+
+    /// A session, and `count` puts of keys that begin with `prefix`.
+    fn puts(self, prefix: &str, count: u64) -> Self {
+        let (at, owner, session) = (LogTime(2), Owner::default(), SessionId(self.last() + 1));
+        (1..=count).fold(self.command(Proposal { at, request: Request::Open { owner } }), |log, sequence| {
+            let command =
+                Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
+            let write = Write { session, sequence, acked_below: sequence, command };
+            log.command(Proposal { at, request: Request::Write { owner, write } })
+        })
+    }
+
+    fn up_to(&self, index: u64) -> Self {
+        Self(self.0[..index as usize].to_vec())
+    }
+
+    fn snapshot(&self, dir: &Path) -> raftmap_storage::types::SnapshotId {
+        let mut map = StateMachine::new(Limits::default());
+        let newest = self.0.iter().filter_map(|entry| source::apply(&mut map, entry).unwrap()).last();
+        let roster = newest.unwrap_or_else(|| Roster::first(&[1, 2, 3].map(NodeId).into()));
+        jobs::write(&OsFs, dir, AUTHORITY, &map.image(), &roster, None).unwrap()
+    }
+}
+
+/// Sources in a temporary folder.
+struct Sources(TempDir);
+
+impl Sources {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn write(&self, name: &str, authority: ClusterId, batch: impl FnOnce(&Path) -> Batch) -> DiskId {
+        let (dir, identity) = (self.path(name), Identity { cluster: authority, node: NodeId(1) });
+        let options = Options { segment_bytes: 65_536, payload_max: 1_000, spares: 1, batch_bytes: 16_384 };
+        let (mut wal, _) = raftmap_storage::open(OsFs, &dir, identity, options).unwrap();
+        let hard_state = Some(HardState { term: Term(9), vote: None });
+        let Batch { snapshot, entries, .. } = batch(&dir);
+        wal.push(1, Batch { hard_state, snapshot, ..Batch::default() }).unwrap();
+        wal.push(2, Batch { hard_state, entries, ..Batch::default() }).unwrap();
+        open::settle(&mut wal).unwrap();
+        wal.idle().unwrap();
+        wal.disk_id()
+    }
+
+    /// A data directory with the whole log.
+    fn dir(&self, name: &str, log: &Log) -> DiskId {
+        self.write(name, AUTHORITY, |_| Batch { entries: log.0.clone(), ..Batch::default() })
+    }
+
+    /// A data directory with a snapshot at `index` and the entries after it. Returns the snapshot's file.
+    fn compacted(&self, name: &str, log: &Log, index: u64) -> PathBuf {
+        self.write(name, AUTHORITY, |dir| {
+            let snapshot = Some(SnapshotMark { snapshot: log.up_to(index).snapshot(dir), reset: true });
+            Batch { snapshot, entries: log.0[index as usize..].to_vec(), ..Batch::default() }
+        });
+        self.path(name).join(file_name(log.0[index as usize - 1].position))
+    }
+
+    fn backup(&self, name: &str, log: &Log) -> PathBuf {
+        fs::rename(self.0.path().join(file_name(log.snapshot(self.0.path()).position)), self.path(name))
+            .unwrap();
+        self.path(name)
+    }
+
+    fn file(&self, name: &str, file: &str, content: impl FnOnce(DiskId) -> Vec<u8>) {
+        fs::write(self.path(name).join(file), content(disk_of(&OsFs, &self.path(name)).unwrap())).unwrap();
+    }
+
+    fn record(&self, name: &str, id: ClusterUuid) {
+        self.file(name, CLUSTER, |disk| {
+            ClusterRecord { id: Some(id), ..ClusterRecord::default() }.encode(disk)
+        });
+    }
+
+    /// Corrupts the payload of one entry.
+    fn corrupt(&self, name: &str, index: u64) {
+        let (mut file, mut offset) = (PathBuf::new(), 0);
+        raftmap_storage::dump(OsFs, &self.path(name), |line| match line {
+            DumpLine::Segment { path, id: 1, .. } => file = path,
+            DumpLine::Frame { at, kind: "ENTRY", position, .. } if position.index.0 == index => {
+                offset = at.offset() as usize;
+            }
+            DumpLine::Segment { .. } | DumpLine::Frame { .. } | DumpLine::End { .. } => {}
+        })
+        .unwrap();
+        edit(&file, |bytes| bytes[offset + 45] ^= 1);
+    }
+
+    fn look(&self, names: &[&str]) -> Result<Found, RestoreError> {
+        look(&names.iter().map(|name| self.path(name)).collect::<Vec<_>>())
+    }
+
+    /// The sources give this result, in the order given and in reverse.
+    #[track_caller]
+    fn check(&self, names: &[&str], expected: Verdict) {
+        for names in [names.to_vec(), names.iter().rev().copied().collect()] {
+            let verdict = match self.look(&names) {
+                Ok(found) => Restores(found.pairs(), found.cluster_id()),
+                Err(RestoreError::OtherCluster { .. }) => OtherCluster,
+                Err(RestoreError::Diverged { index, .. }) => Diverged(index),
+                Err(RestoreError::Unidentified { .. }) => Unidentified,
+                Err(RestoreError::NoBeginning) => NoBeginning,
+                Err(error) => panic!("{names:?}: {error}"),
+            };
+            assert_eq!(verdict, expected, "{names:?}");
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Verdict {
+    /// So many pairs, of this cluster.
+    Restores(u64, Option<ClusterUuid>),
+    OtherCluster,
+    Diverged(u64),
+    Unidentified,
+    NoBeginning,
+}
+use Verdict::*;
+
+fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(file).unwrap();
+    change(&mut bytes);
+    fs::write(file, bytes).unwrap();
+}
+
+fn cut(file: &Path) {
+    edit(file, |bytes| bytes.truncate(bytes.len() - 100));
+}
+
+fn destroy_header(file: &Path) {
+    edit(file, |bytes| bytes[20] ^= 1);
+}
+
+#[test]
+fn different_ids_are_refused_wherever_they_are_recorded() {
+    let sources = Sources::new();
+    sources.dir("x", &Log::new(2).id(X).puts("x", 20));
+    sources.dir("configuration", &Log::new(3).id(Y).puts("y", 1));
+    sources.backup("backup", &Log::new(3).id(Y).puts("y", 1));
+    sources.dir("entry", &Log::new(3).id_entry(Y).puts("y", 1));
+    sources.compacted("file", &Log::new(3).id_entry(Y).puts("y", 2), 5);
+    sources.record("file", Y);
+    for other in ["configuration", "backup", "entry", "file"] {
+        sources.check(&["x", other], OtherCluster);
+    }
+}
+
+#[test]
+fn an_unreadable_source_between_two_others_hides_no_difference() {
+    let (sources, log) = (Sources::new(), Log::new(2).puts("x", 5));
+    fs::write(sources.path("cut"), "RAFTSNP").unwrap();
+    sources.dir("ours", &log);
+    sources.write("other authority", ClusterId([8; 16]), |_| Batch {
+        entries: log.0.clone(),
+        ..Batch::default()
+    });
+    sources.check(&["ours", "cut", "other authority"], OtherCluster);
+    sources.check(&["ours", "cut"], Restores(5, None));
+}
+
+#[test]
+fn a_corrupt_or_cut_snapshot_still_shows_its_cluster() {
+    let sources = Sources::new();
+    sources.backup("x", &Log::new(2).id(X).puts("x", 15));
+    let y = Log::new(2).id(Y).puts("y", 30);
+    edit(&sources.compacted("corrupt", &y, 12), |bytes| bytes[400] ^= 1);
+    cut(&sources.backup("cut", &y));
+    sources.check(&["x", "corrupt"], OtherCluster);
+    sources.check(&["x", "cut"], OtherCluster);
+    sources.backup("y", &y.up_to(14));
+    sources.check(&["y", "corrupt"], Restores(30, Some(Y)));
+}
+
+#[test]
+fn a_snapshot_of_another_cluster_in_a_data_directory_is_refused() {
+    let sources = Sources::new();
+    sources.dir("x", &Log::new(2).id(X).puts("x", 20));
+    sources.record("x", X);
+    Log::new(2).id(Y).puts("y", 5).snapshot(&sources.path("x"));
+    sources.check(&["x"], OtherCluster);
+}
+
+#[test]
+fn a_source_that_cannot_be_identified_adds_no_entries() {
+    let (sources, y) = (Sources::new(), Log::new(2).id(Y).puts("y", 30));
+    destroy_header(&sources.compacted("nameless", &y, 12));
+    sources.backup("x", &Log::new(2).id(X).puts("x", 15));
+    sources.backup("level 1", &Log::new(2).puts("x", 15));
+    sources.check(&["x", "nameless"], Unidentified);
+    sources.check(&["level 1", "nameless"], Unidentified);
+    sources.check(&["nameless"], NoBeginning);
+    // A write in common links it to a source with an id.
+    sources.dir("y", &y.up_to(14));
+    sources.check(&["y", "nameless"], Restores(30, Some(Y)));
+}
+
+#[test]
+fn a_source_that_cannot_be_identified_gives_no_snapshot() {
+    let (sources, x) = (Sources::new(), Log::new(2).id(X).puts("x", 30));
+    sources.compacted("x", &x, 8);
+    sources.corrupt("x", 10);
+    sources.backup("level 1", &Log::new(2).puts("y", 12));
+    sources.check(&["x", "level 1"], Unidentified);
+    sources.compacted("later", &x, 20);
+    sources.check(&["later", "level 1"], Restores(30, Some(X)));
+    let found = sources.look(&["later", "level 1"]).unwrap();
+    assert_eq!(found.sources().iter().map(|source| source.ignored).collect::<Vec<_>>(), [false, true]);
+}
+
+/// Two of three data directories are lost, and the two empty nodes bootstrap a second cluster.
+#[test]
+fn a_source_without_an_id_outranks_only_a_cluster_that_named_its_disk() {
+    let sources = Sources::new();
+    let disk = sources.dir("second", &Log::new(3).term(4));
+    sources.dir("first", &Log::new(2).id(X).puts("x", 20));
+    sources.check(&["first", "second"], Unidentified);
+    sources.dir("named", &Log::new(2).configuration(X.origin(None), disk));
+    sources.check(&["named", "second"], Restores(0, Some(X)));
+    // The segments still tell which data directory this is.
+    edit(&sources.path("second").join("NODE"), |bytes| bytes[20] ^= 1);
+    sources.check(&["named", "second"], Restores(0, Some(X)));
+}
+
+#[test]
+fn an_empty_cluster_with_an_id_does_not_push_out_a_longer_log_without_one() {
+    let sources = Sources::new();
+    sources.dir("old", &Log::new(2).puts("x", 20));
+    sources.dir("new", &Log::new(3).id(Y));
+    sources.check(&["old", "new"], Unidentified);
+}
+
+#[test]
+fn sources_that_differ_at_one_index_and_term_are_refused() {
+    let (sources, shared) = (Sources::new(), Log::new(2).id(X).puts("x", 3));
+    sources.dir("one", &shared.clone().puts("a", 5));
+    sources.dir("behind", &shared);
+    sources.dir("copy", &shared.puts("b", 9));
+    sources.check(&["one", "behind", "copy"], Diverged(9));
+}
+
+#[test]
+fn a_snapshot_must_match_the_map_that_another_source_computes() {
+    let (sources, ours, theirs) = (Sources::new(), Log::new(2).puts("x", 20), Log::new(2).puts("y", 7));
+    sources.dir("log", &ours);
+    sources.backup("theirs", &theirs);
+    sources.backup("ours", &ours.up_to(10));
+    sources.check(&["log", "theirs"], Diverged(10));
+    sources.check(&["ours", "theirs"], Diverged(10));
+    sources.check(&["log", "ours"], Restores(20, None));
+}
+
+#[test]
+fn an_equal_map_links_a_backup_of_level_1_to_its_cluster() {
+    let (sources, log) = (Sources::new(), Log::new(2).id_entry(X).puts("x", 20));
+    sources.dir("log", &log);
+    sources.backup("backup", &log.up_to(10));
+    sources.check(&["log", "backup"], Restores(20, Some(X)));
+    assert!(sources.look(&["log", "backup"]).unwrap().sources().iter().all(|source| !source.ignored));
+}
+
+#[test]
+fn the_newest_log_must_have_what_another_source_knew_to_be_committed() {
+    let (sources, log) = (Sources::new(), Log::new(2).id(X).puts("x", 10));
+    sources.backup("backup", &log);
+    sources.dir("shorter", &log.up_to(6).term(3));
+    sources.dir("longer", &log.up_to(6).term(3).puts("y", 20));
+    sources.check(&["backup", "shorter"], Diverged(14));
+    sources.check(&["backup", "longer"], Diverged(14));
+    sources.dir("marked", &log);
+    sources.check(&["marked", "shorter"], Restores(2, Some(X)));
+    sources.file("marked", COMMIT, |disk| files::encode_commit(disk, CommitMark::of(&log.0[9])));
+    sources.check(&["marked", "shorter"], Diverged(10));
+}
+
+#[test]
+fn an_id_that_was_never_committed_does_not_split_a_cluster() {
+    let sources = Sources::new();
+    let disk =
+        sources.dir("configuration", &Log::new(2).configuration(X.origin(None), ELSEWHERE).puts("x", 1));
+    sources.dir("level 2", &Log::new(2).term(3).configuration(Y.origin(None), disk).puts("y", 5));
+    sources.check(&["configuration", "level 2"], Restores(5, Some(Y)));
+    sources.dir("entry", &Log::new(2).id_entry(X));
+    sources.dir("level 1", &Log::new(2).term(3).id_entry(Y).puts("y", 5));
+    sources.dir("released", &Log::new(2).term(3).puts("y", 5));
+    sources.check(&["entry", "level 1"], Restores(5, Some(Y)));
+    sources.check(&["entry", "released"], Restores(5, None));
+
+    sources.record("configuration", X);
+    sources.record("entry", X);
+    sources.check(&["configuration", "level 2"], OtherCluster);
+    sources.check(&["entry", "level 1"], OtherCluster);
+}
+
+#[test]
+fn the_id_that_a_released_leader_draws_replaces_the_id_of_level_1() {
+    let (sources, log) = (Sources::new(), Log::new(2).id_entry(X).puts("x", 3));
+    let disk = sources.dir("behind", &log);
+    sources.record("behind", X);
+    let drawn = Y.origin(Some(ClusterUuid::from_bytes([3; 16])));
+    sources.backup("raised", &log.clone().configuration(drawn, disk).puts("y", 2));
+    sources.check(&["behind", "raised"], Restores(5, Some(Y)));
+    sources.backup("stranger", &Log::new(2).puts("y", 9).configuration(drawn, ELSEWHERE));
+    sources.check(&["behind", "stranger"], OtherCluster);
+    // Its own log shows the earlier id.
+    sources.dir("log", &log.configuration(drawn, ELSEWHERE).puts("y", 2));
+    sources.check(&["behind", "log"], Restores(5, Some(Y)));
+}
+
+#[test]
+fn a_result_that_ends_below_a_source_says_so() {
+    let (sources, log) = (Sources::new(), Log::new(2).id(X).puts("x", 10));
+    sources.dir("long", &log);
+    sources.dir("newer", &log.up_to(6).term(3));
+    sources.dir("short", &log.up_to(6));
+    cut(&sources.backup("cut", &log));
+    let below = |names: &[&str]| -> Vec<PathBuf> {
+        sources.look(names).unwrap().ends_below().iter().map(|source| source.path.clone()).collect()
+    };
+    assert_eq!(below(&["long", "newer"]), [sources.path("long")]);
+    assert_eq!(below(&["short", "cut"]), [sources.path("cut")]);
+    assert!(below(&["long", "short", "cut"]).is_empty());
+}
+
+#[test]
+fn a_quarantined_log_is_mentioned_unless_it_is_a_source() {
+    let sources = Sources::new();
+    sources.dir("1", &Log::new(2).id_entry(X).puts("x", 3));
+    let (dir, damaged) = (sources.path("1"), sources.path("1").join(DAMAGED));
+    assert!(unlisted_damaged(std::slice::from_ref(&dir)).is_empty());
+    raftmap_storage::set_aside(&OsFs, &dir).unwrap();
+    assert_eq!(unlisted_damaged(std::slice::from_ref(&dir)), std::slice::from_ref(&damaged));
+    assert!(unlisted_damaged(&[dir, damaged.join(".")]).is_empty());
+    sources.check(&["1/damaged"], Restores(3, Some(X)));
+}
+
+#[test]
+fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
+    let sources = Sources::new();
+    sources.dir("old", &Log::new(2).id_entry(X).puts("x", 3));
+    sources.file("old", FENCED, |disk| files::encode_fenced(disk, "a test"));
+    // An empty node that had heard of the old cluster.
+    sources.write("new", AUTHORITY, |_| Batch::default());
+    sources.record("new", X);
+    let restore = |name| {
+        let config = NodeConfig::new(1, sources.path(name), "127.0.0.1:7001".parse().unwrap());
+        sources.look(&["old"]).unwrap().restore(&NodeOptions::of(config), AcceptLostWrites).unwrap()
+    };
+    let restored = restore("new");
+    assert_eq!((restored.source_cluster_id, restored.pairs), (Some(X), 3));
+    assert_eq!(cluster_id_of(&OsFs, &sources.path("new")), Some(restored.cluster_id));
+    assert_eq!(sources.look(&["new"]).unwrap().0.roster.origin, restored.cluster_id.origin(Some(X)));
+    assert!(![X, restored.cluster_id].contains(&restore("again").cluster_id));
+    sources.check(&["old", "new"], OtherCluster);
+    sources.check(&["again", "new"], OtherCluster);
+}
