@@ -1,6 +1,9 @@
 //! A copy of the whole map in one file, taken while the cluster runs.
 //!
 //! The file is a snapshot as members write it, with a checksum for each piece and one for all.
+//!
+//! The image comes from one member over one connection, and only from a member of the cluster whose leader confirmed the read
+//! index: a list of servers may name nodes of two clusters, for instance after a restore.
 
 use std::cmp::Reverse;
 use std::ffi::OsStr;
@@ -20,10 +23,13 @@ use crate::admin::{self, Conversation};
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::error::Error;
 use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
+use crate::raft::roster::{ClusterUuid, FIRST_LEVEL, Roster};
 use crate::wire::client::{Answer, Ask};
 
 /// Between two questions to a member that is behind, or has too many backups under way.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Tries to find a member while the cluster id changes, as it does once when a cluster reaches level 2.
+const TRIES_MAX: usize = 3;
 
 /// What a backup holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +41,8 @@ pub struct Backup {
     pub pairs: u64,
     /// Bytes of the file.
     pub bytes: u64,
+    /// The cluster id in the file. The backup of a cluster at level 1 has none.
+    pub cluster_id: Option<ClusterUuid>,
 }
 
 /// Why there is no backup, or none that can be used.
@@ -88,6 +96,7 @@ impl From<SnapshotError> for BackupError {
 
 /// Writes the map into `file`, and replaces what is there once the new one is whole and on the disk. Every
 /// write that was acknowledged before the call is in it. A follower gives it, if one of `servers` is one.
+/// Servers of another cluster than the one that answers first are passed over.
 /// `progress` is told how many bytes have come.
 ///
 /// Needs the identity of a member, or of a client named `operator` or `operator-…`.
@@ -99,13 +108,25 @@ pub async fn create(
     options: &ConnectOptions,
     timeout: Duration,
     file: &Path,
-    mut progress: impl FnMut(u64),
+    progress: impl FnMut(u64),
 ) -> Result<Backup, BackupError> {
+    create_with_id(servers, options, timeout, file, progress).await.map(|(backup, _)| backup)
+}
+
+/// As [`create`], with the id of the cluster that gave the backup: at level 1 the file does not hold it.
+#[doc(hidden)]
+pub async fn create_with_id(
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+    file: &Path,
+    mut progress: impl FnMut(u64),
+) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let to = file.to_path_buf();
     let output = off_the_runtime(move || Output::create(to)).await??;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
-    let at_least = Index(clerk.read_index().await?);
-    let (mut member, image, header, roster) = hold(servers, options, timeout, at_least).await?;
+    let (Held { mut member, image, header, roster }, cluster_id) =
+        hold_in_cluster(&clerk, servers, options, timeout).await?;
 
     let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &roster)?;
     let (mut offset, mut last) = (0, false);
@@ -123,7 +144,93 @@ pub async fn create(
     let checked = published.clone();
     let backup = off_the_runtime(move || check(&checked)).await??;
     output.name(&published)?;
-    Ok(backup)
+    Ok((backup, cluster_id))
+}
+
+/// The cluster that a client talks to, as its leader describes it.
+#[derive(Default)]
+struct Target {
+    /// `None`: the cluster is at level 1, and its leader runs version 0.2.0 or earlier or knows no id.
+    id: Option<ClusterUuid>,
+    /// The index of its newest configuration.
+    configured_at: u64,
+    /// The addresses of its members, as far as they are known.
+    members: Vec<SocketAddr>,
+    leader: Option<SocketAddr>,
+}
+
+impl Target {
+    async fn of(clerk: &Clerk) -> Result<Self, Error> {
+        let members = match clerk.members().await {
+            // Version 0.1.0 cannot tell.
+            Err(Error::Unsupported(_)) => return Ok(Self::default()),
+            members => members?,
+        };
+        let id = match members.level > FIRST_LEVEL {
+            true => Some(ClusterUuid::of_origin(&members.origin)),
+            false => clerk.reported_cluster_id().await?,
+        };
+        let address = |id| members.get(id)?.address.as_ref()?.socket();
+        let addresses = members.members.iter().filter_map(|member| address(member.id)).collect();
+        Ok(Self { id, configured_at: members.index, members: addresses, leader: address(members.node) })
+    }
+
+    /// The servers to ask, in order.
+    fn candidates(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
+        if self.id.is_some() {
+            // At level 1 a follower of a released version cannot show the id, and it may be the only server that was named.
+            let leader = self.leader.filter(|leader| !servers.contains(leader));
+            servers.extend(leader);
+        } else if servers.iter().any(|server| self.members.contains(server)) {
+            // Without an id, only its address shows that a server is a member.
+            servers.retain(|server| self.members.contains(server));
+        }
+        servers
+    }
+
+    /// Whether an image with the configuration `roster` is of this cluster, where its node has reported the id `reported`.
+    fn owns(&self, roster: &[u8], reported: Option<ClusterUuid>) -> bool {
+        match id_in(roster) {
+            Some(id) => self.id == Some(id),
+            None => self.id.is_none() || self.id == reported,
+        }
+    }
+}
+
+/// The cluster id in a snapshot's configuration.
+fn id_in(roster: &[u8]) -> Option<ClusterUuid> {
+    Roster::decode(roster).ok()?.cluster_id()
+}
+
+/// A map that a member holds still for us.
+struct Held {
+    member: Conversation,
+    /// The image's number on that member.
+    image: u64,
+    header: Header,
+    roster: Bytes,
+}
+
+/// An image of the cluster that `clerk` talks to, with all that it has acknowledged, and the cluster's id.
+async fn hold_in_cluster(
+    clerk: &Clerk,
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+) -> Result<(Held, Option<ClusterUuid>), Error> {
+    for _ in 0..TRIES_MAX {
+        let target = Target::of(clerk).await?;
+        let at_least = Index(clerk.read_index().await?.max(target.configured_at));
+        // The read index means something only in the cluster that gave it.
+        if Target::of(clerk).await?.id != target.id {
+            continue;
+        }
+        match hold(&target, servers, options, timeout, at_least).await {
+            Err(_) if Target::of(clerk).await.is_ok_and(|now| now.id != target.id) => {}
+            held => return Ok((held?, target.id)),
+        }
+    }
+    Err(Error::Protocol("the cluster id keeps changing: name the servers of one cluster".into()))
 }
 
 /// The servers that answer: followers first, and of them the one that has applied most.
@@ -146,21 +253,38 @@ async fn followers_first(
     }
 }
 
-/// A member that holds its map still for us, the image's number there, what it is of, and the roster.
+/// The image of the first member of `target` that gives one.
 async fn hold(
+    target: &Target,
     servers: &[SocketAddr],
     options: &ConnectOptions,
     timeout: Duration,
     at_least: Index,
-) -> Result<(Conversation, u64, Header, Bytes), Error> {
+) -> Result<Held, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
-    for server in followers_first(servers, options, timeout).await? {
-        let endpoint = options.endpoint(&[server.into()])?;
+    for server in target.candidates(followers_first(servers, options, timeout).await?) {
+        let begin = async || Conversation::begin(server, options.endpoint(&[server.into()])?, timeout).await;
+        let foreign = || Error::Protocol(format!("{server} does not show the id of this cluster"));
         let held = async {
-            let mut member = Conversation::begin(server, endpoint, timeout).await?;
+            let mut member = begin().await?;
+            let reported = match member.ask(Ask::ClusterInfo).await {
+                Ok(Answer::ClusterInfo(info)) => info.cluster_id,
+                Ok(other) => return Err(another(&other)),
+                // A released version may hang up after a request that it cannot read.
+                Err(Error::Unsupported(_)) => {
+                    member = begin().await?;
+                    None
+                }
+                Err(error) => return Err(error),
+            };
+            // A node of another cluster may never reach `at_least`, so this does not wait for its image.
+            if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
+                return Err(foreign());
+            }
             match patiently(&mut member, Ask::Image { at_least }, timeout).await? {
+                Answer::Image { roster, .. } if !target.owns(&roster, reported) => Err(foreign()),
                 Answer::Image { image, position, cluster, membership, roster } => {
-                    Ok((member, image, Header { position, cluster, membership }, roster))
+                    Ok(Held { member, image, header: Header { position, cluster, membership }, roster })
                 }
                 other => Err(another(&other)),
             }
@@ -301,7 +425,8 @@ impl Contents {
         }
         let map = restore.finish().map_err(broken)?;
         let (index, pairs) = (reader.id().position.index.0, map.len() as u64);
-        Ok(Self { backup: Backup { index, pairs, bytes: reader.id().length }, map })
+        let (bytes, cluster_id) = (reader.id().length, id_in(reader.roster()));
+        Ok(Self { backup: Backup { index, pairs, bytes, cluster_id }, map })
     }
 
     /// What it holds, in numbers.
@@ -318,6 +443,57 @@ impl Contents {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The other cluster has applied more, so its node is asked first.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_of_another_cluster_gives_no_image() {
+        let (dir, timeout) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
+        let servers: Vec<SocketAddr> = crate::free_addresses(2).unwrap().into_values().collect();
+        let start =
+            |name, address| crate::Node::start(crate::NodeConfig::new(1, dir.path().join(name), address));
+        let (ours, theirs) =
+            tokio::try_join!(start("ours", servers[0]), start("theirs", servers[1])).unwrap();
+        ours.with_deadline(timeout).put("key", "ours").await.unwrap();
+        for _ in 0..10 {
+            theirs.with_deadline(timeout).put("key", "theirs").await.unwrap();
+        }
+        let options = ConnectOptions::default();
+        let clerk = Clerk::connect(&servers[..1], &options).unwrap().with_deadline(timeout);
+        let (held, id) = hold_in_cluster(&clerk, &servers, &options, timeout).await.unwrap();
+        let expected = admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
+        assert!(expected.is_some());
+        assert_eq!((id, id_in(&held.roster)), (expected, expected));
+        tokio::try_join!(ours.shutdown(), theirs.shutdown()).unwrap();
+    }
+
+    #[test]
+    fn an_image_counts_only_with_the_id_of_the_cluster() {
+        use raftmap_storage::types::{DiskId, NodeId};
+
+        use crate::raft::roster::{Member, Role};
+        let [ours, theirs] = [1, 2].map(|byte| ClusterUuid::from_bytes([byte; 16]));
+        let roster = |id: ClusterUuid| {
+            let member = Member { disk: DiskId([1; 16]), role: Role::Voter, address: "a:1".parse().ok() };
+            let members = [(NodeId(1), member)].into();
+            Roster { level: 2, origin: id.origin(None), members, ..Roster::first(&[].into()) }
+                .encode()
+                .unwrap()
+        };
+        let (known, unknown) = (Target { id: Some(ours), ..Target::default() }, Target::default());
+        assert!(known.owns(&roster(ours), None) && !known.owns(&roster(theirs), None));
+        assert!(known.owns(&[], Some(ours)) && !known.owns(&[], Some(theirs)) && !known.owns(&[], None));
+        assert!(unknown.owns(&[], None) && !unknown.owns(&roster(theirs), None));
+    }
+
+    #[test]
+    fn without_an_id_the_addresses_of_members_decide() {
+        let [leader, follower, stranger] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let target = Target { members: vec![leader, follower], leader: Some(leader), ..Target::default() };
+        assert_eq!(target.candidates(vec![stranger, follower]), [follower]);
+        assert_eq!(target.candidates(vec![stranger]), [stranger], "a forwarded port");
+        let target = Target { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
+        assert_eq!(target.candidates(vec![stranger, follower]), [stranger, follower, leader]);
+    }
 
     #[test]
     fn only_what_a_killed_backup_left_is_removed() {

@@ -13,6 +13,7 @@ use super::{Clerk, Forget, unexpected};
 use crate::error::{Error, Result};
 use crate::kv::Limits;
 use crate::wire::client::{Answer, Ask, Refusal};
+use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{Address, MemberRole, Members, Wish, WishError};
 
 /// Between two questions whether a change is final.
@@ -236,6 +237,16 @@ impl Clerk {
                 // That it is under way says more than that the time is over.
                 Err(error) => return Err(unfinished.map_or_else(|| error.into(), MemberError::from)),
             }
+        }
+    }
+
+    /// The cluster id that the server of the last call reports. Versions up to 0.2.0 report none.
+    pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
+        match self.call(|machine, now, deadline| machine.ask(now, deadline, Ask::ClusterInfo)).await {
+            Ok(Answer::ClusterInfo(info)) => Ok(info.cluster_id),
+            Ok(other) => Err(unexpected(&other)),
+            Err(Error::Unsupported(_)) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 

@@ -13,7 +13,8 @@ use super::{progress, size};
 
 const HELP: &str = "\
 Everything that was acknowledged before the command began is in the file, all as of one place in the log. The file gets
-its name when it is whole and on the disk; what had the name before is replaced.
+its name when it is whole and on the disk; what had the name before is replaced. The command prints the cluster id, and
+passes over servers of another cluster than the one that answers first.
 
 It needs a member's identity, or a client's whose name is `operator` or begins with `operator-`:
   raftmap cert client --cluster authority --name operator --out operator
@@ -51,17 +52,24 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
                 0 => "waiting for a member to give its map".into(),
                 bytes => format!("{} have come", size::show(bytes)),
             };
-            progress::during(backup::create(&servers, &options, cluster.timeout, &out, has_come), doing).await
+            progress::during(
+                backup::create_with_id(&servers, &options, cluster.timeout, &out, has_come),
+                doing,
+            )
+            .await
         }
         (None, Some(file)) => {
             let bytes = file.metadata().map_or(0, |file| file.len());
-            progress::blocking(&format!("checking {}", size::show(bytes)), move || backup::check(&file)).await
+            let check = move || backup::check(&file).map(|backup| (backup, backup.cluster_id));
+            progress::blocking(&format!("checking {}", size::show(bytes)), check).await
         }
         (None, None) => return Err(Failure::usage("say --out FILE or --check FILE")),
     };
-    let Backup { index, pairs, bytes, .. } = backup.map_err(refused)?;
-    let words = || format!("everything up to entry {index}: {pairs} pairs, {}", size::show(bytes));
-    style.print(words, || json!({ "index": index, "pairs": pairs, "bytes": bytes }))?;
+    let (Backup { index, pairs, bytes, .. }, id) = backup.map_err(refused)?;
+    let id = id.map(|id| id.to_string());
+    let of = id.as_ref().map_or(String::new(), |id| format!("; cluster id {id}"));
+    let words = || format!("everything up to entry {index}: {pairs} pairs, {}{of}", size::show(bytes));
+    style.print(words, || json!({ "index": index, "pairs": pairs, "bytes": bytes, "cluster_id": id }))?;
     Ok(Exit::Done)
 }
 

@@ -109,6 +109,7 @@ async fn a_backup_has_what_was_acknowledged_and_notices_damage() {
         cluster.call(&["put", "last", "one"]).code(0);
         let made = run(&[&["backup", "--out", &file, "--json"], &reach[..]].concat()).code(0).json();
         assert_eq!(made["pairs"], 16);
+        assert_eq!(made["cluster_id"].as_str().map(str::len), Some(32), "{made}");
         assert_eq!(run(&["backup", "--check", &file, "--json"]).code(0).json(), made);
     }
     let left = fs::read_dir(cluster.dir.path()).unwrap().flatten();

@@ -94,8 +94,13 @@ const ARROWS: &[(&str, &[&str])] = &[
             "crate::clerk",
             "crate::error",
             "crate::kv",
+            "crate::raft::roster",
             "crate::wire",
             "raftmap_storage",
+            // Of its tests.
+            "crate::Node",
+            "crate::NodeConfig",
+            "crate::free_addresses",
         ],
     ),
     (
