@@ -37,7 +37,9 @@ pub(crate) enum Command {
     /// Let a node join again that was removed; it needs an empty directory then
     Allow(One),
     /// Let this member lead, or another one than the one that does
-    #[command(after_help = "Exit codes: 0 it leads, 1 refused, 4 nobody took over.")]
+    #[command(
+        after_help = "Exit codes: 0 it leads, 1 refused, 3 requested and no result seen in time, 4 not requested."
+    )]
     Lead(Lead),
 }
 
@@ -118,16 +120,25 @@ async fn waits_for(clerk: &Clerk) -> String {
     )
 }
 
-/// Where nobody takes over in time, the one that led goes on: that is an end, and nothing is left half done.
+/// A transfer that was requested may succeed unseen, for instance if this client cannot reach the new leader.
 async fn hand_over(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
-    progress::during(clerk.hand_over(to), async || waits_for(clerk).await).await.map_err(
-        |error| match error {
-            MemberError::Unfinished { waits_for } => {
-                Failure::not_done(format!("nobody took over: waiting for {waits_for}"))
-            }
+    use raftmap::Error::{LeaderUnreached, NoAnswer, NoLeader, NotConnected};
+    let unknown = |why: String| {
+        let words = format!("the outcome is unknown: {why}; `raftmap status` shows which node leads");
+        Failure::new(Exit::Unknown, words)
+    };
+    let transfer = async {
+        // No request has been sent yet, so a failure here is definite.
+        clerk.members().await?;
+        clerk.hand_over(to).await.map_err(|error| match error {
+            MemberError::Unfinished { waits_for } => unknown(format!("waiting for {waits_for}")),
+            MemberError::Call(
+                error @ (NoAnswer { .. } | NoLeader | NotConnected { .. } | LeaderUnreached { .. }),
+            ) => unknown(chain(&error)),
             error => refused(error),
-        },
-    )
+        })
+    };
+    progress::during(transfer, async || waits_for(clerk).await).await
 }
 
 pub(super) fn refused(error: MemberError) -> Failure {

@@ -313,8 +313,11 @@ async fn commands_say_what_a_silent_voter_keeps_them_from() {
         command.args(["--timeout", "4s", "--identity", "identity-1", "--servers", &servers]);
         Ended::of(command.current_dir(&cluster.dir).output().unwrap())
     };
-    let said = briefly(&["member", "lead", "3"]).code(4).stderr;
-    assert!(said.contains("nobody took over: waiting for node 3 to answer"), "{said}");
+    let said = briefly(&["member", "lead", "3"]).code(3).stderr;
+    assert!(said.contains("the outcome is unknown: waiting for node 3 to answer"), "{said}");
+    let dead = cluster.addresses[&3].to_string();
+    let mut unsent = raftmap(&["member", "lead", "2", "--timeout", "100ms", "--identity", "identity-1"]);
+    Ended::of(unsent.args(["--servers", &dead]).current_dir(&cluster.dir).output().unwrap()).code(4);
     let said = operate(&cluster, &["member", "remove", "2"]).code(1).stderr;
     assert!(said.contains("nothing was changed: no majority"), "{said}");
     // A handshake may be too slow on a busy machine.
