@@ -12,9 +12,10 @@ use tokio::task::JoinSet;
 use super::calls::Cluster;
 use super::exit::{Exit, Failure, Outcome};
 use super::files;
-use super::output::Style;
+use super::output::{self, Style};
 use super::progress::Progress;
 use super::stderr::Live;
+use super::versions::{Versions, inserted_at};
 
 /// Pairs that are put at once.
 const AT_ONCE: usize = 256;
@@ -25,6 +26,9 @@ const HELP: &str = "\
 FILE is what `raftmap export` or `raftmap scan --json-lines` printed, or written by hand: one pair a line, as in
 {\"key\":\"color\",\"value\":\"green\"}. Keys that the map has already are replaced; their versions are new ones. A file is read whole
 before the first pair is put, so one with a mistake, or with a pair above the cluster's limits, changes nothing.
+
+Keys made by `insert`, and fencing tokens, hold log indexes. So the import advances this cluster's log past those of the
+exporting cluster, with entries that change no key. It warns if that would take more entries than --max-advance allows.
 
 What ends halfway names the line to go on from, for --from-line. To begin again does no harm either.
 
@@ -49,6 +53,9 @@ pub(crate) struct Args {
     /// Begin with the pair on this line
     #[arg(long, value_name = "N", default_value_t = 1)]
     from_line: usize,
+    /// Most log entries to write so that new versions lie above those of the exporting cluster
+    #[arg(long, value_name = "ENTRIES", default_value_t = 1_000_000)]
+    max_advance: u64,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -78,6 +85,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     }
     let mut pairs = args.open()?;
     let mut done = Done::default();
+    let mut versions = Versions::new(&clerk, args.max_advance);
     let mut progress = Progress::new(Live::new());
     loop {
         // The pairs between this line and a mistake are not put either.
@@ -86,14 +94,32 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         if batch.is_empty() {
             break;
         }
+        // Before the pairs are put, so that no concurrent `insert` can replace one of them.
+        let passed =
+            versions.pass(batch.keys().filter_map(|key| inserted_at(key)).collect(), &mut progress).await;
+        passed.map_err(|error| halfway(not_put(error), &done, Some(first)))?;
         if let Err((line, error)) = put_all(&clerk, batch, args.if_absent, &mut done).await {
             let failure = Failure::from(error).and(&format!("that is line {line}"));
             return Err(halfway(failure, &done, Some(line)));
         }
         progress.tell(|| format!("{} pairs", done.put + done.kept));
     }
-    drop(progress);
     args.check_end(&pairs).map_err(|failure| halfway(failure, &done, None))?;
+    let inserts_behind = versions.is_behind();
+    let passed = versions.pass(vec![pairs.index()], &mut progress).await;
+    passed.map_err(|error| halfway(not_put(error), &done, None))?;
+    drop(progress);
+    let missing = versions.missing();
+    if let Some(entries) = missing {
+        let risk = match inserts_behind {
+            true => "`insert` may sort before imported keys and replace them, and fencing tokens may repeat",
+            false => "versions and fencing tokens may repeat",
+        };
+        output::note(&format!(
+            "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: import again with \
+             --max-advance {entries}, or use `raftmap backup` and `raftmap restore`, which keep versions"
+        ));
+    }
     // A session that is not given back expires.
     let _expires = clerk.close_session().await;
     let Done { put, kept } = done;
@@ -101,8 +127,20 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         true => format!("{put} pairs put, {kept} were there"),
         false => format!("{put} pairs put"),
     };
-    style.print(words, || json!({ "put": put, "kept": kept }))?;
+    let object = || match missing {
+        Some(entries) => json!({ "put": put, "kept": kept, "log_behind": entries }),
+        None => json!({ "put": put, "kept": kept }),
+    };
+    style.print(words, object)?;
     Ok(Exit::Done)
+}
+
+/// The entries that advance the log change no key, whatever became of them.
+fn not_put(error: raftmap::Error) -> Failure {
+    match error {
+        raftmap::Error::Unknown(_) => Failure::not_done("the log was not advanced: no answer came in time"),
+        error => Failure::from(error).and("the log was not advanced").with_exit(Exit::NotDone),
+    }
 }
 
 impl Args {

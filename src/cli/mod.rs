@@ -13,6 +13,7 @@
 //! | `watch`                                                           | each change of some keys                        |
 //! | `progress`                                                        | signs of life while something takes long        |
 //! | `export`, `import`, `backup`                                      | a whole map out of a cluster, and into one      |
+//! | `versions`                                                        | a log advanced past the versions of an import   |
 //! | `restore`                                                         | a cluster begun anew from what is left          |
 //! | `member`                                                          | who belongs to the cluster, and who shall       |
 //! | `torture`                                                         | a cluster under every fault, checked            |
@@ -57,6 +58,7 @@ mod stderr;
 mod tests;
 mod torture;
 mod transact;
+mod versions;
 mod watch;
 
 use std::process::ExitCode;

@@ -46,6 +46,8 @@ pub struct Pairs<R> {
     whole: bool,
     /// Lines may have been taken out.
     partial: bool,
+    /// The highest `index` of a last line.
+    index: u64,
 }
 
 /// A line, as it is spelled. A version belongs to the cluster that it came from, and is not read.
@@ -56,12 +58,13 @@ struct Raw {
     value: Option<String>,
     value_base64: Option<String>,
     pairs: Option<Value>,
+    index: Option<Value>,
 }
 
 impl<R: BufRead> Pairs<R> {
     /// Begins at the first line.
     pub fn new(input: R) -> Self {
-        Self { input, bytes: Vec::new(), line: 0, counted: 0, whole: false, partial: false }
+        Self { input, bytes: Vec::new(), line: 0, counted: 0, whole: false, partial: false, index: 0 }
     }
 
     /// Takes the pairs that are there, whatever a line says of their number.
@@ -80,6 +83,11 @@ impl<R: BufRead> Pairs<R> {
         self.whole
     }
 
+    /// The log index that the exporting cluster had reached, as the last lines so far give it; 0 if none does.
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
     fn read(&mut self) -> Result<Option<Pair>, String> {
         while next_line(&mut self.input, &mut self.bytes)? {
             self.line += 1;
@@ -94,6 +102,7 @@ impl<R: BufRead> Pairs<R> {
             let raw: Raw = serde_json::from_slice(text).map_err(|error| malformed(&error))?;
             if let Some(told) = raw.pairs {
                 self.check_count(&told)?;
+                self.index = self.index.max(raw.index.and_then(|index| index.as_u64()).unwrap_or(0));
                 continue;
             }
             let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?;

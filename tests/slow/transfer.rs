@@ -9,6 +9,7 @@ use std::process::{Child, Stdio};
 use serde_json::json;
 
 use super::cluster::{Cluster, Ended, raftmap, run};
+use super::single::Alone;
 
 fn import(cluster: &Cluster, file: &Path, more: &[&str]) -> Ended {
     let mut args = vec!["import", file.to_str().unwrap()];
@@ -173,4 +174,30 @@ async fn what_takes_long_says_how_far_it_is() {
     let said = first_line(&mut backup).unwrap().unwrap();
     assert!(said.contains("waiting for a member"), "{said}");
     backup.kill().and_then(|()| backup.wait()).unwrap();
+}
+
+#[test]
+fn insert_comes_after_imported_keys_and_versions_do_not_fall() {
+    let node = Alone::start(&[]);
+    let file = |name: &str, lines: &[serde_json::Value]| {
+        let path = node.dir.path().join(name);
+        fs::write(&path, lines.iter().map(|line| format!("{line}\n")).collect::<String>()).unwrap();
+        path.display().to_string()
+    };
+    let job = |version: u64| json!({ "key": format!("jobs/{version:016x}000"), "value": "old" });
+    node.call(&["import", &file("jobs", &[job(9), job(300)]), "--partial"]).code(0);
+    let insert = file("insert", &[json!({ "do": "insert", "key": "jobs/", "value": "new" })]);
+    node.call(&["transact", &insert]).code(0);
+    let all = node.call(&["scan", ""]).code(0);
+    let values: Vec<&str> = all.text().lines().filter_map(|line| line.rsplit('\t').next()).collect();
+    assert_eq!(values, ["old", "old", "new"]);
+
+    let end = file("end", &[json!({ "pairs": 0, "index": 400 })]);
+    let short = node.call(&["import", &end, "--max-advance", "10", "--json"]).code(0);
+    assert!(short.stderr.contains("tokens may repeat") && short.json()["log_behind"].is_u64(), "{short:?}");
+    node.call(&["import", &end]).code(0);
+    assert!(node.call(&["put", "key", "value", "--json"]).code(0).json()["version"].as_u64() > Some(400));
+
+    let far = node.call(&["import", &file("far", &[job(1 << 32)]), "--partial"]).code(0);
+    assert!(far.stderr.contains("`insert` may sort before imported keys"), "{far:?}");
 }
