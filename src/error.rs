@@ -102,6 +102,12 @@ pub enum Error {
     /// The node in this process has stopped, or the last one that was asked is stopping. Start it again.
     #[error("the node is stopping or has stopped")]
     Stopped,
+    /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
+    /// Versions, indexes and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the call.
+    #[error(
+        "the cluster id has changed: the servers were restored or bootstrapped again, and earlier writes may be missing"
+    )]
+    ClusterChanged,
 }
 
 /// Which limit a call met, for whoever reacts to each in a way of its own.

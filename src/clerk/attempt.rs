@@ -204,7 +204,8 @@ impl Clerk {
         loop {
             let clerk =
                 self.with_reads(Reads::Newest).with_deadline(self.deadline.saturating_sub(begun.elapsed()));
-            let attempt = Attempt { clerk, notes: Arc::default(), reads: Arc::default() };
+            let attempt =
+                Attempt { clerk: clerk.with_one_cluster(), notes: Arc::default(), reads: Arc::default() };
             let result = body(attempt.clone()).await;
             let transaction = attempt.notes().succeeds_by();
             if let Some(transaction) = transaction {

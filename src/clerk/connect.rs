@@ -9,6 +9,7 @@ use tokio::runtime::Handle;
 use super::Clerk;
 use super::link::Connector;
 use super::machine::ServerAddress;
+use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
 /// How a clerk shows who it is.
@@ -108,5 +109,38 @@ impl Clerk {
         let connector = Connector::shared(options.identity_for(servers)?)?;
         let servers = servers.iter().cloned().map(ServerAddress::Remote).collect();
         Ok(Self::new(servers, connector))
+    }
+
+    /// As [`connect_by_name`](Self::connect_by_name), for a client that sends nothing to a server before that has said
+    /// this cluster id. Servers without an id, and those of version 0.2.0 or earlier, are refused too. Where no server
+    /// is left, calls fail with [`Error::NotConnected`](crate::Error::NotConnected), which says why.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{Node, NodeConfig};
+    /// use raftmap::{Clerk, ConnectOptions};
+    ///
+    /// # let server = raftmap::free_addresses(1)?[&1];
+    /// # let node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// # node.put("color", "green").await?;
+    /// let another = "000102030405060708090a0b0c0d0e0f".parse()?;
+    /// let clerk = Clerk::connect_pinned(&[server.into()], &ConnectOptions::default(), another)?;
+    /// assert!(clerk.put("color", "red").await.is_err());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    ///
+    /// # Panics
+    /// As [`connect`](Self::connect).
+    pub fn connect_pinned(
+        servers: &[Address],
+        options: &ConnectOptions,
+        cluster_id: ClusterUuid,
+    ) -> Result<Self, ConnectError> {
+        let clerk = Self::connect_by_name(servers, options)?;
+        clerk.shared.act(|state, _| state.machine.pin(cluster_id));
+        Ok(clerk)
     }
 }

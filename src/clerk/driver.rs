@@ -11,7 +11,6 @@ use tokio::sync::{Notify, oneshot};
 use super::awake;
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
 use super::machine::{CallId, Ending, Machine, Output, ServerId, Unsent};
-use super::servers::{Cause, Unreached};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
@@ -36,8 +35,6 @@ pub(super) struct State {
     pub(super) callers: HashMap<CallId, oneshot::Sender<Ending>>,
     pub(super) links: Vec<Option<Connection>>,
     pub(super) next_generation: u64,
-    /// The newest era that any of its servers was of.
-    era: u32,
     /// When the timer task wakes.
     pub(super) armed: Option<Duration>,
     /// The clerk's runtime is gone, and with it its clock and its connections.
@@ -67,7 +64,7 @@ impl Shared {
     pub(super) fn attach(self: &Arc<Self>, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
         let (shared, server, generation) = (Arc::downgrade(self), ServerId(0), 0);
         let link = Link::Local(local(LinkEvents { shared, server, generation }));
-        self.act(|state, now| state.link_up(now, server, Connection { link, generation }));
+        self.act(|state, now| state.connected(now, server, Connection { link, generation }));
     }
 
     /// One input to the machine, and everything that comes of it.
@@ -137,6 +134,11 @@ impl Shared {
         self.lock().machine.has_nobody()
     }
 
+    /// How often the client has changed its cluster.
+    pub(super) fn cluster_changes(&self) -> u64 {
+        self.lock().machine.cluster_changes()
+    }
+
     fn now(&self) -> Duration {
         awake::now().saturating_sub(self.started)
     }
@@ -174,7 +176,6 @@ impl State {
             callers: HashMap::new(),
             links: Vec::new(),
             next_generation: 0,
-            era: 0,
             armed: None,
             over: false,
         }
@@ -190,6 +191,11 @@ impl State {
                     let timeout = self.machine.handshake(server);
                     let connecting = |address| Connecting { server, address, timeout, generation };
                     work.connects.extend(address.map(connecting));
+                }
+                Output::Disconnect(server) => {
+                    if let Some(connection) = self.links.get_mut(server.0).and_then(Option::take) {
+                        connection.link.shun();
+                    }
                 }
                 Output::Send(server, request) => {
                     let to = self.links.get(server.0).cloned().flatten();
@@ -224,38 +230,40 @@ impl State {
         self.next_generation
     }
 
-    /// A server has said hello. Those of before a restore may live on as a majority, with another history: the
-    /// clerk has nothing more to do with them once it has met a later era.
-    pub(super) fn connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
-        let eras = self.links.iter().flatten().chain([&connection]).filter_map(|known| known.link.era());
-        // A server that was empty at its hello tells its era with the members.
-        let newest = eras.fold(self.era.max(self.machine.era()), u32::max);
-        self.era = newest;
-        let older = |known: &Connection| known.link.era().filter(|era| *era < newest);
-        for at in 0..self.links.len() {
-            if self.links.get_mut(at).and_then(|slot| slot.take_if(|known| older(known).is_some())).is_some()
-            {
-                self.machine.link_down(now, ServerId(at));
-            }
-        }
-        let Some(era) = older(&connection) else { return self.link_up(now, server, connection) };
-        connection.link.shun();
-        let address = self.machine.address(server).map_or("", Address::as_str);
-        let why = format!(
-            "{address} is of era {era}, and this client has met a restored cluster of era {newest}: if that one \
-             was given up, restart this client"
-        );
-        self.machine.connect_failed(now, server, Unreached { why, cause: Cause::Refusal });
+    fn connection(&self, server: ServerId) -> Option<&Connection> {
+        self.links.get(server.0)?.as_ref()
     }
 
-    pub(super) fn link_up(&mut self, now: Duration, server: ServerId, connection: Connection) {
+    /// A server has sent its welcome.
+    pub(super) fn connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
+        self.identify_own_node(now);
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
+        let info = connection.link.info();
         if let Some(slot) = self.links.get_mut(server.0) {
             *slot = Some(connection);
         }
-        self.machine.link_up(now, server);
+        self.machine.identify(now, server, info);
+    }
+
+    /// The node in this process sends no notices: the client reads its cluster id.
+    pub(super) fn identify_own_node(&mut self, now: Duration) {
+        if let Some(Connection { link: Link::Local(node), .. }) = self.connection(ServerId(0)) {
+            let info = node.info();
+            self.machine.identify(now, ServerId(0), info);
+        }
+    }
+
+    fn response(&mut self, now: Duration, server: ServerId, generation: u64, response: Response) {
+        // An earlier connection may have led to another cluster.
+        if self.connection(server).is_some_and(|known| known.generation != generation) {
+            return;
+        }
+        if !response.proves_session() || !self.machine.own_node_has_id() {
+            self.identify_own_node(now);
+        }
+        self.machine.response(now, server, response);
     }
 
     /// The connection of this generation is gone, or there was none: nothing new if another stands by now.
@@ -280,7 +288,7 @@ impl LinkEvents {
     /// A response came.
     pub(crate) fn response(&self, response: Response) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.act(|state, now| state.machine.response(now, self.server, response));
+            shared.act(|state, now| state.response(now, self.server, self.generation, response));
         }
     }
 }
@@ -290,6 +298,18 @@ impl Listener for LinkEvents {
         match response {
             Ok(response) => self.response(response),
             Err(error) => tracing::warn!(%error, "an answer was not understood"),
+        }
+    }
+
+    fn identified(&self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.act(|state, now| {
+                // Before the connection is known here, `connected` reads the notice.
+                let known = state.connection(self.server).filter(|known| known.generation == self.generation);
+                if let Some(info) = known.map(|known| known.link.info()) {
+                    state.machine.identify(now, self.server, info);
+                }
+            });
         }
     }
 

@@ -29,39 +29,66 @@ pub struct Follower {
     _task: Task,
 }
 
-/// The copy, and when a member last confirmed it.
 #[derive(Debug)]
-struct State(Mutex<(Mirror, Duration)>);
+struct State(Mutex<Mirrored>);
+
+#[derive(Debug)]
+struct Mirrored {
+    mirror: Mirror,
+    /// When a member last confirmed it.
+    confirmed: Duration,
+    /// The client's count of cluster changes that the mirror's questions belong to.
+    asks: u64,
+    /// The same for the view that is shown: less than `asks` while the new cluster's copy is loaded.
+    shows: u64,
+}
 
 impl State {
-    fn lock(&self) -> MutexGuard<'_, (Mirror, Duration)> {
+    fn lock(&self) -> MutexGuard<'_, Mirrored> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn mirror<T>(&self, look: impl FnOnce(&mut Mirror) -> T) -> T {
-        look(&mut self.lock().0)
+        look(&mut self.lock().mirror)
     }
 
-    fn take(&self, asked: &Follow, followed: Followed) {
-        let (mirror, confirmed) = &mut *self.lock();
-        mirror.take(asked, followed);
-        if !mirror.is_loading() {
-            *confirmed = awake::now();
+    /// The next question, and the handle that asks it of the right cluster.
+    fn question(&self, clerk: &Clerk, wait_ms: u32) -> (Follow, Clerk) {
+        let (changes, mut copy) = (clerk.cluster_changes(), self.lock());
+        if changes > copy.asks {
+            copy.asks = changes;
+            copy.mirror.reload();
+        }
+        (copy.mirror.question(wait_ms), clerk.bound_to(copy.asks))
+    }
+
+    fn take(&self, bound: &Clerk, asked: &Follow, followed: Followed) {
+        let (changes, mut copy) = (bound.cluster_changes(), self.lock());
+        if changes != copy.asks {
+            return;
+        }
+        copy.mirror.take(asked, followed);
+        if !copy.mirror.is_loading() {
+            (copy.confirmed, copy.shows) = (awake::now(), changes);
         }
     }
 
     /// One question that waits for nothing.
     async fn step(&self, clerk: &Clerk) -> Result<()> {
-        let asked = self.mirror(|mirror| mirror.question(0));
-        self.take(&asked, clerk.ask_follow(asked.clone()).await?);
+        let (asked, bound) = self.question(clerk, 0);
+        match bound.ask_follow(asked.clone()).await {
+            Err(error) if clerk.outlives(&error) => {}
+            followed => self.take(&bound, &asked, followed?),
+        }
         Ok(())
     }
 
     async fn keep_up(self: Arc<Self>, clerk: Clerk, news: mpsc::Sender<Result<()>>) {
         loop {
-            let asked = self.mirror(|mirror| mirror.question(WAIT_MS));
-            match clerk.keep_asking(&asked).await {
-                Ok(followed) => self.take(&asked, followed),
+            let (asked, bound) = self.question(&clerk, WAIT_MS);
+            match bound.keep_asking(&asked).await {
+                Ok(followed) => self.take(&bound, &asked, followed),
+                Err(error) if clerk.outlives(&error) => {}
                 Err(error) => return drop(news.send(Err(error)).await),
             }
             let _told_already = news.try_send(Ok(()));
@@ -87,7 +114,9 @@ impl Clerk {
     /// As [`watch`](Self::watch); the deadline is for each page. [`Error::Busy`]: the map changes faster than it is
     /// loaded.
     pub async fn follow(&self, keys: Keys) -> Result<Follower> {
-        let state = Arc::new(State(Mutex::new((Mirror::new(keys), awake::now()))));
+        let (mirror, changes) = (Mirror::new(keys), self.cluster_changes());
+        let copy = Mirrored { mirror, confirmed: awake::now(), asks: changes, shows: changes };
+        let state = Arc::new(State(Mutex::new(copy)));
         while state.mirror(|mirror| mirror.is_loading()) {
             if state.mirror(|mirror| mirror.setbacks()) >= SETBACKS_MAX {
                 return Err(Error::Busy("the map changes faster than these keys are loaded: follow fewer"));
@@ -121,7 +150,10 @@ impl Follower {
     /// # Errors
     /// As [`Clerk::get`]; [`Error::NoAnswer`] also where the log does not come that far until the deadline.
     pub async fn reached(&self, index: u64) -> Result<()> {
-        let is_behind = || self.state.mirror(|mirror| mirror.view().index() < index);
+        let is_behind = || {
+            let (changes, copy) = (self.clerk.cluster_changes(), self.state.lock());
+            copy.shows < changes || copy.mirror.view().index() < index
+        };
         let catch_up = async {
             while is_behind() {
                 self.state.step(&self.clerk).await?;
@@ -137,7 +169,7 @@ impl Follower {
 
     /// How long ago a member that had a leader confirmed the view: up to five seconds while all is well.
     pub fn age(&self) -> Duration {
-        awake::now().saturating_sub(self.state.lock().1)
+        awake::now().saturating_sub(self.state.lock().confirmed)
     }
 }
 

@@ -123,6 +123,11 @@ impl Cursor {
         Follow { keys: self.keys.clone(), after: self.after, through: Through::All, wait_ms }
     }
 
+    /// Goes on after this index of another cluster's log.
+    pub fn restart(&mut self, until: u64) -> Event {
+        Event::Gap { after: std::mem::replace(&mut self.after, until), until }
+    }
+
     /// Goes on by the answer to that.
     pub fn take(&mut self, followed: Followed) -> Vec<Event> {
         let mut events = Vec::new();
@@ -194,6 +199,11 @@ impl Mirror {
     /// Whether a newer copy is being loaded.
     pub fn is_loading(&self) -> bool {
         self.loading.is_some()
+    }
+
+    /// Loads a new copy, from another cluster. The old one is shown until the new one is whole.
+    pub fn reload(&mut self) {
+        self.loading = Some((View::default(), Through::Nothing));
     }
 
     /// How often the map has changed faster than the copy was loaded.

@@ -45,10 +45,13 @@ pub(super) struct Keeper {
     pub(super) clerk: Clerk,
     pub(super) ttl: Duration,
     runtime: Handle,
-    kept: Mutex<BTreeMap<Place, Arc<Sure>>>,
+    kept: Mutex<BTreeMap<Kept, Arc<Sure>>>,
     /// Shared by inserts on their way: whoever has it alone has seen them end.
     inserting: Arc<RwLock<()>>,
 }
+
+/// A place, after the client's count of cluster changes when it was taken: two clusters may give out the same place.
+type Kept = (u64, Place);
 
 /// Until when a key is surely there, in milliseconds of [`awake::now`]; 0: it is gone.
 #[derive(Debug)]
@@ -58,6 +61,8 @@ struct Sure(AtomicU64);
 #[derive(Debug)]
 pub(super) struct Held {
     keeper: Arc<Keeper>,
+    /// Bound to the cluster that has the key.
+    pub(super) clerk: Clerk,
     pub(super) place: Place,
     sure: Arc<Sure>,
 }
@@ -105,8 +110,9 @@ impl Lease {
     /// As [`Lock::release`](crate::Lock::release); what is left goes after its time.
     pub async fn release_all(&self) -> Result<()> {
         drop(self.keeper.inserting.write().await);
-        let held = |(place, sure)| Held { keeper: self.keeper.clone(), place, sure };
-        let all: Vec<Held> = self.keeper.kept().clone().into_iter().map(held).collect();
+        let (clerk, kept) = self.keeper.in_present_cluster();
+        let held = |(place, sure)| Held { keeper: self.keeper.clone(), clerk: clerk.clone(), place, sure };
+        let all: Vec<Held> = kept.into_iter().map(held).collect();
         for held in &all {
             held.release().await?;
         }
@@ -141,36 +147,51 @@ impl Keeper {
 
     async fn take_place(self: &Arc<Self>, line: &Line, insert: Transaction) -> Result<Option<Held>> {
         let sent = awake::now();
-        let transacted = match self.clerk.commit(insert).await {
-            // Where nobody answers at all, the key goes by itself.
-            Err(Error::Unknown(pending)) => pending.transacted(self.ttl).await?,
-            other => other?,
+        let (clerk, transacted) = loop {
+            let clerk = self.clerk.with_one_cluster();
+            match clerk.commit(insert.clone()).await {
+                // Where nobody answers at all, the key goes by itself.
+                Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
+                Err(error) if self.clerk.outlives(&error) => {}
+                other => break (clerk, other?),
+            }
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
         let place = line.place(version);
         let sure = Arc::new(Sure(AtomicU64::new(0)));
         sure.renewed(sent, self.ttl);
-        self.kept().insert(place.clone(), sure.clone());
-        Ok(Some(Held { keeper: self.clone(), place, sure }))
+        self.kept().insert((clerk.cluster_changes(), place.clone()), sure.clone());
+        Ok(Some(Held { keeper: self.clone(), clerk, place, sure }))
+    }
+
+    /// Forgets the keys of earlier clusters. Returns the others, and a handle for their cluster.
+    fn in_present_cluster(&self) -> (Clerk, Vec<(Place, Arc<Sure>)>) {
+        let (changes, mut kept) = (self.clerk.cluster_changes(), self.kept());
+        kept.retain(|(taken, _), _| *taken >= changes);
+        let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
+        (
+            self.clerk.bound_to(changes),
+            present.map(|((_, place), sure)| (place.clone(), sure.clone())).collect(),
+        )
     }
 
     /// Whether all keys are renewed, or known to be gone.
     async fn renew(&self) -> bool {
-        let mut left: Vec<_> = self.kept().clone().into_iter().collect();
+        let (clerk, mut left) = self.in_present_cluster();
         let mut at_once = AT_ONCE;
         while !left.is_empty() {
             at_once = at_once.min(left.len());
             let touch =
                 left[..at_once].iter().fold(Transaction::new(), |all, (place, _)| place.renew(all, self.ttl));
             let sent = awake::now();
-            match self.clerk.with_deadline(self.ttl / 4).commit(touch).await {
+            match clerk.with_deadline(self.ttl / 4).commit(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     left.drain(..at_once).for_each(|(_, sure)| sure.renewed(sent, self.ttl));
                 }
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
                     let (place, sure) = left.remove(condition);
                     sure.0.store(0, Ordering::Relaxed);
-                    self.kept().remove(&place);
+                    self.kept().remove(&(clerk.cluster_changes(), place));
                 }
                 // The cluster may allow short values alone, and so short transactions.
                 Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
@@ -183,7 +204,7 @@ impl Keeper {
         true
     }
 
-    fn kept(&self) -> MutexGuard<'_, BTreeMap<Place, Arc<Sure>>> {
+    fn kept(&self) -> MutexGuard<'_, BTreeMap<Kept, Arc<Sure>>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -202,13 +223,28 @@ impl Sure {
 
 impl Held {
     pub(super) fn is_sure(&self) -> bool {
-        !self.sure.left().is_zero()
+        !self.left().is_zero()
+    }
+
+    /// Whether the client has left the cluster that has the key.
+    pub(super) fn is_left_behind(&self) -> bool {
+        self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
+    }
+
+    fn left(&self) -> Duration {
+        if self.is_left_behind() { Duration::ZERO } else { self.sure.left() }
+    }
+
+    /// Ends its renewals. False: they had ended.
+    fn forget(&self) -> bool {
+        let kept = (self.clerk.cluster_changes(), self.place.clone());
+        self.keeper.kept().remove(&kept).is_some()
     }
 
     /// Returns when the key may be gone. Timers stand still while the machine sleeps, so it looks often.
     pub(super) async fn lost(&self) {
         loop {
-            let left = self.sure.left();
+            let left = self.left();
             if left.is_zero() {
                 return;
             }
@@ -218,10 +254,10 @@ impl Held {
 
     /// Removes the key, and returns once it is gone.
     pub(super) async fn release(&self) -> Result<()> {
-        self.keeper.kept().remove(&self.place);
+        self.forget();
         self.sure.0.store(0, Ordering::Relaxed);
         let remove = self.place.leave();
-        match self.keeper.clerk.commit(remove).await {
+        match self.clerk.commit(remove).await {
             // Not met: it was gone.
             Ok(Transacted::Done { .. } | Transacted::Unmet { .. }) => Ok(()),
             Err(Error::Unknown(pending)) => pending.transacted(self.keeper.ttl).await.map(drop),
@@ -233,12 +269,12 @@ impl Held {
 impl Drop for Held {
     /// Where that does not arrive, the key goes by itself.
     fn drop(&mut self) {
-        if self.keeper.kept().remove(&self.place).is_none() {
+        if !self.forget() {
             return;
         }
         self.sure.0.store(0, Ordering::Relaxed);
         let remove = self.place.leave();
-        let clerk = self.keeper.clerk.with_deadline(self.keeper.ttl);
+        let clerk = self.clerk.with_deadline(self.keeper.ttl);
         self.keeper.runtime.spawn(async move {
             let _goes_by_itself = clerk.commit(remove).await;
         });

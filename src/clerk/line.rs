@@ -12,6 +12,7 @@ use bytes::Bytes;
 use raftmap_net::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
 
 use super::link::{Handed, Listener};
+use super::machine::ServerInfo;
 use super::servers::{Cause, Unreached};
 use crate::wire::WireError;
 use crate::wire::client::{ClientHello, Request, Response, Welcome, decode_response, encode_request};
@@ -102,7 +103,7 @@ fn join_one(lines: &mut Vec<Weak<Line>>, listener: &Arc<dyn Listener>) -> Option
 struct Line {
     connection: ClientConnection,
     clerks: Arc<Mutex<Clerks>>,
-    era: u32,
+    welcome: Welcome,
 }
 
 impl Line {
@@ -116,8 +117,8 @@ impl Line {
         let clerks = Arc::new(Mutex::new(Clerks::default()));
         let replies = Replies(clerks.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
-        let Welcome { era, .. } = Welcome::decode(connection.hello()).map_err(malformed)?;
-        Ok(Self { connection, clerks, era })
+        let welcome = Welcome::decode(connection.hello()).map_err(malformed)?;
+        Ok(Self { connection, clerks, welcome })
     }
 
     /// `None` where there is no room, or the connection has ended.
@@ -135,9 +136,10 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// What the server said when the line was dialled.
-    pub(super) fn era(&self) -> u32 {
-        self.line.era
+    /// What the server last said about its cluster.
+    pub(super) fn info(&self) -> ServerInfo {
+        let Welcome { era, cluster, .. } = lock(&self.line.clerks).notice.unwrap_or(self.line.welcome);
+        ServerInfo { era: Some(era), cluster }
     }
 
     /// The line gives out no more places.
@@ -179,6 +181,8 @@ struct Clerks {
     here: BTreeMap<u64, Arc<dyn Listener>>,
     next: u64,
     over: bool,
+    /// The latest notice, which replaces the line's welcome.
+    notice: Option<Welcome>,
 }
 
 impl std::fmt::Debug for Clerks {
@@ -218,10 +222,18 @@ impl ReplyHandler for Replies {
     fn reply(&mut self, payload: Bytes) {
         match decode_response(&payload) {
             Ok(response) if response.id != UNREAD => self.pass_on(response),
-            // Nobody can tell whose it is.
+            // A notice is for everybody. Of anything else nobody can tell whose it is.
             _ => {
-                let all: Vec<_> = lock(&self.0).here.values().cloned().collect();
-                all.iter().for_each(|listener| listener.heard(decode_response(&payload)));
+                let notice = Welcome::decode_notice(&payload);
+                let all: Vec<_> = {
+                    let mut clerks = lock(&self.0);
+                    clerks.notice = notice.or(clerks.notice);
+                    clerks.here.values().cloned().collect()
+                };
+                all.iter().for_each(|listener| match notice {
+                    Some(_) => listener.identified(),
+                    None => listener.heard(decode_response(&payload)),
+                });
             }
         }
     }

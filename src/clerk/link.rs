@@ -8,6 +8,7 @@ use raftmap_net::{ClientEndpoint, Identity, Limits, TlsError};
 use tokio::runtime::{self, Handle};
 
 use super::line::{Lines, Place};
+use super::machine::ServerInfo;
 use super::servers::{Cause, Unreached};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
@@ -31,6 +32,8 @@ pub(crate) enum Handed {
 pub(crate) trait Listener: Send + Sync + 'static {
     /// An answer came, or bytes that are none.
     fn heard(&self, response: Result<Response, WireError>);
+    /// The server's cluster id has changed: [`Link::info`] has the new one.
+    fn identified(&self) {}
     /// The connection ended.
     fn ended(&self);
 }
@@ -40,9 +43,9 @@ pub(crate) trait LocalServer: Send + Sync {
     /// Hands a request over.
     fn send(&self, request: Request) -> Handed;
 
-    /// How often its log was restored, once it has one.
-    fn era(&self) -> Option<u32> {
-        None
+    /// The node's cluster at this moment.
+    fn info(&self) -> ServerInfo {
+        ServerInfo::default()
     }
 }
 
@@ -62,11 +65,11 @@ impl Link {
         }
     }
 
-    /// How often its server's log was restored; of a remote one, when it was connected.
-    pub(crate) fn era(&self) -> Option<u32> {
+    /// What the server last said about its cluster.
+    pub(crate) fn info(&self) -> ServerInfo {
         match self {
-            Self::Local(door) => door.era(),
-            Self::Remote(place) => Some(place.era()),
+            Self::Local(door) => door.info(),
+            Self::Remote(place) => place.info(),
         }
     }
 

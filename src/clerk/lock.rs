@@ -119,7 +119,7 @@ impl Lease {
 
     /// How it stands. Where it has to wait, this returns once that may have changed.
     async fn look(&self, line: &Line, held: &Held, permits: u32) -> Result<Turn> {
-        let clerk = &self.keeper.clerk;
+        let clerk = &held.clerk;
         let (after, turn) = match clerk.read(Query::Scan(line.look(&held.place)), Reads::Newest).await? {
             Answer::Page { index, page } => (index.0, held.place.turn(&page, permits)),
             other => return Err(unexpected(&other)),
@@ -140,11 +140,15 @@ impl Lock {
 
     /// For transactions: the lock is held at that place in the log.
     pub fn held(&self) -> Condition {
+        // The new cluster may have given the same key and version to somebody else. No key has this version.
+        if self.held.is_left_behind() {
+            return Condition::at(&self.held.place.key, u64::MAX);
+        }
         self.held.place.held()
     }
 
     /// Returns when the lock can no longer be relied on: before anybody else can hold it, unless this process stood
-    /// still; then as soon as it goes on.
+    /// still; then as soon as it goes on. A change of [cluster](Clerk::cluster_id) loses every lock.
     pub async fn lost(&self) {
         self.held.lost().await;
     }

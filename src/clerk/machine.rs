@@ -13,10 +13,12 @@
 //! | `reads`    | how new a read must be, and who may answer it                          |
 //! | `sessions` | opening a session and giving it back                                   |
 //! | `answers`  | what an answer or a refusal means for its call, and how calls end      |
+//! | `cluster`  | which cluster the client is with, and what a change of cluster ends    |
 //! | `members`  | keeps the list of servers up to date                                   |
 
 mod answers;
 mod calls;
+mod cluster;
 mod links;
 mod members;
 mod reads;
@@ -30,6 +32,8 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use self::calls::{Call, Calls, Change, State, What};
+use self::cluster::Cluster;
+pub use self::cluster::ServerInfo;
 use self::members::Lessons;
 pub use self::reads::Reads;
 use self::sessions::Opening;
@@ -54,8 +58,10 @@ pub struct CallId(pub u64);
 /// What to do for the clerk.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Connect to it and report by `link_up` or `link_down`.
+    /// Connect to it and report by `identify` or `connect_failed`.
     Connect(ServerId),
+    /// End its connection, and report nothing more of it.
+    Disconnect(ServerId),
     /// Send on its connection.
     Send(ServerId, Request),
     /// The call has ended.
@@ -93,6 +99,8 @@ pub enum Ending {
     },
     /// Definitely not done: this clerk is at a limit of its own.
     Full(Limit),
+    /// Definitely not done: the call belongs to a cluster that this client has left.
+    ClusterChanged,
     /// It may have been done. The call stays known until it is resumed or forgotten.
     Unknown,
     /// Its session has expired while it was doubtful: no server can say any more whether it was done.
@@ -103,6 +111,7 @@ pub enum Ending {
 #[derive(Debug)]
 pub struct Machine {
     servers: Servers,
+    cluster: Cluster,
     numbers: Numbers,
     /// Why there is no session, after the latest attempt to open one.
     unopened: Option<Refusal>,
@@ -143,6 +152,7 @@ impl Machine {
     ) -> Self {
         Self {
             servers: Servers::new(servers),
+            cluster: Cluster::default(),
             numbers: Numbers::new(window, random),
             unopened: None,
             opening: None,
@@ -230,11 +240,14 @@ impl Machine {
     /// Asks again about a call that ended as `Unknown`, under the same number.
     pub fn resume(&mut self, now: Duration, call: CallId, deadline: Duration) {
         self.pass_to(now);
-        if self.calls.get(call).is_some_and(Call::is_parked) {
-            self.calls.set_deadline(call, deadline);
-            self.calls.set_state(call, State::Ready);
-            self.pump();
+        let Some(parked) = self.calls.get(call).filter(|call| call.is_parked()) else { return };
+        // A change of cluster took its number.
+        if !parked.is_numbered_write() {
+            return self.finish(call, Ending::Expired);
         }
+        self.calls.set_deadline(call, deadline);
+        self.calls.set_state(call, State::Ready);
+        self.pump();
     }
 
     /// The caller has dropped the call. A write's number is given up: executed once or never.
@@ -371,7 +384,10 @@ impl Machine {
     fn send(&mut self, id: CallId) {
         let Some(body) = self.question(id) else { return };
         let (server, request) = (self.server_for(id), self.draw_request());
+        let is_unidentified = self.is_unidentified(server);
+        let body = if is_unidentified { cluster::confirmed(body) } else { body };
         let Some(call) = self.calls.get_mut(id) else { return };
+        call.is_bound |= !is_unidentified;
         call.attempts.push(request);
         self.requests.insert(request, id);
         // A server that was allowed to wait owes nothing before then.

@@ -12,6 +12,7 @@
 //! | `servers`      | which servers are connected, which were silent, which one is asked now      |
 //! | `numbers`      | the numbers of one session, and which are unresolved                        |
 //! | `connect`      | how a clerk is made, and who it says that it is                             |
+//! | `cluster`      | the cluster id, and handles whose calls never span two clusters             |
 //! | `writes`       | calls that write one key, and what comes of them                            |
 //! | `pending`      | writes whose outcome is unknown                                             |
 //! | `members`      | who the members are, and who shall be                                       |
@@ -34,6 +35,7 @@
 
 mod attempt;
 mod awake;
+mod cluster;
 mod connect;
 mod driver;
 mod follower;
@@ -95,6 +97,9 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// least as large.
 const WINDOW: u64 = WINDOW_MIN as u64;
 
+/// Stands for a call that was refused before it began. The machine counts its calls from 1.
+const NO_CALL: CallId = CallId(0);
+
 /// Calls on the replicated map.
 ///
 /// Every call has a deadline and ends in one of three ways: with its result; with an error that means it was
@@ -112,6 +117,8 @@ pub struct Clerk {
     reads: Reads,
     /// What all of its keys begin with.
     prefix: Bytes,
+    /// Its calls fail unless the client has changed its cluster exactly so often.
+    bound: Option<u64>,
 }
 
 impl Clerk {
@@ -120,7 +127,7 @@ impl Clerk {
         let mut machine = Machine::with_random(servers, WINDOW, random);
         machine.keep_up();
         let shared = Shared::start(machine, connector);
-        Self { shared, deadline: DEFAULT_DEADLINE, reads: Reads::Newest, prefix: Bytes::new() }
+        Self { shared, deadline: DEFAULT_DEADLINE, reads: Reads::Newest, prefix: Bytes::new(), bound: None }
     }
 
     /// Lends the clerk a node in this process, as its first server.
@@ -173,7 +180,17 @@ impl Clerk {
     ) -> (CallId, oneshot::Receiver<Ending>) {
         let (sender, receiver) = oneshot::channel();
         let id = self.shared.act(|state, now| {
+            if !state.machine.own_node_has_id() {
+                state.identify_own_node(now);
+            }
+            if self.bound.is_some_and(|changes| changes != state.machine.cluster_changes()) {
+                let _received_below = sender.send(Ending::ClusterChanged);
+                return NO_CALL;
+            }
             let id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
+            if self.bound.is_some() {
+                state.machine.bind(id);
+            }
             state.callers.insert(id, sender);
             id
         });
@@ -191,6 +208,7 @@ impl Ending {
             Self::Unreached(why) => Error::NotConnected { deadline, why },
             Self::LeaderUnreached { leader, address, why } => Error::LeaderUnreached { leader, address, why },
             Self::Full(limit) => Error::busy(limit),
+            Self::ClusterChanged => Error::ClusterChanged,
             Self::Expired => Error::SessionExpired,
         })
     }

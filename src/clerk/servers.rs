@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::wire::client::NodeCluster;
 use crate::wire::members::Address;
 
 /// How long a connection attempt may stay alone before the next server is tried beside it.
@@ -23,6 +24,8 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// How long a server is given for its first handshake, and at most. Each one that fails doubles it: the way
 /// may be long, or the server's machine busy, and with the same time every attempt would end like the first.
 const HANDSHAKE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+/// How long a failed connection attempt shows that a server does not answer: longer than the longest handshake.
+const FAILURE_COUNTS: Duration = Duration::from_secs(5);
 /// Servers in the list, those that were learned of included. A redirect to one more is not followed.
 const SERVERS_MAX: usize = 64;
 
@@ -58,6 +61,8 @@ pub enum Cause {
     Silence,
     /// The server answers, and may take this client later.
     Refusal,
+    /// The server belongs to another cluster than the one that this client is with.
+    OtherCluster,
     /// Asking again cannot help: who answers is no server of this client's cluster.
     Stranger,
 }
@@ -102,6 +107,10 @@ struct Server {
     handshake: Duration,
     /// The latest attempt to connect to it failed, and when.
     unreached: Option<(Duration, Unreached)>,
+    /// What it said on its latest connection that was accepted.
+    cluster: NodeCluster,
+    /// Its latest connection was ended because of its cluster: late responses do not count.
+    is_refused: bool,
 }
 
 impl Server {
@@ -122,6 +131,8 @@ impl Server {
             suspect_until: never,
             handshake: HANDSHAKE.0,
             unreached: None,
+            cluster: NodeCluster::Untold,
+            is_refused: false,
         }
     }
 
@@ -131,6 +142,11 @@ impl Server {
             ServerAddress::Remote(own) => Some(own),
         };
         own == Some(address) || self.found_at.is_some_and(|found| address.socket() == Some(found))
+    }
+
+    /// Whether it is connected, and has this client's cluster id or is too old to tell.
+    fn is_up_for_us(&self) -> bool {
+        self.link == Link::Up && self.cluster != NodeCluster::NoId
     }
 
     fn is_suspect(&self, now: Duration) -> bool {
@@ -352,6 +368,56 @@ impl Servers {
         })
     }
 
+    // ---- Clusters ----
+
+    /// What it said about its cluster.
+    pub fn cluster(&self, server: ServerId) -> NodeCluster {
+        self.list.get(server.0).map_or(NodeCluster::Untold, |server| server.cluster)
+    }
+
+    /// It says this about its cluster.
+    pub fn set_cluster(&mut self, server: ServerId, cluster: NodeCluster) {
+        if let Some(found) = self.list.get_mut(server.0) {
+            found.cluster = cluster;
+        }
+    }
+
+    /// Its responses do not count until its next connection is accepted.
+    pub fn set_refused(&mut self, server: ServerId) {
+        if let Some(found) = self.list.get_mut(server.0) {
+            found.is_refused = true;
+        }
+    }
+
+    /// Whether its latest connection was ended because of its cluster.
+    pub fn is_refused(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.is_refused)
+    }
+
+    /// The servers on the network that are connected.
+    pub fn remote_links(&self) -> Vec<ServerId> {
+        let up = self.list.iter().enumerate().filter(|(_, server)| server.link == Link::Up);
+        up.map(|(at, _)| ServerId(at)).filter(|server| self.address(*server).is_some()).collect()
+    }
+
+    /// Whether a server is connected that counts as one of this client's cluster.
+    pub fn any_is_up_for_us(&self) -> bool {
+        self.list.iter().any(Server::is_up_for_us)
+    }
+
+    /// Whether a server other than this one may still answer for this client's cluster: it is connected, it has not
+    /// been tried lately, or it refused the connection without saying whose it is.
+    pub fn another_may_answer(&self, now: Duration, than: ServerId) -> bool {
+        let has_failed = |(at, failure): &(Duration, Unreached)| {
+            now < *at + FAILURE_COUNTS && failure.cause != Cause::Refusal
+        };
+        let may_answer = |server: &Server| match server.link {
+            Link::Up | Link::Gone => server.is_up_for_us(),
+            Link::Down { .. } | Link::Connecting { .. } => !server.unreached.as_ref().is_some_and(has_failed),
+        };
+        self.list.iter().enumerate().any(|(at, server)| at != than.0 && may_answer(server))
+    }
+
     // ---- Links ----
 
     /// How long it is given to greet this clerk.
@@ -365,6 +431,7 @@ impl Servers {
         found.link = Link::Up;
         found.handshake = HANDSHAKE.0;
         found.unreached = None;
+        found.is_refused = false;
         if !self.current_is_up() {
             self.current = server.0;
         }

@@ -1,6 +1,7 @@
 //! The clerk's machine against scripted servers: what it sends, where, under which number, and how each call
 //! ends.
 
+mod cluster;
 mod members;
 mod reads;
 mod servers;
@@ -409,6 +410,7 @@ fn a_deadline_costs_little_where_many_wait_for_a_server() {
         machine.tick(us(at));
         for output in machine.outputs() {
             match output {
+                Output::Disconnect(_) => panic!("no server says a cluster id"),
                 Output::Connect(server) => machine.connect_failed(us(at), server, "refused".into()),
                 Output::Finish(..) => ended += 1,
                 Output::Send(..) => panic!("there is nobody"),

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::following::{Cursor, Event};
-use super::{Clerk, unexpected};
+use super::{Clerk, Reads, unexpected};
 use crate::error::{Error, Result};
 use crate::kv::{Follow, Followed, Keys};
 use crate::wire::client::{Answer, Query};
@@ -43,7 +43,8 @@ impl Drop for Task {
 
 impl Clerk {
     /// Every entry that changes `keys` behind the index `after`, or from now on: in order, none twice, across lost
-    /// connections, leaders and members. Where some are not to be had any more, [`Event::Gap`] says so.
+    /// connections, leaders and members. Where some are not to be had any more, [`Event::Gap`] says so,
+    /// as it does after a change of [cluster](Self::cluster_id).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -60,15 +61,21 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Unsupported`]: the member that was asked is too old.
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
-        let now = self.index(self.reads).await?;
+        let mut bound = self.with_one_cluster();
+        let now = bound.index(self.reads).await?;
         let mut cursor = Cursor { keys, after: after.unwrap_or(now) };
-        let events = cursor.take(self.ask_follow(cursor.question(0)).await?).into_iter();
+        let events = cursor.take(bound.ask_follow(cursor.question(0)).await?).into_iter();
         let (sender, answers) = mpsc::channel(AHEAD);
         let clerk = self.clone();
         let task = tokio::spawn(async move {
             loop {
-                let followed = clerk.keep_asking(&cursor.question(WAIT_MS)).await;
-                let events = followed.map(|followed| cursor.take(followed));
+                let events = match bound.keep_asking(&cursor.question(WAIT_MS)).await {
+                    Err(error) if clerk.outlives(&error) => clerk.new_cluster().await.map(|(new, index)| {
+                        bound = new;
+                        vec![cursor.restart(index)]
+                    }),
+                    followed => followed.map(|followed| cursor.take(followed)),
+                };
                 let (is_last, is_empty) = (events.is_err(), events.as_ref().is_ok_and(Vec::is_empty));
                 if !is_empty && sender.send(events).await.is_err() || is_last {
                     return;
@@ -99,8 +106,22 @@ impl Clerk {
         }
     }
 
+    /// A handle for the cluster that the client has changed to, and that cluster's commit index.
+    async fn new_cluster(&self) -> Result<(Self, u64)> {
+        loop {
+            let bound = self.with_one_cluster().with_deadline(PATIENCE);
+            match bound.index(Reads::Newest).await {
+                Err(error) if self.outlives(&error) || !self.is_final(&error) => {
+                    tokio::time::sleep(PAUSE).await
+                }
+                index => return index.map(|index| (bound, index)),
+            }
+        }
+    }
+
     fn is_final(&self, error: &Error) -> bool {
         matches!(error, Error::RuntimeEnded | Error::Protocol(_) | Error::TooLarge(_) | Error::Unsupported(_))
+            || matches!(error, Error::ClusterChanged)
             || self.shared.has_nobody()
     }
 }

@@ -38,9 +38,9 @@ impl Clerk {
 
     /// The pairs behind the prefix.
     pub(super) async fn count(&self) -> Result<u64> {
-        let (mut next, mut pairs) = (Some(Scan::prefix("")), 0);
+        let (clerk, mut next, mut pairs) = (self.with_one_cluster(), Some(Scan::prefix("")), 0);
         while let Some(scan) = next {
-            let page = self.scan(scan.clone()).await?;
+            let page = clerk.scan(scan.clone()).await?;
             pairs += page.pairs.len() as u64;
             next = scan.next(&page);
         }

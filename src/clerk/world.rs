@@ -237,6 +237,7 @@ impl World {
                     self.later(delay, Event::Request(Place { clerk, server, generation }, request));
                 }
             }
+            Output::Disconnect(_) => panic!("{} no server says a cluster id", self.replay()),
             Output::Finish(call, ending) => self.ended((clerk, call), ending),
         }
     }
@@ -260,6 +261,7 @@ impl World {
             | Ending::NoAnswer
             | Ending::Unreached(_)
             | Ending::LeaderUnreached { .. }
+            | Ending::ClusterChanged
             | Ending::Full(_) => {
                 self.fates.not_done.push(token);
             }

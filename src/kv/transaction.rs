@@ -437,6 +437,11 @@ impl Transaction {
         (&self.conditions, &self.steps)
     }
 
+    /// Whether it has any condition.
+    pub(crate) fn has_conditions(&self) -> bool {
+        !self.conditions.is_empty()
+    }
+
     /// Whether it has no steps.
     pub(crate) fn changes_nothing(&self) -> bool {
         self.steps.is_empty()

@@ -162,6 +162,7 @@ fn passes(error: &crate::Error) -> bool {
         | crate::Error::Unsupported(_)
         | crate::Error::Undone(_)
         | crate::Error::Contended
+        | crate::Error::ClusterChanged
         | crate::Error::Connect(_)
         | crate::Error::RuntimeEnded
         | crate::Error::Protocol(_)

@@ -12,6 +12,7 @@ use super::serve;
 use super::shared::{Shared, lock};
 use crate::clerk::LinkEvents;
 use crate::clerk::link::{Handed, LocalServer};
+use crate::clerk::machine::ServerInfo;
 use crate::error::{Error, Result};
 use crate::kv::Owner;
 use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
@@ -87,8 +88,8 @@ struct ClerkLink {
 }
 
 impl LocalServer for ClerkLink {
-    fn era(&self) -> Option<u32> {
-        self.shared.era()
+    fn info(&self) -> ServerInfo {
+        ServerInfo { cluster: self.shared.cluster_id().into(), era: self.shared.era() }
     }
 
     fn send(&self, request: Request) -> Handed {

@@ -1,7 +1,8 @@
 //! The clients' side of the network: requests in, answers out, each client under the identity of its
 //! certificate.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySender, Role, SendError};
@@ -10,11 +11,12 @@ use raftmap_storage::types::NodeId;
 use super::clients::ReplyTo;
 use super::inbox::{Inbox, Lane, Refused};
 use super::replica::{ClientId, Input};
-use super::shared::Shared;
+use super::shared::{Shared, lock};
 use crate::kv::Owner;
 use crate::raft::wishes::{Wish, WishError};
 use crate::wire::client::{
-    Answer, Ask, ClientHello, Refusal, Request, Response, Welcome, decode_request, encode_response,
+    Answer, Ask, ClientHello, NodeCluster, Refusal, Request, Response, Welcome, decode_request,
+    encode_response,
 };
 
 /// Whose sessions a certificate may use: its cluster and role, so that a renewed certificate keeps them.
@@ -74,9 +76,16 @@ impl ClientService for Service {
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
         hello.check()?;
-        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0) };
+        let cluster = self.shared.cluster_id().into();
+        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster };
         let answer = welcome.encode(&hello).map_err(|error| error.to_string())?;
-        let replies = Arc::new(Remote { replies });
+        let notices = hello.takes_cluster_id().then(|| Notices {
+            shared: self.shared.clone(),
+            node: self.node,
+            told: Mutex::new(cluster),
+            has_told_id: AtomicBool::new(cluster.id().is_some()),
+        });
+        let replies = Arc::new(Remote { replies, notices });
         let connection = Connection {
             client: self.shared.clients.add(replies.clone()),
             owner: owner(&client.name),
@@ -91,10 +100,43 @@ impl ClientService for Service {
 
 struct Remote {
     replies: ReplySender,
+    /// `None` for a client of version 0.2.0 or earlier.
+    notices: Option<Notices>,
+}
+
+/// Tells a client the cluster id that the node got after the welcome.
+struct Notices {
+    shared: Arc<Shared>,
+    node: NodeId,
+    /// Locked until a notice is queued, so that no response of another thread overtakes it.
+    told: Mutex<NodeCluster>,
+    has_told_id: AtomicBool,
+}
+
+impl Notices {
+    fn send_before(&self, response: &Response, replies: &ReplySender) {
+        if response.proves_session() && self.has_told_id.load(Ordering::Acquire) {
+            return;
+        }
+        let mut told = lock(&self.told);
+        let cluster = self.shared.cluster_id().into();
+        if cluster == *told {
+            return;
+        }
+        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster };
+        if let Ok(notice) = welcome.encode_notice() {
+            replies.send(&[notice]);
+            *told = cluster;
+            self.has_told_id.store(cluster.id().is_some(), Ordering::Release);
+        }
+    }
 }
 
 impl ReplyTo for Remote {
     fn reply(&self, response: Response) {
+        if let Some(notices) = &self.notices {
+            notices.send_before(&response, &self.replies);
+        }
         let id = response.id;
         let bytes = encode_response(&response).or_else(|error| {
             let body = Err(Refusal::TooLarge { what: error.to_string() });

@@ -67,6 +67,7 @@ pub(super) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) ->
 pub(super) async fn keys(clerk: &Clerk, command: &Command) -> Outcome {
     let ([pattern], _) = command.first()?;
     let pattern = Glob::new(pattern)?;
+    let clerk = clerk.with_one_cluster();
     let (mut next, mut found) = (Some(Scan::prefix(pattern.prefix())), Vec::new());
     while let Some(scan) = next {
         let page = clerk.scan(scan.clone()).await?;
@@ -88,6 +89,7 @@ pub(super) async fn flush(clerk: &Clerk, command: &Command) -> Outcome {
         return Err(syntax());
     }
     let halfway = |error: crate::Error| refusal(format!("some keys may be left: {}", Refusal::from(error).0));
+    let clerk = clerk.with_one_cluster();
     let mut next = Some(Scan { limit: FLUSHED_AT_ONCE, ..Scan::prefix("") });
     while let Some(scan) = next {
         let page = clerk.scan(scan.clone()).await.map_err(halfway)?;

@@ -130,7 +130,7 @@ impl Session {
     /// In one transaction, and so by one sync; or one by one where that is refused.
     async fn run_gathered(&mut self, commands: Vec<Command>) {
         if commands.len() > 1 {
-            match self.server.store.together(&commands, &Watched::new()).await {
+            match self.server.store.together(&commands, &Watched::default()).await {
                 Ok(replies) => return self.reply_all(replies.unwrap_or_default()),
                 Err(Error::TooLarge(_) | Error::Undone(_) | Error::Contended | Error::Unsupported(_)) => {}
                 Err(error) => return self.reply_all(vec![Reply::Error(error.into()); commands.len()]),
@@ -227,20 +227,21 @@ impl Session {
         if self.multi.is_some() {
             return Err(refusal("WATCH inside MULTI is not allowed"));
         }
-        let found = match self.watched.len() + keys.len() {
-            ..=WATCHED_MAX => self.server.store.clerk.get_many(&keys).await.map_err(Refusal::from),
+        let clerk = self.watched.clerk.get_or_insert_with(|| self.server.store.clerk.with_one_cluster());
+        let found = match self.watched.versions.len() + keys.len() {
+            ..=WATCHED_MAX => clerk.get_many(&keys).await.map_err(Refusal::from),
             _ => Err(refusal(format!("a connection watches {WATCHED_MAX} keys at most"))),
         };
         // An `EXEC` may be on its way already, and must not go unguarded: no key has this version.
-        let (_, found) = found.inspect_err(|_| _ = self.watched.insert("-".into(), u64::MAX))?;
+        let (_, found) = found.inspect_err(|_| _ = self.watched.versions.insert("-".into(), u64::MAX))?;
         for (key, found) in keys.into_iter().zip(found) {
-            self.watched.entry(key).or_insert(found.map_or(0, |found| found.version));
+            self.watched.versions.entry(key).or_insert(found.map_or(0, |found| found.version));
         }
         Ok(OK)
     }
 
     fn unwatch(&mut self) -> Reply {
-        self.watched.clear();
+        self.watched = Watched::default();
         OK
     }
 

@@ -19,8 +19,14 @@ const DEADLINE: Duration = Duration::from_millis(1_500);
 const COMMIT_LEAST: Duration = Duration::from_millis(300);
 const TURNS: usize = 1_024;
 
-/// The versions that watched keys had; 0: absent.
-pub(super) type Watched = BTreeMap<Bytes, u64>;
+/// What `WATCH` has read.
+#[derive(Default)]
+pub(super) struct Watched {
+    /// The versions that the keys had; 0: absent.
+    pub(super) versions: BTreeMap<Bytes, u64>,
+    /// Bound to the cluster that gave them: in another one, equal versions do not mean equal values.
+    pub(super) clerk: Option<Clerk>,
+}
 
 /// See the module's description.
 pub(super) struct Store {
@@ -46,7 +52,7 @@ impl Store {
                 Reply::Integer(clerk.add(key, increment(command)?).await?)
             }
             _ => {
-                let replies = self.together(std::slice::from_ref(command), &Watched::new()).await?;
+                let replies = self.together(std::slice::from_ref(command), &Watched::default()).await?;
                 replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil)
             }
         })
@@ -58,8 +64,21 @@ impl Store {
         commands: &[Command],
         watched: &Watched,
     ) -> crate::Result<Option<Vec<Reply>>> {
+        let bound = watched.clerk.clone().unwrap_or_else(|| self.clerk.with_one_cluster());
+        match self.together_in(&bound, commands, &watched.versions).await {
+            Err(Error::ClusterChanged) if watched.clerk.is_some() => Ok(None),
+            replies => replies,
+        }
+    }
+
+    async fn together_in(
+        &self,
+        bound: &Clerk,
+        commands: &[Command],
+        watched: &BTreeMap<Bytes, u64>,
+    ) -> crate::Result<Option<Vec<Reply>>> {
         let end = Instant::now() + DEADLINE;
-        let clerk = || self.clerk.with_deadline(end - Instant::now());
+        let clerk = || bound.with_deadline(end - Instant::now());
         let (mut draft, mut keys, mut turn) = (Draft::default(), BTreeSet::new(), None);
         loop {
             let changed = watched.iter().filter(|(key, version)| draft.version(key) != **version).count();
@@ -120,6 +139,7 @@ impl From<Error> for Refusal {
             | Error::Unreachable { .. }
             | Error::Busy(_)
             | Error::Contended
+            | Error::ClusterChanged
             | Error::Stopped => Self(format!("TRYAGAIN not done: {error}")),
         }
     }

@@ -105,9 +105,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     pub async fn range(&self, range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>> {
         let (mut next, mut pairs) =
             (Some(Scan { keys: self.keys(range), after: None, limit: 0 }), Vec::new());
+        let clerk = self.clerk.with_one_cluster();
         while let Some(mut scan) = next.filter(|_| pairs.len() < limit) {
             scan.limit = u32::try_from(limit - pairs.len()).unwrap_or(u32::MAX);
-            let page = self.clerk.scan(scan.clone()).await?;
+            let page = clerk.scan(scan.clone()).await?;
             for pair in &page.pairs {
                 pairs.push(self.pair(&pair.key, &pair.value)?);
             }

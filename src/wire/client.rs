@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position, Term};
 
 use super::WireError;
-use super::cluster::{ClusterInfo, Init};
+use super::cluster::{ClusterInfo, ClusterUuid, Init};
 use super::hello::PROTOCOL;
 use super::members::{About, Members};
 use crate::codec::{self, named_numbers, octets, text};
@@ -34,6 +34,10 @@ pub const PART_BYTES: usize = 1 << 20;
 const HELLO_MAX: usize = 16 * 1024;
 /// The protocol of clients that are told a node's era. Its requests and responses are those of [`PROTOCOL`].
 const WITH_ERA: u32 = 2;
+/// The protocol of clients that are also told a node's cluster id: in the welcome, and in a notice when it changes.
+const WITH_CLUSTER_ID: u32 = 3;
+/// The first bytes of a notice. No response begins so: after its id comes 0 or 1.
+const NOTICE: [u8; 2] = [0, 2];
 
 /// A client's first words on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,18 +57,53 @@ pub struct ServerHello {
     pub node: NodeId,
 }
 
-/// A node's answer in either protocol: a [`ServerHello`], and in the second one the era behind it.
+/// A node's answer in any protocol: a [`ServerHello`], from protocol 2 on the era, and from 3 on the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
     /// The node.
     pub node: NodeId,
     /// How often its log was restored; 0 also where it has none yet, or does not tell.
     pub era: u32,
+    /// Its cluster id.
+    pub cluster: NodeCluster,
+}
+
+/// What a node tells a client about its cluster id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NodeCluster {
+    /// Nothing, now or later: the node or the client is of version 0.2.0 or earlier.
+    #[default]
+    Untold,
+    /// The node has no id. A notice comes before the first response after it has got one.
+    NoId,
+    /// The committed id.
+    Id(ClusterUuid),
+}
+
+impl NodeCluster {
+    /// The id, if the node told one.
+    pub fn id(self) -> Option<ClusterUuid> {
+        match self {
+            Self::Id(id) => Some(id),
+            Self::Untold | Self::NoId => None,
+        }
+    }
+}
+
+impl From<Option<ClusterUuid>> for NodeCluster {
+    fn from(id: Option<ClusterUuid>) -> Self {
+        id.map_or(Self::NoId, Self::Id)
+    }
 }
 
 impl ClientHello {
     /// What this version says.
-    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_ERA };
+    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_CLUSTER_ID };
+
+    /// Whether the client understands cluster ids and notices.
+    pub fn takes_cluster_id(&self) -> bool {
+        self.protocol_max >= WITH_CLUSTER_ID
+    }
 
     /// Its bytes.
     pub fn encode(&self) -> Result<Bytes, WireError> {
@@ -109,15 +148,34 @@ impl Welcome {
         if hello.protocol_max < WITH_ERA {
             return said(PROTOCOL).encode();
         }
-        super::encode("server hello", &(said(WITH_ERA), self.era), HELLO_MAX)
+        if !hello.takes_cluster_id() || self.cluster == NodeCluster::Untold {
+            return super::encode("server hello", &(said(WITH_ERA), self.era), HELLO_MAX);
+        }
+        super::encode("server hello", &(said(WITH_CLUSTER_ID), self.era, self.cluster.id()), HELLO_MAX)
     }
 
     /// Reads one back.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        match codec::decode(bytes, HELLO_MAX) {
-            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => Ok(Self { node, era }),
-            _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0 }),
+        if let Ok((ServerHello { protocol: WITH_CLUSTER_ID, node }, era, id)) =
+            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
+        {
+            return Ok(Self { node, era, cluster: id.into() });
         }
+        let cluster = NodeCluster::Untold;
+        match codec::decode(bytes, HELLO_MAX) {
+            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => Ok(Self { node, era, cluster }),
+            _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0, cluster }),
+        }
+    }
+
+    /// Its bytes as a notice: a frame among the responses, which replaces the connection's welcome.
+    pub fn encode_notice(&self) -> Result<Bytes, WireError> {
+        Ok([&NOTICE[..], &self.encode(&ClientHello::OURS)?].concat().into())
+    }
+
+    /// Reads a notice back. `None`: the frame is no notice.
+    pub fn decode_notice(bytes: &[u8]) -> Option<Self> {
+        Self::decode(bytes.strip_prefix(&NOTICE)?).ok()
     }
 }
 
@@ -269,6 +327,14 @@ pub struct Response {
     pub id: u64,
     /// The answer, or why there is none.
     pub body: Result<Answer, Refusal>,
+}
+
+impl Response {
+    /// Whether it answers a write in the client's session. Only the log that opened the session does so, and therefore
+    /// nobody needs to look at the cluster id again for it.
+    pub fn proves_session(&self) -> bool {
+        matches!(self.body, Ok(Answer::Written { .. } | Answer::Transacted { .. }))
+    }
 }
 
 /// The answer to an [`Ask`], in the same order.

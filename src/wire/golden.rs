@@ -11,8 +11,8 @@ use raftmap_storage::types::{
 
 use super::WireError;
 use super::client::{
-    Answer, Ask, ClientHello, NodeStatus, Query, Refusal, Request, Response, Welcome, decode_request,
-    decode_response, encode_request, encode_response,
+    Answer, Ask, ClientHello, NodeCluster, NodeStatus, Query, Refusal, Request, Response, Welcome,
+    decode_request, decode_response, encode_request, encode_response,
 };
 use super::hello::Hello;
 use super::members::{About, MemberRole, MemberStatus, Members};
@@ -172,15 +172,24 @@ fn hello_and_announcement() {
 
 #[test]
 fn hellos_of_clients_and_their_answers() {
-    let (released, welcome) =
-        (ClientHello { protocol_min: 1, protocol_max: 1 }, Welcome { node: NodeId(7), era: 3 });
-    for (hello, said, answer, era) in
-        [(released, "0101", "0107", 0), (ClientHello::OURS, "0102", "020703", 3)]
-    {
-        let bytes = welcome.encode(&hello).expect("encodes");
+    let id = NodeCluster::Id(super::cluster::ClusterUuid::from_bytes([0xab; 16]));
+    let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster };
+    let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
+    let with_id = format!("03070301{}", "ab".repeat(16));
+    for (hello, cluster, said, answer, read) in [
+        (up_to(1), id, "0101", "0107", welcome(0, NodeCluster::Untold)),
+        (up_to(2), id, "0102", "020703", welcome(3, NodeCluster::Untold)),
+        (ClientHello::OURS, NodeCluster::NoId, "0103", "03070300", welcome(3, NodeCluster::NoId)),
+        (ClientHello::OURS, id, "0103", &with_id, welcome(3, id)),
+    ] {
+        let bytes = welcome(3, cluster).encode(&hello).expect("encodes");
         assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [said, answer]);
-        assert_eq!(Welcome::decode(&bytes), Ok(Welcome { era, ..welcome }));
+        assert_eq!(Welcome::decode(&bytes), Ok(read));
     }
+    let notice = welcome(3, id).encode_notice().expect("encodes");
+    assert_eq!(hex(&notice), format!("0002{with_id}"));
+    assert_eq!(Welcome::decode_notice(&notice), Some(welcome(3, id)));
+    assert!(decode_response(&notice).is_err());
     assert!(Welcome::decode(&[1, 7, 3]).is_err());
 }
 

@@ -4,6 +4,7 @@
 //! |----------------|--------------------------------------------------------------------|
 //! | `embedded`     | the calls, and how a node starts and stops                         |
 //! | `recipes`      | what applications build with the map, by many clients at once      |
+//! | `cluster_id`   | clients whose servers turn into another cluster                    |
 //! | `faults`       | a node on a disk that fails or fills up                            |
 
 #![allow(
@@ -14,6 +15,8 @@
     reason = "a test that cannot go on has failed"
 )]
 
+#[cfg(feature = "redis")]
+mod cluster_id;
 mod embedded;
 mod faults;
 mod recipes;

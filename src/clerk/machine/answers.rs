@@ -14,6 +14,14 @@ impl Machine {
     /// A server answered.
     pub fn response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.pass_to(now);
+        if let Ok(answer) = &response.body
+            && !self.servers.is_refused(server)
+        {
+            self.note_answer(server, answer);
+        }
+        if self.servers.is_refused(server) {
+            return;
+        }
         match response.body {
             Err(Refusal::Busy) => self.servers.heard_busy(self.now, server),
             Ok(_) | Err(_) => self.servers.heard(self.now, server),

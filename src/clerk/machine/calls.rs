@@ -91,6 +91,8 @@ pub(super) struct Call {
     pub(super) setback: Option<Ending>,
     /// Its number was refused as another client's once. A second time it is not the number.
     pub(super) renumbered: bool,
+    /// It ends at a change of cluster: it was sent to the present one, or its caller says so.
+    pub(super) is_bound: bool,
 }
 
 impl Call {
@@ -105,6 +107,7 @@ impl Call {
             pauses: 0,
             setback: None,
             renumbered: false,
+            is_bound: false,
         }
     }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::calls::{Call, First, State, What};
-use super::{CallId, Ending, Machine, ServerId, Unreached};
-use crate::wire::client::Refusal;
+use super::{CallId, Cause, Ending, Machine, ServerId, Unreached};
+use crate::wire::client::{NodeCluster, Refusal};
 
 impl Machine {
     /// The leader, as far as it is known. A read that any member may answer is asked nearby first, once.
@@ -37,11 +37,18 @@ impl Machine {
             | Refusal::Wish(_)
             | Refusal::NotAllowed => None,
         };
+        // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from a change.
+        let failure = leader.and_then(|leader| self.servers.unreached_at(leader));
+        if failure.is_some_and(|failure| failure.cause == Cause::OtherCluster)
+            && self.servers.cluster(server) == NodeCluster::Untold
+        {
+            self.servers.set_cluster(server, NodeCluster::NoId);
+        }
         self.learn_soon();
         self.servers.redirect(self.now, server, leader)
     }
 
-    /// A connection stands.
+    /// A connection stands, and its server is accepted: [`identify`](Self::identify) decides that.
     pub fn link_up(&mut self, now: Duration, server: ServerId) {
         self.pass_to(now);
         self.servers.link_up(server);
@@ -72,6 +79,12 @@ impl Machine {
     /// A connection ended.
     pub fn link_down(&mut self, now: Duration, server: ServerId) {
         self.pass_to(now);
+        self.lose_link(server);
+        self.pump();
+    }
+
+    /// Calls that were sent on the server's connection are in doubt, and ready to be sent again.
+    pub(super) fn lose_link(&mut self, server: ServerId) {
         if self.opening.is_some_and(|opening| opening.server == server) {
             self.opening = None;
         }
@@ -85,7 +98,6 @@ impl Machine {
             self.calls.set_state(id, State::Ready);
         }
         self.servers.link_down(self.now, server);
-        self.pump();
     }
 
     /// The last server, a node in this process, has stopped for good: every call ends.

@@ -71,9 +71,10 @@ impl Machine {
         self.servers.find_or_add(member);
     }
 
-    /// The era of the latest list of members.
-    pub fn era(&self) -> u32 {
-        self.lessons.latest.0
+    /// The next list of members is another cluster's: its index does not compare with the latest one.
+    pub(super) fn forget_members(&mut self) {
+        self.stop_lesson();
+        self.lessons.latest = (0, 0);
     }
 
     /// A server says who the members are.

@@ -123,38 +123,3 @@ async fn a_removal_that_was_granted_is_never_said_to_be_not_done() {
     let ended = clerk.remove_member(3).await;
     assert!(matches!(ended, Err(MemberError::Unfinished { .. })), "{ended:?}");
 }
-
-/// A server whose log was restored so often, if it has one.
-struct OfEra(Option<u32>);
-
-impl LocalServer for OfEra {
-    fn send(&self, _: Request) -> Handed {
-        Handed::Sent
-    }
-
-    fn era(&self) -> Option<u32> {
-        self.0
-    }
-}
-
-#[test]
-fn connections_that_stand_to_an_older_era_are_given_up() {
-    let mut state = State::new(Machine::new(vec![local(), remote(1), remote(2), remote(3)], 4));
-    for (server, era) in [(A, None), (B, Some(0)), (C, Some(1)), (D, Some(1)), (B, Some(0))] {
-        state.connected(ms(0), server, Connection { link: Link::Local(Arc::new(OfEra(era))), generation: 0 });
-    }
-    assert_eq!(state.links.iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true, true]);
-}
-
-#[test]
-fn an_era_that_came_with_the_members_counts_as_met() {
-    let mut state = State::new(Machine::new(vec![remote(1), remote(2)], 4));
-    state.machine.link_up(ms(0), A);
-    state.machine.outputs();
-    state.machine.ask(ms(0), ms(1_000), Ask::Members);
-    let (asked, members) = (sent(&mut state.machine, A), vec![MemberStatus::default()]);
-    let restored = Answer::Members(Box::new(Members { era: 1, members, ..Members::default() }));
-    respond(&mut state.machine, 1, A, asked.id, Ok(restored));
-    state.connected(ms(2), B, Connection { link: Link::Local(Arc::new(OfEra(Some(0)))), generation: 0 });
-    assert!(state.links.iter().all(Option::is_none));
-}

@@ -163,6 +163,7 @@ fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
         }
         for output in outputs {
             match output {
+                Output::Disconnect(_) => panic!("no server says a cluster id"),
                 Output::Connect(server) => machine.connect_failed(now, server, "nobody".into()),
                 Output::Send(server, Request { id, .. }) => {
                     asked += 1;

@@ -270,6 +270,7 @@ fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
             machine.tick(ms(now));
             for output in machine.outputs() {
                 match output {
+                    Output::Disconnect(_) => panic!("no server says a cluster id"),
                     Output::Connect(server) if server.0 < 3 => machine.link_up(ms(now), server),
                     // Nobody says no, or nobody says anything.
                     Output::Connect(server) if refuses => {
@@ -308,6 +309,7 @@ fn a_leader_out_of_reach_is_named() {
         machine.tick(ms(now));
         for output in machine.outputs() {
             match output {
+                Output::Disconnect(_) => panic!("no server says a cluster id"),
                 Output::Connect(A) => machine.link_up(ms(now), A),
                 Output::Connect(server) => machine.connect_failed(ms(now), server, "no answer".into()),
                 Output::Send(_, request) => {
@@ -328,7 +330,7 @@ fn a_leader_out_of_reach_is_named() {
 #[test]
 fn the_end_of_an_older_connection_leaves_the_new_one_alone() {
     let mut state = State::new(Machine::new(vec![remote(1)], 4));
-    state.link_up(ms(1), A, Connection { link: Link::Local(Arc::new(Nowhere)), generation: 2 });
+    state.connected(ms(1), A, Connection { link: Link::Local(Arc::new(Nowhere)), generation: 2 });
     state.link_lost(ms(2), A, Some(1));
     state.machine.read(ms(3), ms(1_000), Query::Len, Reads::Newest);
     assert!(state.links[0].is_some());

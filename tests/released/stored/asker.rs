@@ -102,7 +102,8 @@ impl<'a> Asker<'a> {
         let identity = Identity::load(&self.cluster.identity()).unwrap();
         let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
         let (sender, replies) = mpsc::unbounded_channel();
-        let hello = ClientHello::OURS.encode().unwrap();
+        // As a client of 0.2.0, which gets responses and no notices.
+        let hello = ClientHello { protocol_min: 1, protocol_max: 2 }.encode().unwrap();
         let connection = endpoint.connect(server, hello, Replies(sender), PATIENCE).await.ok()?;
         Some(Link { connection, replies, _endpoint: endpoint })
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId};
+use raftmap::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, ServerInfo};
 use raftmap::kv::{Command, Owner, Reply};
 use raftmap::wire::client::{Answer, Ask, Query, Request, Response, decode_request, encode_request};
 
@@ -32,6 +32,8 @@ pub struct Client {
     pub recipes: Recipes,
     /// The connection to each server.
     links: BTreeMap<ServerId, u64>,
+    /// What each server last said about its cluster.
+    told: BTreeMap<ServerId, ServerInfo>,
     /// Calls under way, by their place in the history.
     calls: BTreeMap<CallId, usize>,
     tokens: u64,
@@ -57,6 +59,7 @@ impl Client {
             machine: machine(setup, &mut dice),
             dice,
             links: BTreeMap::new(),
+            told: BTreeMap::new(),
             calls: BTreeMap::new(),
             tokens: 0,
             recipes: Recipes::default(),
@@ -147,6 +150,7 @@ impl World {
             for output in outputs {
                 match output {
                     Output::Connect(server) => self.connect(at, server),
+                    Output::Disconnect(server) => self.hang_up(at, server),
                     Output::Send(server, request) => self.send_request(at, server, &request),
                     Output::Finish(call, ending) => self.finish(at, call, ending),
                 }
@@ -186,8 +190,25 @@ impl World {
         let life = self.nodes[node].lives;
         let connection = self.connections.add(Connection { client, server, node, life });
         self.clients[client].links.insert(server, connection);
-        self.clients[client].machine.link_up(self.now, server);
+        let info = self.server_info(node);
+        self.clients[client].told.insert(server, info);
+        self.clients[client].machine.identify(self.now, server, info);
         self.client_acts(client);
+    }
+
+    /// What a node says about its cluster.
+    fn server_info(&self, node: usize) -> ServerInfo {
+        let roster = self.nodes[node].life.as_ref().map(|life| life.replica.raft().settled_roster());
+        let era = roster.map_or(0, |roster| roster.era);
+        ServerInfo { era: Some(era), cluster: roster.and_then(|roster| roster.cluster_id()).into() }
+    }
+
+    /// The client refuses a server because of its cluster.
+    fn hang_up(&mut self, client: usize, server: ServerId) {
+        if let Some(connection) = self.clients[client].links.remove(&server) {
+            self.connections.open.remove(&connection);
+            self.watch.reads.forget(connection);
+        }
     }
 
     fn send_request(&mut self, client: usize, server: ServerId, request: &Request) {
@@ -218,7 +239,15 @@ impl World {
 
     pub fn responded(&mut self, number: u64, response: Response) {
         let Some(connection) = self.connections.open.get(&number).copied() else { return };
-        self.clients[connection.client].machine.response(self.now, connection.server, response);
+        // The notice that precedes a response where the node has got its id since the welcome.
+        let (info, client) = (self.server_info(connection.node), &mut self.clients[connection.client]);
+        if info.cluster.id().is_some()
+            && self.nodes[connection.node].lives == connection.life
+            && client.told.insert(connection.server, info) != Some(info)
+        {
+            client.machine.identify(self.now, connection.server, info);
+        }
+        client.machine.response(self.now, connection.server, response);
         self.client_acts(connection.client);
     }
 
@@ -271,6 +300,7 @@ impl World {
             | Ending::NoAnswer
             | Ending::Unreached(_)
             | Ending::LeaderUnreached { .. }
+            | Ending::ClusterChanged
             | Ending::Full(_) => End::NotDone,
             Ending::Expired => {
                 self.trace.sometimes("a session expired under a doubtful write");

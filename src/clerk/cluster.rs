@@ -1,0 +1,63 @@
+//! The cluster id as a caller sees it, and handles whose calls never span a change of cluster.
+
+use super::Clerk;
+use crate::error::Error;
+use crate::wire::cluster::ClusterUuid;
+
+impl Clerk {
+    /// The id of the cluster that this client is with. `None` before the first call, and in a cluster whose servers
+    /// have no id or are of version 0.2.0 or earlier.
+    ///
+    /// A client stays with its cluster while any server of it answers, unless it meets a later restore. At a change,
+    /// calls that were sent to the old cluster fail, locks are lost, watches get a gap and followers reload. New calls
+    /// go to the new cluster: [`connect_pinned`](Self::connect_pinned) and
+    /// [`with_one_cluster`](Self::with_one_cluster) rule that out.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.put("color", "green").await?;
+    /// if let Some(id) = map.cluster_id() {
+    ///     assert_eq!(id.to_string().len(), 32);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.shared.act(|state, now| {
+            state.identify_own_node(now);
+            state.machine.cluster_id()
+        })
+    }
+
+    /// The same client, for work that must not span two clusters. Once the client has changed its cluster, every call
+    /// of the returned handle fails with [`Error::ClusterChanged`], and its watches and followers end with that
+    /// error. Before the client's first answer, the cluster is whichever gives that answer.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let batch = map.with_one_cluster();
+    /// let version = batch.put("color", "green").await?;
+    /// assert!(batch.put("shape", "round").await? > version); // versions of one cluster compare
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_one_cluster(&self) -> Self {
+        self.bound_to(self.cluster_changes())
+    }
+
+    /// The count of cluster changes that this handle's calls belong to.
+    pub(super) fn cluster_changes(&self) -> u64 {
+        self.bound.unwrap_or_else(|| self.shared.cluster_changes())
+    }
+
+    /// A handle for the cluster that the client was with after so many changes.
+    pub(super) fn bound_to(&self, changes: u64) -> Self {
+        Self { bound: Some(changes), ..self.clone() }
+    }
+
+    /// Whether `error` is a change of cluster after which this handle goes on.
+    pub(super) fn outlives(&self, error: &Error) -> bool {
+        matches!(error, Error::ClusterChanged) && self.bound.is_none()
+    }
+}
