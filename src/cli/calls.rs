@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use raftmap::{Address, Clerk, Compared, ConnectOptions, Keys, Reads};
+use raftmap::{Address, Clerk, ClusterUuid, Compared, ConnectOptions, Keys, Reads, admin};
 use serde_json::json;
 
 use super::exit::{Exit, Failure, Outcome, chain};
@@ -33,6 +33,9 @@ pub(crate) struct Cluster {
     /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
+    /// Refuse servers that do not have this cluster id, which `raftmap status` shows
+    #[arg(long, env = "RAFTMAP_CLUSTER_ID", value_name = "ID")]
+    pub(crate) cluster_id: Option<ClusterUuid>,
     /// How long each call on the servers may take
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_positive)]
     pub(crate) timeout: Duration,
@@ -52,11 +55,13 @@ impl Cluster {
         Ok(self.servers.clone())
     }
 
-    /// Where those of them are whose names lead somewhere: a dead machine's name may have gone with it.
+    /// Where those of them are whose names lead somewhere: a dead machine's name may have gone with it. With
+    /// `--cluster-id`, only those that say this id.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, Failure> {
         let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
-        for server in self.servers()? {
-            match resolve(&server).await {
+        let locate = |server| tokio::spawn(self.clone().locate(server));
+        for located in self.servers()?.into_iter().map(locate).collect::<Vec<_>>() {
+            match located.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(address) => addresses.push(address),
                 Err(why) => unknown.push(why),
             }
@@ -64,12 +69,45 @@ impl Cluster {
         if addresses.is_empty() { Err(Failure::not_done(unknown.join("; "))) } else { Ok(addresses) }
     }
 
-    /// A clerk whose calls end at this command's timeout.
-    pub(crate) fn connect(&self) -> Result<Clerk, Failure> {
-        let clerk = Clerk::connect_by_name(&self.servers()?, &self.options());
-        // Nothing has been sent yet: what is wrong is what the command was told.
-        clerk.map(|clerk| clerk.with_deadline(self.timeout)).map_err(|error| Failure::usage(chain(&error)))
+    async fn locate(self, server: Address) -> Result<SocketAddr, String> {
+        let address = resolve(&server).await?;
+        let Some(pinned) = self.cluster_id else { return Ok(address) };
+        let info = admin::cluster_info(address, &self.options(), self.timeout).await;
+        match info.map_err(|error| format!("{server}: {}", chain(&error)))?.cluster_id {
+            Some(id) if id == pinned => Ok(address),
+            found => Err(not_pinned(&server, found, pinned)),
+        }
     }
+
+    /// A client whose calls end at this command's timeout, and fail once the servers have become another cluster.
+    pub(crate) fn connect(&self) -> Result<Clerk, Failure> {
+        Ok(self.connect_across_clusters()?.with_one_cluster())
+    }
+
+    /// The same, but new calls go on after a change of cluster.
+    pub(crate) fn connect_across_clusters(&self) -> Result<Clerk, Failure> {
+        Ok(connect(&self.servers()?, &self.options(), self.cluster_id)?.with_deadline(self.timeout))
+    }
+}
+
+/// A client of these servers, pinned where a cluster id is given.
+pub(crate) fn connect(
+    servers: &[Address],
+    options: &ConnectOptions,
+    cluster_id: Option<ClusterUuid>,
+) -> Result<Clerk, Failure> {
+    let clerk = match cluster_id {
+        Some(id) => Clerk::connect_pinned(servers, options, id),
+        None => Clerk::connect_by_name(servers, options),
+    };
+    // Nothing has been sent yet: what is wrong is what the command was told.
+    clerk.map_err(|error| Failure::usage(chain(&error)))
+}
+
+/// Why `--cluster-id` refuses a server.
+pub(crate) fn not_pinned(server: &Address, found: Option<ClusterUuid>, pinned: ClusterUuid) -> String {
+    let what = found.map_or_else(|| "has no cluster id".into(), |id| format!("belongs to cluster {id}"));
+    format!("{server} {what}, and --cluster-id is {pinned}")
 }
 
 /// Where a server is now, or why that is not known.

@@ -99,6 +99,11 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
             versions.pass(batch.keys().filter_map(|key| inserted_at(key)).collect(), &mut progress).await;
         passed.map_err(|error| halfway(not_put(error), &done, Some(first)))?;
         if let Err((line, error)) = put_all(&clerk, batch, args.if_absent, &mut done).await {
+            if has_changed_cluster(&clerk, &error).await {
+                // No `--from-line`: the earlier lines went into the old cluster.
+                let failure = Failure::from(raftmap::Error::ClusterChanged);
+                return Err(failure.and("import the whole file again").with_exit(Exit::Unknown));
+            }
             let failure = Failure::from(error).and(&format!("that is line {line}"));
             return Err(halfway(failure, &done, Some(line)));
         }
@@ -232,6 +237,12 @@ async fn put_all(
         }
     }
     failed.map_or(Ok(()), Err)
+}
+
+/// A put that was in flight at a change of cluster says only that its session is gone. The next call says why.
+async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -> bool {
+    use raftmap::Error::{ClusterChanged, SessionExpired};
+    matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
 }
 
 /// `false`: the key was there, and stays as it is.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap::{Clerk, MemberError, MemberRole, MemberStatus, Members};
+use raftmap::{Clerk, ClusterUuid, MemberError, MemberRole, MemberStatus, Members};
 use serde_json::{Value, json};
 
 use super::calls::Cluster;
@@ -45,6 +45,7 @@ pub(crate) enum Command {
 
 const LIST_HELP: &str = "\
 `heard` is how long ago the leader heard a member, `lag` how many entries of its log are not on that one's disk.
+A member is marked `unreachable` where the leader has not heard it within the last second.
 
 Exit codes: 0 the leader answered, 4 nobody did.";
 
@@ -76,8 +77,9 @@ pub(crate) struct Lead {
 pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     match command {
         Command::List(List { cluster }) => {
-            let members = cluster.connect()?.members().await?;
-            style.print(|| list(&members), || object(&members))?;
+            let clerk = cluster.connect()?;
+            let (members, cluster_id) = (clerk.members().await?, clerk.cluster_id());
+            style.print(|| list(&members, cluster_id), || object(&members, cluster_id))?;
         }
         Command::Remove(One { id, cluster }) => {
             let clerk = cluster.connect()?;
@@ -90,11 +92,18 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
                 ))
             };
             let (state, members) = progress::during(remove, async || waits_for(&clerk).await).await?;
-            style.print(|| format!("node {id} {state}; {}", tolerance(&members)), || object(&members))?;
+            style.print(
+                || format!("node {id} {state}; {}", tolerance(&members)),
+                || object(&members, clerk.cluster_id()),
+            )?;
         }
         Command::Allow(One { id, cluster }) => {
-            let members = cluster.connect()?.allow_member(id).await.map_err(refused)?;
-            style.print(|| format!("node {id} may join, with an empty directory"), || object(&members))?;
+            let clerk = cluster.connect()?;
+            let members = clerk.allow_member(id).await.map_err(refused)?;
+            style.print(
+                || format!("node {id} may join, with an empty directory"),
+                || object(&members, clerk.cluster_id()),
+            )?;
         }
         Command::Lead(Lead { id, cluster }) => {
             let leader = hand_over(&cluster.connect()?, id).await?;
@@ -181,7 +190,12 @@ fn lag(members: &Members, member: &MemberStatus) -> Option<u64> {
     Some(leader.matched.saturating_sub(member.matched))
 }
 
-fn list(members: &Members) -> String {
+/// Whether the leader has heard the member within the last second, which is many heartbeats.
+fn is_reachable(member: &MemberStatus) -> bool {
+    member.heard_ms.is_some_and(|ms| ms < 1_000)
+}
+
+fn list(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     let rows: Vec<Vec<String>> = members.members.iter().map(|member| cells(members, member)).collect();
     let table = output::table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
     let mut lines = vec![table, tolerance(members)];
@@ -191,15 +205,20 @@ fn list(members: &Members) -> String {
             "members cannot change yet: they do so once every member is there and speaks protocol 2".into(),
         );
     }
+    lines.extend(cluster_id.map(|id| format!("cluster id {id}")));
     lines.join("\n")
 }
 
 fn cells(members: &Members, member: &MemberStatus) -> Vec<String> {
-    let leads = members.leader == Some(member.id);
+    let mark = match members.leader == Some(member.id) {
+        true => ", leads",
+        false if is_reachable(member) => "",
+        false => ", unreachable",
+    };
     let unknown = || "?".to_owned();
     vec![
         member.id.to_string(),
-        if leads { format!("{}, leads", role(member)) } else { role(member).into() },
+        format!("{}{mark}", role(member)),
         member.address.as_ref().map_or_else(unknown, ToString::to_string),
         member.disk.map_or_else(|| "any".into(), |disk| disk.to_string().chars().take(8).collect()),
         member.heard_ms.map_or_else(|| "never".into(), heard),
@@ -214,19 +233,21 @@ fn heard(ms: u64) -> String {
     }
 }
 
-fn object(members: &Members) -> Value {
+fn object(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
     let one = |member: &MemberStatus| {
         json!({
             "id": member.id,
             "role": role(member),
             "address": member.address.as_ref().map(ToString::to_string),
             "disk": member.disk.map(|disk| disk.to_string()),
+            "reachable": is_reachable(member),
             "heard_ms": member.heard_ms,
             "matched": member.matched,
             "lag": lag(members, member),
         })
     };
     json!({
+        "cluster_id": cluster_id.map(|id| id.to_string()),
         "leader": members.leader,
         "level": members.level,
         "era": members.era,
@@ -275,10 +296,25 @@ mod tests {
     }
 
     #[test]
+    fn the_cluster_id_is_shown_and_a_member_that_the_leader_does_not_hear_is_marked() {
+        let (mut members, id) = (members(Some(0), &[MemberRole::Voter; 4]), ClusterUuid::from_bytes([1; 16]));
+        members.members[3].heard_ms = Some(50);
+        let (list, object) = (list(&members, Some(id)), object(&members, Some(id)));
+        let marked: Vec<bool> =
+            list.lines().skip(1).take(4).map(|line| line.contains("unreachable")).collect();
+        assert_eq!(marked, [false, true, true, false], "{list}");
+        assert_eq!([0, 1, 2, 3].map(|at| object["members"][at]["reachable"] == false), marked[..]);
+        assert!(
+            list.ends_with(&format!("cluster id {id}")) && object["cluster_id"] == id.to_string(),
+            "{list}"
+        );
+    }
+
+    #[test]
     fn each_member_has_a_row_and_what_is_under_way_a_line() {
         let mut members = members(Some(0), &[MemberRole::Voter, MemberRole::Voter, MemberRole::Joining]);
         members.waits_for = Some("node 3: 812 MiB to come".into());
-        let list = list(&members);
+        let list = list(&members, None);
         let lines: Vec<&str> = list.lines().collect();
         assert!(lines[1].starts_with("1   voter, leads") && lines[1].ends_with("now    0"), "{list}");
         assert!(lines[2].ends_with("1 s ago   10") && lines[3].ends_with("never   20"), "{list}");

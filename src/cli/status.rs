@@ -5,10 +5,12 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 
 use raftmap::net::Fingerprint;
-use raftmap::{About, Address, MemberRole, Members, NodeStatus, admin};
+use raftmap::{
+    About, Address, BootstrapState, ClusterInfo, ClusterUuid, MemberRole, Members, NodeStatus, admin,
+};
 use serde_json::{Value, json};
 
-use super::calls::{Cluster, resolve};
+use super::calls::{Cluster, not_pinned, resolve};
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::member::{role, tolerance};
 use super::output::{self, Style};
@@ -19,7 +21,8 @@ One row a server; a server that does not answer has a row that says so. `lag` is
 leader's log and not yet on this node's disk. Below it is how many more voters may fail while writes go on, and what
 a change of members waits for; `raftmap member list` says more.
 
-Exit codes: 0 at least one server answered, 2 there is no identity to show them, 4 none did.
+Exit codes: 0 at least one server answered, 1 the servers have different cluster ids, 2 there is no identity to show
+them, 4 none answered, or none has the id given by --cluster-id.
 
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
@@ -43,12 +46,25 @@ struct Row {
     /// The members, as it knows them; none from such a node.
     members: Members,
     about: Option<About>,
+    /// None from a node of version 0.2.0 or earlier.
+    info: Option<ClusterInfo>,
+    /// It answered with another id than `--cluster-id`.
+    is_refused: bool,
 }
 
 impl Row {
     fn silent(server: Address, why: String) -> Self {
-        let (counters, members, about) = Default::default();
-        Self { address: server.clone(), server, answer: Err(why), counters, members, about }
+        let (counters, members, about, info) = Default::default();
+        Self {
+            address: server.clone(),
+            server,
+            answer: Err(why),
+            counters,
+            members,
+            about,
+            info,
+            is_refused: false,
+        }
     }
 
     async fn ask(server: Address, cluster: Cluster) -> Self {
@@ -57,12 +73,21 @@ impl Row {
             Err(why) => return Self::silent(server, why),
         };
         let (options, timeout) = (cluster.options(), cluster.timeout);
-        let (answer, figures, members, about) = tokio::join!(
+        let (answer, figures, members, about, info) = tokio::join!(
             admin::status(address, &options, timeout),
             admin::figures(address, &options, timeout),
             admin::members(address, &options, timeout),
             admin::about(address, &options, timeout),
+            admin::cluster_info(address, &options, timeout),
         );
+        let info = info.ok();
+        if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
+            && found != pinned
+        {
+            // Its leader and members must not pass for those of the pinned cluster.
+            let why = not_pinned(&server, Some(found), pinned);
+            return Self { address: address.into(), info, is_refused: true, ..Self::silent(server, why) };
+        }
         Self {
             server,
             address: address.into(),
@@ -70,7 +95,13 @@ impl Row {
             counters: figures.unwrap_or_default().counters,
             members: members.unwrap_or_default(),
             about: about.ok(),
+            info,
+            is_refused: false,
         }
+    }
+
+    fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.info.as_ref()?.cluster_id
     }
 
     /// The member that the others expect here.
@@ -104,7 +135,76 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::note(&format!("raftmap: {error}"));
     }
-    Ok(if rows.iter().any(|row| row.answer.is_ok()) { Exit::Done } else { Exit::NotDone })
+    if let Some(pinned) = args.cluster.cluster_id.filter(|pinned| !clusters(&rows).contains_key(pinned)) {
+        output::note(&format!("raftmap: no server has said cluster id {pinned}"));
+        return Ok(Exit::NotDone);
+    }
+    Ok(exit(&rows))
+}
+
+fn exit(rows: &[Row]) -> Exit {
+    match answered(rows).next() {
+        None => Exit::NotDone,
+        Some(_) if clusters(rows).len() > 1 => Exit::No,
+        Some(_) => Exit::Done,
+    }
+}
+
+/// The servers that have said each cluster id.
+fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
+    let mut clusters = BTreeMap::<_, Vec<_>>::new();
+    for row in rows {
+        if let Some(id) = row.cluster_id() {
+            clusters.entry(id).or_default().push(row.address.as_str());
+        }
+    }
+    clusters
+}
+
+/// A node's bootstrap state as JSON names it, and what a reader is told of it.
+fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static str>) {
+    match state {
+        BootstrapState::AwaitsInit => ("awaits_init", Some("has no log, and waits for raftmap init")),
+        BootstrapState::AwaitsPeers => {
+            ("awaits_peers", Some("has no log, and waits for its peers to bootstrap a cluster"))
+        }
+        BootstrapState::AwaitsLeader => {
+            ("awaits_leader", Some("has no log, and waits for the leader of an existing cluster"))
+        }
+        BootstrapState::Initializing => (
+            "initializing",
+            Some("was bootstrapped by raftmap init, and waits until all initial members vote"),
+        ),
+        BootstrapState::HasLog => ("has_log", None),
+        _ => ("unknown", None),
+    }
+}
+
+/// The cluster id, and what nodes say about their bootstrap.
+fn cluster_lines(rows: &[Row]) -> Vec<String> {
+    let clusters = clusters(rows);
+    let mut lines: Vec<String> = match clusters.len() {
+        0 | 1 => clusters.keys().map(|id| format!("cluster id {id}")).collect(),
+        count => {
+            let each =
+                clusters.iter().map(|(id, servers)| format!("  cluster id {id}: {}", servers.join(", ")));
+            let heading = format!(
+                "unhealthy: these servers belong to {count} different clusters, which share no writes"
+            );
+            std::iter::once(heading).chain(each).collect()
+        }
+    };
+    for Row { address, info, .. } in rows {
+        let Some(info) = info else { continue };
+        lines.extend(bootstrap_state(info.state).1.map(|state| format!("{address}: {state}")));
+        if info.advises_join {
+            lines.push(format!(
+                "{address}: start it with --join: its present command line would bootstrap a second cluster if data \
+                 directories were lost"
+            ));
+        }
+    }
+    lines
 }
 
 /// What is wrong with a server, which is named once.
@@ -166,8 +266,9 @@ fn table(rows: &[Row]) -> String {
         .map(|row| match &row.answer {
             Ok(node) => cells(row, node, leader, members),
             Err(_) => {
+                let state = if row.is_refused { "other cluster" } else { "unreachable" };
                 let id = row.expected(members).map_or("?".into(), |id| id.to_string());
-                vec![id, row.address.to_string(), "unreachable".into()]
+                vec![id, row.address.to_string(), state.into()]
             }
         })
         .collect();
@@ -178,6 +279,7 @@ fn table(rows: &[Row]) -> String {
         level => lines.push(format!("level {level}; {}", tolerance(members))),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
+    lines.extend(cluster_lines(rows));
     for Row { address, about, .. } in rows {
         let Some(about) = about else { continue };
         lines.extend(
@@ -247,10 +349,13 @@ fn object(rows: &[Row]) -> Value {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": false, "error": error }),
+            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
         })
         .collect();
+    let ids: Vec<String> = clusters(rows).keys().map(ToString::to_string).collect();
     json!({
+        "cluster_id": ids.first().filter(|_| ids.len() == 1),
+        "cluster_ids": ids,
         "leader": leader.map(|node| node.id.0),
         "nodes": nodes,
         "level": level,
@@ -278,6 +383,9 @@ fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members:
     let revoked =
         |about: &About| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
     json!({
+        "cluster_id": row.cluster_id().map(|id| id.to_string()),
+        "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state(info.state).0),
+        "advises_join": row.info.as_ref().map(|info| info.advises_join),
         "seat": seat(row, node, members),
         "disk": about.map(|about| about.disk.to_string()),
         "boot": row.counters.get("node_boot"),
@@ -424,6 +532,34 @@ mod tests {
             let shown = object(&rows)["nodes"][1].take();
             assert_eq!([&shown["seat"], &shown["disk"]], [seat, &about.disk.to_string()]);
         }
+    }
+
+    fn info(id: Option<u8>, state: &str, advises_join: bool) -> Option<ClusterInfo> {
+        let (disk, id) = (DiskId([1; 16]), id.map(|byte| ClusterUuid::from_bytes([byte; 16])));
+        let info = json!({ "node": 1, "disk": disk, "cluster_id": id, "state": state, "advises_join": advises_join });
+        Some(serde_json::from_value(info).unwrap())
+    }
+
+    #[test]
+    fn different_cluster_ids_are_unhealthy() {
+        let (mut rows, one) = (rows(), "01".repeat(16));
+        rows[0].info = info(Some(1), "HasLog", false);
+        assert!(table(&rows).ends_with(&format!("\ncluster id {one}")), "{}", table(&rows));
+        assert_eq!((exit(&rows), &object(&rows)["cluster_id"]), (Exit::Done, &json!(one)));
+        rows[1].info = info(Some(2), "HasLog", false);
+        assert!(table(&rows).contains("2 different clusters"), "{}", table(&rows));
+        assert_eq!((exit(&rows), &object(&rows)["cluster_id"]), (Exit::No, &Value::Null));
+        assert_eq!(object(&rows)["cluster_ids"], json!([one, "02".repeat(16)]));
+    }
+
+    #[test]
+    fn a_node_says_what_its_bootstrap_waits_for_and_advises_join() {
+        let mut rows = rows();
+        (rows[0].info, rows[1].info) = (info(Some(1), "HasLog", true), info(None, "AwaitsInit", false));
+        let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
+        assert!(table.contains("7001: start it with --join") && !table.contains("7002: start"), "{table}");
+        assert!(table.contains("7002: has no log, and waits for raftmap init"), "{table}");
+        assert!(nodes[0]["advises_join"] == true && nodes[1]["bootstrap_state"] == "awaits_init", "{nodes}");
     }
 
     #[test]

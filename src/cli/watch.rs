@@ -15,7 +15,7 @@ One line a change, separated by tabs: its index, `put`, `delete` or `expire`, th
 `scan`. Changes of one transaction have one index. With --json each line is an object with index, event, key and value.
 
 It goes on across outages, and tells no change twice. A line `gap` says that changes up to its index may have been
-missed: read the keys again.
+missed, or that the servers have become another cluster: read the keys again.
 
 Examples:
   raftmap watch config/
@@ -40,8 +40,8 @@ pub(crate) struct Args {
 impl Args {
     /// Prints until it is ended, or nobody reads any more.
     pub(crate) async fn run(self, style: Style) -> Outcome {
-        let mut watch =
-            self.cluster.connect()?.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;
+        let clerk = self.cluster.connect_across_clusters()?;
+        let mut watch = clerk.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;
         let style = if style == Style::Json { ListStyle::JsonLines } else { ListStyle::Human };
         let mut list = List::new(style, "changes");
         for _ in 0..self.limit.unwrap_or(u64::MAX) {

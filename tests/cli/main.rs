@@ -15,6 +15,7 @@ mod alone;
 mod check;
 #[allow(dead_code, reason = "tests/slow uses the rest")]
 mod cluster;
+mod cluster_id;
 mod crash;
 mod examples;
 mod load;

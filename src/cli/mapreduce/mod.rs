@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use raftmap::mapreduce::{self, Error, Job, Program, Progress, Workers};
-use raftmap::{Clerk, ConnectOptions};
+use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions};
 
 use self::node::OwnNode;
 use self::view::View;
@@ -66,6 +66,9 @@ struct Cluster {
     /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
+    /// Refuse servers that do not have this cluster id, which `raftmap status` shows
+    #[arg(long, env = "RAFTMAP_CLUSTER_ID", value_name = "ID")]
+    cluster_id: Option<ClusterUuid>,
 }
 
 /// What this machine gives.
@@ -150,11 +153,11 @@ fn parse_memory(text: &str) -> Result<u64, String> {
 impl Cluster {
     fn connect(&self) -> Result<Clerk, Failure> {
         let options = ConnectOptions { identity: self.identity.clone() };
-        let clerk = match self.servers.as_slice() {
-            [] => Clerk::connect(&[alone::find(FIND_MAX)?], &options),
-            servers => Clerk::connect(servers, &options),
+        let servers = match self.servers.as_slice() {
+            [] => vec![alone::find(FIND_MAX)?.into()],
+            servers => servers.iter().copied().map(Address::from).collect(),
         };
-        clerk.map_err(|error| Failure::usage(chain(&error)))
+        Ok(super::calls::connect(&servers, &options, self.cluster_id)?.with_one_cluster())
     }
 }
 
@@ -198,6 +201,11 @@ impl Run {
         if !self.cluster.servers.is_empty() {
             let clerk = self.cluster.connect()?;
             return follow(&view, &workers, style, mapreduce::run(&clerk, &job, program, &workers)).await;
+        }
+        if self.cluster.cluster_id.is_some() {
+            return Err(Failure::usage(
+                "--cluster-id needs --servers: without them the job has a node of its own",
+            ));
         }
         let node = OwnNode::start(&job).await?;
         workers.alone = true;
