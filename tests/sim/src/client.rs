@@ -198,9 +198,9 @@ impl World {
 
     /// What a node says about its cluster.
     fn server_info(&self, node: usize) -> ServerInfo {
-        let roster = self.nodes[node].life.as_ref().map(|life| life.replica.raft().settled_roster());
-        let era = roster.map_or(0, |roster| roster.era);
-        ServerInfo { era: Some(era), cluster: roster.and_then(|roster| roster.cluster_id()).into() }
+        let admission = self.admission(node);
+        let era = admission.and_then(|admission| admission.era());
+        ServerInfo { era, cluster: admission.and_then(|admission| admission.cluster_id()).into() }
     }
 
     /// The client refuses a server because of its cluster.

@@ -78,7 +78,7 @@ impl Setup {
         // A lost disk keeps its place for 20 times the longest election timeout.
         let election_min = dice.pick(&[100, 150, 250]);
         setup.timing = Timing {
-            heartbeat: millis(election_min / 3),
+            heartbeat: millis(election_min / 4),
             election_min: millis(election_min),
             election_max: millis(election_min * 3 / 2),
         };
