@@ -154,7 +154,13 @@ impl Membership {
     }
 
     fn refused(&mut self, contact: &Contact, Refusal { cause, words }: Refusal, host: &mut impl Host) {
-        if self.admission.connected(contact.id).is_none() {
+        // Several processes may run under one node id. A stranger among them does not take back what another has shown.
+        let is_stranger = matches!(cause, Cause::Incompatible | Cause::OtherCluster);
+        let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
+            peer.connected().is_some()
+                || is_stranger && (peer.is_refused_for(Cause::SecondProcess) || peer.is_refused_for(Cause::Successor))
+        });
+        if !stays {
             self.row(contact.id).refused = Some((cause, self.now));
         }
         match cause {

@@ -106,8 +106,8 @@ impl Admission {
     }
 
     fn is_only_voter(&self) -> bool {
-        let roster = &self.log.newest;
-        self.log.has_begun()
-            && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == self.own.hello.node)
+        let (roster, own) = (&self.log.newest, self.seat());
+        // A new data directory is filled from a snapshot, in which an earlier one of its node id may be the only voter.
+        roster.has_vote(own) && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == own.id)
     }
 }

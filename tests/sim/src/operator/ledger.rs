@@ -382,7 +382,7 @@ impl World {
                 "init has begun cluster {id}, while machine {at} holds the log of cluster {earlier:?}"
             );
             assert!(
-                cluster.places.contains(at),
+                cluster.places.iter().any(|held| self.nodes[*held].id() == self.nodes[*at].id()),
                 "cluster {id} acknowledges a write before machine {at}, which init lists, has joined"
             );
         }

@@ -51,7 +51,7 @@ impl World {
         let is_same = ours.is_some() && ours == their_id;
         let is_other = ours.is_some() && their_id.is_some() && !is_same;
         let is_alone =
-            raft.has_begun() && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == node.id());
+            roster.has_vote(node.seat()) && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == node.id());
         let is_here = listed.and_then(|member| member.address.as_ref()?.socket()) == Some(address(at));
 
         let lacks_founder =
@@ -65,9 +65,8 @@ impl World {
         let end = |position: raftmap::storage::types::Position| (position.term, position.index);
         let has_grown = their_raft.settled_roster().voters().count() > 1
             && end(their_raft.roster_positions()[1]) > end(raft.roster_positions()[0]);
-        let is_successor = their_id
-            .and_then(|id| self.ledger.clusters[&id].parent)
-            .is_some_and(|parent| Some(parent) == self.cluster_of(at));
+        let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
+        let is_successor = parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
 
         let reasons = [
             (
@@ -229,6 +228,8 @@ impl World {
             self.does_not_start(at);
         } else if why.contains("offset") && (self.nodes[at].volume.is_damaged || why.contains("FORGOT")) {
             self.repair(at);
+        } else if self.nodes[at].volume.is_damaged {
+            self.does_not_start(at);
         } else {
             return false;
         }
