@@ -63,7 +63,8 @@ async fn main() -> Result<(), Box<dyn AnyError>> {
     Ok(())
 }
 
-/// Loopback addresses need no certificates; anywhere else set `identity`.
+/// With `peers` a majority bootstraps by itself, which suits one machine. On several machines set `identity`, and use
+/// `NodeOptions::join` with `admin::init`: see docs/embedding.md.
 fn config(id: u64) -> Result<NodeConfig, Box<dyn AnyError>> {
     let address = |id: u64| -> Result<SocketAddr, Box<dyn AnyError>> {
         Ok((Ipv4Addr::LOCALHOST, 7100 + u16::try_from(id)?).into())

@@ -7,14 +7,13 @@
 //! Each of three processes runs one [`Node`]. Here all three are in one process, so that one can be killed:
 //!
 //! ```
-//! use raftmap::{Node, NodeConfig};
+//! use raftmap::{Address, ConnectOptions, Node, NodeConfig, NodeOptions, admin};
 //! use std::{collections::BTreeMap, net::SocketAddr, path::Path, time::Duration};
 //!
-//! /// What each process does, with an id of its own. The list of members is the same for all.
+//! /// What each process does at every start, with an id of its own. The list of members is the same for all.
 //! async fn member(id: u64, members: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Result<Node, raftmap::StartError> {
-//!     let mut config = NodeConfig::new(id, dir.join(id.to_string()), members[&id]);
-//!     config.peers = members.clone();
-//!     Node::start(config).await
+//!     let config = NodeConfig::new(id, dir.join(id.to_string()), members[&id]);
+//!     Node::start(NodeOptions::of(config).join(members.values().copied().map(Address::from))).await
 //! }
 //!
 //! #[tokio::main]
@@ -25,7 +24,10 @@
 //!     let second = member(2, &members, dir.path()).await?;
 //!     let third = member(3, &members, dir.path()).await?;
 //!
-//!     first.wait_ready(Duration::from_secs(10)).await?; // two of the three are enough
+//!     // Once in the cluster's life.
+//!     let initial: Vec<_> = members.iter().map(|(id, address)| (*id, Address::from(*address))).collect();
+//!     admin::init(&initial, &ConnectOptions::default(), Duration::from_secs(60)).await?;
+//!
 //!     let version = first.put("greeting", "hello").await?;
 //!
 //!     first.crash(); // like SIGKILL
@@ -39,7 +41,7 @@
 //!
 //! On loopback addresses members need no certificates. Anywhere else each has an
 //! [identity](NodeConfig::identity), which the command `raftmap cert` makes. A node alone, without
-//! [`peers`](NodeConfig::peers), is an embedded map with a log. [`local_cluster`] starts a whole cluster in
+//! [`join`](NodeOptions::join), is an embedded map with a log. [`local_cluster`] starts a whole cluster in
 //! one process, for tests.
 //!
 //! # Calls
@@ -80,12 +82,12 @@
 //!
 //! # Members
 //!
-//! Members come and go while the cluster works. Each of these is done on one machine; a node with an empty
-//! directory is filled by the others, and votes once it holds everything.
+//! Members come and go while the cluster works. Each of these is done on one machine; a node with a new
+//! data directory catches up from the others, and then votes.
 //!
 //! | to                                        | do                                                                     |
 //! |-------------------------------------------|------------------------------------------------------------------------|
-//! | replace a dead machine, or a dead disk    | start a [`Node`] as before, with an empty directory                    |
+//! | replace a dead machine, or a dead disk    | start a [`Node`] as before, with a new data directory                  |
 //! | add a member                              | start one that is told whom to [join](NodeOptions::join)               |
 //! | exchange a living one                     | the same, [instead of](NodeOptions::instead_of) the old one            |
 //! | remove one                                | [`Clerk::remove_member`]                                               |
@@ -101,8 +103,9 @@
 //! A [`Transaction`] has up to 1,024 parts. A watch that falls behind the members' short history is told of
 //! [a gap](Event::Gap).
 //!
-//! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] asks a
-//! single server how it does. [`restore`] begins a cluster anew from backups, or from what its members' disks still hold.
+//! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] bootstraps a
+//! cluster, and asks a single server for its status. [`restore`] begins a new cluster from backups, or from its members' data
+//! directories. Each cluster has an id, [`ClusterUuid`], and a client never mixes two of them silently.
 //!
 //! The manual, in `docs/` of the repository, has every guarantee in full, and how to operate a cluster.
 
@@ -111,7 +114,7 @@
 // | `config`    | `NodeConfig`, checked at the door                       |
 // | `error`     | what a call can end with, apart from its result         |
 // | `local`     | a whole cluster in one process                          |
-// | `admin`     | one server's status, counters and digest, whoever leads |
+// | `admin`     | `init`; one server's status, counters and digest        |
 // | `backup`    | a running cluster's map in one file                     |
 // | `restore`   | a cluster begun anew from what is left of one           |
 // | `mapreduce` | files mapped and reduced in parallel                    |
