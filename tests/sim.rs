@@ -38,6 +38,8 @@ mod schedule_tests;
 
 /// Worlds that must count.
 const ENOUGH: u64 = 200;
+/// The same for worlds with an operator.
+const OPERATORS: u64 = 80;
 
 #[test]
 fn random_worlds() {
@@ -46,6 +48,26 @@ fn random_worlds() {
     if tally.worlds >= ENOUGH {
         // What so many worlds did not meet, they show nothing about.
         let missed: Vec<_> = tally.missed(marks::USUAL.iter().copied()).collect();
+        assert!(missed.is_empty(), "never met: {missed:?}");
+    }
+}
+
+/// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.
+#[test]
+fn operator_worlds() {
+    let tally = seeds("operator_worlds", OPERATORS, |seed| Setup::draw(4 * seed));
+    tally.print();
+    if tally.worlds >= OPERATORS {
+        let usual = [
+            "a client was told that its cluster has changed",
+            "a cluster of init acknowledged a write",
+            "a cluster served after the operator's mistakes",
+            "a copy was refused beside its original",
+            "a node was fenced by a handshake",
+            "a script replaced a disk by tolerates",
+            "restore refused its sources",
+        ];
+        let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
         assert!(missed.is_empty(), "never met: {missed:?}");
     }
 }

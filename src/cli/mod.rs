@@ -84,9 +84,10 @@ Examples:
   raftmap get color
   raftmap status
 
-A cluster of three, and commands that ask it:
+A cluster of three (one serve for each id), and commands that ask it:
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\
-      --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
+      --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+  raftmap init --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
   export RAFTMAP_SERVERS=127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
 
 Exit codes:

@@ -91,7 +91,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
     let words = || {
         format!(
-            "node {id} begins era {era} at entry {index} with {pairs} pairs; stop all old members, start it, then the others with \
+            "node {id} begins era {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
              new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
              cluster id of the sources: {}\nnew cluster id: {}",
             id_or_none(restored.source_cluster_id),

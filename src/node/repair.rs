@@ -25,7 +25,7 @@ use crate::clerk::Clerk;
 use crate::clerk::link::Connector;
 use crate::clerk::servers::ServerAddress;
 use crate::raft::entry::ROSTER;
-use crate::raft::roster::{Address, Roster};
+use crate::raft::roster::{Address, ClusterUuid, Roster};
 use crate::wire::members::Members;
 
 /// How long the others have to answer. A start that fails for their silence is tried again by whoever
@@ -50,7 +50,8 @@ pub(super) async fn who_fills<F: Fs>(
         return None;
     }
     let others = whom_to_ask(fs, options).await;
-    let Some(members) = ask(&others, identity).await.filter(|members| members.level > 1) else {
+    let Some((members, cluster_id)) = ask(&others, identity).await.filter(|(members, _)| members.level > 1)
+    else {
         let asked = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
         tracing::warn!(
             node, %dir, %damage, asked,
@@ -64,6 +65,14 @@ pub(super) async fn who_fills<F: Fs>(
         tracing::warn!(
             node, %dir, %damage,
             "this directory is another cluster's, or was replaced; nothing was touched: keep it, and start this node with its own, or with a new one"
+        );
+        return None;
+    }
+    let quarantined = quarantine(fs, &options.config.dir).ok().flatten().and_then(|files| files.cluster_id);
+    if let Some((earlier, _)) = quarantined.zip(cluster_id).filter(|(earlier, now)| earlier != now) {
+        tracing::warn!(
+            node, %dir, %damage,
+            "`damaged` holds the files of cluster {earlier}, which a repair would replace; nothing was touched: move them elsewhere"
         );
         return None;
     }
@@ -97,14 +106,14 @@ fn once_each(addresses: impl Iterator<Item = Address>) -> Vec<Address> {
     addresses.filter(|address| seen.insert(address.clone())).collect()
 }
 
-async fn ask(others: &[Address], identity: &Identity) -> Option<Members> {
+async fn ask(others: &[Address], identity: &Identity) -> Option<(Members, Option<ClusterUuid>)> {
     if others.is_empty() {
         return None;
     }
     let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current());
     let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
     let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(PATIENCE);
-    clerk.members().await.ok()
+    Some((clerk.members().await.ok()?, clerk.cluster_id()))
 }
 
 /// Moves the damaged files away, into a folder beside the new ones.

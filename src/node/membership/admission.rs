@@ -328,8 +328,17 @@ impl Admission {
         &self.own.join
     }
 
+    /// The address that a member's process advertises, or else `listed`, the one in the configuration. A node that has moved
+    /// keeps that one to itself: it may be a copy, whose clients must not find the originals.
+    pub fn address_for_clients<'a>(&'a self, member: Seat, listed: &'a Address) -> Option<&'a Address> {
+        if member == self.seat() && self.has_moved() {
+            return Some(&self.own.process.address);
+        }
+        self.advertised(member).or(Some(listed).filter(|_| !self.has_moved()))
+    }
+
     /// The address that a connected peer advertises, if that can be dialled.
-    pub fn advertised(&self, peer: Seat) -> Option<&Address> {
+    pub(super) fn advertised(&self, peer: Seat) -> Option<&Address> {
         let contact = self
             .connected(peer.id)
             .filter(|contact| [contact.hello().disk, ANY_DISK].contains(&peer.disk))?;

@@ -160,7 +160,8 @@ impl Membership {
             let position = mark.position;
             let why = format!(
                 "entry {position} of this log is committed, and node {leader}, which the others have elected, lacks it: another \
-                 member's data directory was rolled back, and this one may hold the last copy of acknowledged writes"
+                 member's data directory was rolled back, and this one may hold the last copy of acknowledged writes; to \
+                 recover them, restore from this directory alone"
             );
             self.fence(&why, host);
         }

@@ -158,7 +158,8 @@ impl Membership {
         let is_stranger = matches!(cause, Cause::Incompatible | Cause::OtherCluster);
         let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
             peer.connected().is_some()
-                || is_stranger && (peer.is_refused_for(Cause::SecondProcess) || peer.is_refused_for(Cause::Successor))
+                || is_stranger
+                    && (peer.is_refused_for(Cause::SecondProcess) || peer.is_refused_for(Cause::Successor))
         });
         if !stays {
             self.row(contact.id).refused = Some((cause, self.now));

@@ -244,12 +244,13 @@ impl Membership {
                  in place of {dir}"
             ),
             WishError::Retired { disk } => format!(
-                "disk {} of node {id} was replaced, and what is on it counts no more; to use this machine again, start it with {dir} \
-                 empty, and with --join",
+                "disk {} of node {id} was replaced, and what is on it counts no more; to use this machine again, start it with a new \
+                 directory in place of {dir}, and with --join",
                 DiskMark::of(*disk)
             ),
             WishError::Closed { .. } => format!(
-                "node {id} was removed by hand; if it shall come back: raftmap member allow {id}, then start it with {dir} empty, and with --join"
+                "node {id} was removed by hand; if it shall come back: raftmap member allow {id}, then start it with a new \
+                 directory in place of {dir}, and with --join"
             ),
             // A leader that tells its cluster id shows in the table of peers.
             WishError::Foreign
@@ -323,17 +324,28 @@ impl Membership {
             return Err(WishError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
         if let Wish::Join(joiner) = wish {
-            let advertised =
-                self.admission.advertised(joiner.seat).filter(|_| raft.roster().names(joiner.seat));
-            let own = (joiner.seat == self.admission.seat()).then_some(&self.admission.own.process.address);
-            if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
-                return Err(WishError::UnderWay {
-                    waits_for: format!("its other process, at {first}, to stop"),
-                });
-            }
+            self.check_new_address(joiner, raft)?;
             self.record_own_address(raft)?;
         }
         raft.wish(wish)
+    }
+
+    /// A member's address changes only to that of the process that is connected. The request may be from a copy of it.
+    fn check_new_address(&self, joiner: &Joiner, raft: &Raft) -> Result<(), WishError> {
+        let (admission, seat) = (&self.admission, joiner.seat);
+        let listed = raft.roster().member(seat.id).filter(|member| member.disk == seat.disk);
+        let Some(listed) = listed.map(|member| member.address.as_ref()) else { return Ok(()) };
+        let own = (seat == admission.seat()).then_some(&admission.own.process.address);
+        let waits_for = match admission.advertised(seat).or(own) {
+            Some(first) if *first != joiner.address => format!("its other process, at {first}, to stop"),
+            None if admission.connected(seat.id).is_none()
+                && listed.is_some_and(|listed| *listed != joiner.address) =>
+            {
+                "a connection to the leader".into()
+            }
+            Some(_) | None => return Ok(()),
+        };
+        Err(WishError::UnderWay { waits_for })
     }
 
     /// Writes this leader's address into the configuration, before it adds anybody: the members of a copy that has grown would

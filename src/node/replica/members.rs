@@ -109,11 +109,12 @@ impl Replica {
         }
     }
 
-    /// The address that a member's connected process advertises, or else the one in the configuration.
+    /// Where clients are sent for this member.
     pub(super) fn address_of_member<'a>(&'a self, id: NodeId, member: &'a Member) -> Option<&'a Address> {
-        let advertised = self.membership.admission().advertised(Seat { id, disk: member.disk });
         // At level 1 the configuration has no addresses, and the command line says where a member is reached.
-        member.address.as_ref().map(|listed| advertised.unwrap_or(listed))
+        self.membership
+            .admission()
+            .address_for_clients(Seat { id, disk: member.disk }, member.address.as_ref()?)
     }
 
     fn member(&self, status: &Status, id: NodeId, member: &Member) -> MemberStatus {

@@ -324,7 +324,7 @@ impl World {
             self.last_write = self.last_write.max(done.invoked);
         }
         done.end = end;
-        self.note_ending(number);
+        self.note_ending(at, number);
         if let Some(tap) = &mut self.tap {
             tap.ended.push((at, number));
         }

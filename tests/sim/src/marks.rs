@@ -96,6 +96,7 @@ pub const RARE: &[&str] = &[
     "a clerk was told who the members are",
     "a client was sure of a second permit",
     "a client was sure of the lock",
+    "a client was told that its cluster has changed",
     "a cluster id was proposed at level 1",
     "a cluster of init acknowledged a write",
     "a cluster served after the operator's mistakes",

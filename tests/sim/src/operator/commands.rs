@@ -49,6 +49,7 @@ impl World {
     pub fn operator_step(&mut self, step: Step) {
         match step {
             Step::Remount { at, shelved } => self.remount(at, shelved),
+            Step::EndOutage { at, behind } => self.end_outage(at, &behind),
             Step::Replace { at, leader } => self.replace_disk(at, leader),
             Step::Look => self.look_at_clusters(),
             Step::Command(Command::Inspect { places, killed }) => self.inspect(places, killed),

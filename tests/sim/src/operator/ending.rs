@@ -53,13 +53,19 @@ impl World {
     pub(super) fn look_at_clusters(&mut self) {
         let since = self.ledger.ending.since;
         let serves = |id: &ClusterUuid| self.ledger.clusters[id].served.is_some_and(|at| at > since);
-        let silent = self.ledger.clusters.keys().find(|id| !serves(id) && self.has_sound_quorum(**id));
+        let follows = |at: &usize| {
+            self.nodes[*at].life.as_ref().is_some_and(|life| life.replica.soft_state().leader.is_some())
+        };
+        let is_silent = |id: &&ClusterUuid| {
+            self.sound_quorum(**id).is_some_and(|members| !serves(id) || !members.iter().all(follows))
+        };
+        let silent = self.ledger.clusters.keys().find(is_silent);
         let is_deployed =
             self.homes().iter().all(|at| self.nodes[*at].volume.cluster.as_ref().is_some_and(serves));
         let waits_for = match (silent, self.ledger.ending.wiped) {
-            (Some(id), _) => {
-                Some(format!("a connected quorum of sound members does not serve: cluster {id}"))
-            }
+            (Some(id), _) => Some(format!(
+                "a connected quorum of sound members does not serve, or one of them has no leader: cluster {id}"
+            )),
             _ if self.ledger.ending.is_untouched && !is_deployed => {
                 Some("empty machines do not become a cluster".into())
             }
@@ -92,9 +98,9 @@ impl World {
         (0..self.clients.len()).for_each(|client| self.restart_client_at(client));
     }
 
-    /// Whether so many sound voters of a cluster run and can find each other that they are a quorum, in the configuration that is
-    /// committed and in the newest one of each.
-    fn has_sound_quorum(&self, id: ClusterUuid) -> bool {
+    /// The sound voters of a cluster, if they can find each other and are a quorum, in the configuration that is committed and in
+    /// the newest one of each.
+    fn sound_quorum(&self, id: ClusterUuid) -> Option<Vec<usize>> {
         let cluster = &self.ledger.clusters[&id];
         let is_only_copy =
             |at: usize| self.nodes.iter().filter(|node| node.disk_id == self.nodes[at].disk_id).count() == 1;
@@ -115,11 +121,14 @@ impl World {
             self.nodes[*at].volume.init.is_some()
                 && self.nodes[*at].roster.as_ref().is_none_or(|roster| roster.voters().count() == 1)
         };
-        !cluster.is_excused
+        let (_, committed) = cluster.roster.as_ref()?;
+        let must_serve = !cluster.is_excused
             && are_connected
             && !sound.iter().any(awaits_init)
-            && cluster.roster.as_ref().is_some_and(|(_, roster)| is_quorum(roster))
-            && newest.all(|roster| roster.is_some_and(is_quorum))
+            && is_quorum(committed)
+            && newest.all(|roster| roster.is_some_and(is_quorum));
+        must_serve
+            .then(|| sound.iter().copied().filter(|at| committed.has_vote(self.nodes[*at].seat())).collect())
     }
 
     /// Whether the one's log or command line has the address of the other.

@@ -2,6 +2,7 @@
 //!
 //! - Each cluster id has one history: equal entries and maps on all its nodes, and linearizable calls.
 //! - No node cuts an acknowledged write, follows another cluster's leader, or deletes another cluster's quarantined files.
+//! - No client goes from one cluster to another without being told.
 //! - No node bootstraps that has heard of a log, and `init` begins no cluster beside one that is left.
 //!
 //! One schedule excuses a cluster from the first two, and the world records it itself: a data directory that lacks what its disk
@@ -91,6 +92,8 @@ pub struct Ledger {
     responses: BTreeMap<(u64, u64), Option<ClusterUuid>>,
     /// Which cluster answered each call of the history.
     answered_by: BTreeMap<usize, ClusterUuid>,
+    /// Which cluster answered each client in each life, between two changes of which it was told.
+    clients: BTreeMap<(usize, u64, u64), ClusterUuid>,
     /// The cluster of the response that a client is reading.
     reading: Option<ClusterUuid>,
     pub(super) ending: Ending,
@@ -120,6 +123,7 @@ impl World {
     pub fn note_start(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.volume.disk = node.disk_id;
+        self.ledger.forked.extend(node.disk_id.filter(|_| node.volume.is_copy));
         let marked = node.disk.peek(&node.dir().join("COMMIT")).and_then(|bytes| decode_commit(&bytes));
         let marked = marked.filter(|(disk, _)| Some(*disk) == node.disk_id).map(|(_, mark)| mark);
         let marked = marked.map(|mark| (mark.position.index, (mark.position.term, mark.checksum)));
@@ -407,8 +411,17 @@ impl World {
     }
 
     /// The call at this place of the history has ended.
-    pub fn note_ending(&mut self, number: usize) {
-        self.ledger.answered_by.extend(self.ledger.reading.map(|id| (number, id)));
+    pub fn note_ending(&mut self, at: usize, number: usize) {
+        let is_answered = !matches!(self.history[number].end, End::Unknown | End::NotDone);
+        let Some(id) = self.ledger.reading.filter(|_| is_answered) else { return };
+        self.ledger.answered_by.insert(number, id);
+        let client = &self.clients[at];
+        let run = (at, client.lives, client.machine.cluster_changes());
+        let first = *self.ledger.clients.entry(run).or_insert(id);
+        assert!(first == id, "client {at} goes from cluster {first} to cluster {id} in silence");
+        if run.2 > 0 {
+            self.trace.sometimes("a client was told that its cluster has changed");
+        }
     }
 
     /// What the clients of each cluster saw can be true. A restored cluster begins with what its parent had, and is left out.

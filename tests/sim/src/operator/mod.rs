@@ -56,6 +56,8 @@ pub struct Operator {
 pub enum Step {
     /// The machine gets back a volume from the shelf.
     Remount { at: usize, shelved: usize },
+    /// The machine's volume is rolled back, and it starts with those that were down.
+    EndOutage { at: usize, behind: Vec<usize> },
     /// The script takes this machine's disk, and asks that leader again.
     Replace { at: usize, leader: usize },
     /// A command goes on.

@@ -30,6 +30,8 @@ pub enum Slip {
     Hide,
     /// A volume is put back from a snapshot.
     RollBack,
+    /// The same after an outage: the members that missed the latest writes start with it, and those that have them are late.
+    RollBackAfterOutage,
     /// A copy of one volume, or of all, is started at other addresses.
     Clone,
     /// The same, while the original is frozen or cut off from a voter.
@@ -57,10 +59,11 @@ pub enum Slip {
 }
 
 impl Slip {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Empty,
         Self::Hide,
         Self::RollBack,
+        Self::RollBackAfterOutage,
         Self::Clone,
         Self::CloneBesideSilence,
         Self::Mount,
@@ -128,6 +131,7 @@ impl World {
             Slip::Empty => self.restart(&some, |world, at| world.mount_empty(at)),
             Slip::Hide => self.restart(&some, Self::hide),
             Slip::RollBack => self.roll_back(one),
+            Slip::RollBackAfterOutage => self.begin_outage(one),
             Slip::Clone if self.nemesis.below(2) == 0 => self.clone_to_new_machines(&homes),
             Slip::Clone => self.clone_to_new_machines(&[one]),
             Slip::CloneBesideSilence => self.clone_beside_silence(one),
@@ -261,6 +265,33 @@ impl World {
             let (disk, volume) = world.copy_of(at, true);
             world.mount(at, disk, volume);
         });
+    }
+
+    /// A snapshot of one volume is taken, and as many other machines fail as the cluster tolerates, the leader first.
+    fn begin_outage(&mut self, at: usize) {
+        let mut behind = self.homes();
+        let tolerated = (behind.len() - 1) / 2;
+        behind.retain(|other| *other != at);
+        behind.sort_by_key(|other| !self.leads(*other));
+        behind.truncate(tolerated);
+        self.nodes[at].snapshot = Some((self.nodes[at].disk.kill(), self.nodes[at].volume.clone()));
+        behind.iter().for_each(|other| self.stop(*other));
+        let time = self.nemesis.time(Duration::from_millis(500), Duration::from_secs(2));
+        self.after(time, Event::Operator(Step::EndOutage { at, behind }));
+    }
+
+    pub(super) fn end_outage(&mut self, at: usize, behind: &[usize]) {
+        let homes = self.homes();
+        if self.calm.is_none() && homes.contains(&at) {
+            self.ledger.ending.is_untouched = false;
+            homes.iter().for_each(|home| self.stop(*home));
+            let (disk, volume) = self.copy_of(at, true);
+            self.mount(at, disk, volume);
+        }
+        for home in homes {
+            let is_late = home != at && !behind.contains(&home);
+            self.start_in(home, Duration::from_millis(if is_late { 8_000 } else { 10 }));
+        }
     }
 
     fn damage(&mut self, at: usize) {

@@ -50,8 +50,8 @@ impl World {
         let (ours, their_id) = (node.volume.cluster, peer.volume.cluster);
         let is_same = ours.is_some() && ours == their_id;
         let is_other = ours.is_some() && their_id.is_some() && !is_same;
-        let is_alone =
-            roster.has_vote(node.seat()) && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == node.id());
+        let is_alone = roster.has_vote(node.seat())
+            && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == node.id());
         let is_here = listed.and_then(|member| member.address.as_ref()?.socket()) == Some(address(at));
 
         let lacks_founder =
@@ -66,7 +66,8 @@ impl World {
         let has_grown = their_raft.settled_roster().voters().count() > 1
             && end(their_raft.roster_positions()[1]) > end(raft.roster_positions()[0]);
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
-        let is_successor = parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
+        let is_successor =
+            parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
 
         let reasons = [
             (
@@ -78,14 +79,13 @@ impl World {
                 "a member of the cluster that it replaces",
             ),
             (
-                is_same && is_alone && is_here && has_grown && self.is_rolled_back(at),
+                is_same && is_alone && is_here && has_grown && node.volume.is_copy,
                 "a member of its grown cluster",
             ),
             (is_successor && dialled && raft.is_in_roll_call(), "its cluster's successor"),
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
-        let may = !is_same && (lacks_founder || life.run.has_bootstrapped_alone && is_alone)
-            || is_alone && self.is_rolled_back(at);
+        let may = !is_same && (lacks_founder || life.run.has_bootstrapped_alone && is_alone);
         let original = self
             .connected_to(other, node.id())
             .filter(|first| *first != at && self.nodes[*first].disk_id == node.disk_id);
@@ -104,12 +104,6 @@ impl World {
             run.refused_by = refused_by;
             self.trace.sometimes("a copy was refused beside its original");
         }
-    }
-
-    /// Whether this directory has forked from another one of its disk id.
-    fn is_rolled_back(&self, at: usize) -> bool {
-        let (node, forked) = (&self.nodes[at], &self.ledger.forked);
-        node.disk_id.is_some_and(|disk| forked.contains(&disk)) && node.volume.is_copy
     }
 
     /// The node at `at` is about to be connected to the one at `other`.
@@ -181,7 +175,7 @@ impl World {
     pub fn operator_sees_stop(&mut self, at: usize, why: &str) {
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return };
-        let (id, has_leader) = (node.id(), life.replica.soft_state().leader.is_some());
+        let (id, has_leader) = (node.id(), life.replica.raft().soft_state().leader.is_some());
         let is_justified = if why.contains("This node is fenced") {
             let lacks_commit = why.contains("is committed, and node");
             let is_excused = self.is_excused(self.cluster_of(at))
@@ -192,7 +186,11 @@ impl World {
             } else {
                 "a node was fenced by a handshake"
             });
-            life.run.may_be_fenced || life.run.has_met_successor && !has_leader || lacks_commit && is_excused
+            let is_rolled_back = why.contains("is the only voter") && node.volume.is_copy;
+            life.run.may_be_fenced
+                || is_rolled_back
+                || life.run.has_met_successor && !has_leader
+                || lacks_commit && is_excused
         } else if why.contains("an older copy, or its disk has lost") {
             self.trace.sometimes("a node was told that its disk has forgotten something");
             node.disk_id.is_some_and(|disk| self.ledger.forked.contains(&disk))
