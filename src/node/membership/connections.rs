@@ -6,7 +6,7 @@ use raftmap_storage::types::NodeId;
 
 use super::admission::{Cause, Refusal};
 use super::files::{Incarnation, StateFile};
-use super::peers::{Connection, Contact};
+use super::peers::{Connection, Contact, Peer};
 use super::{Membership, legacy};
 use crate::node::fault::Fault;
 use crate::node::host::Host;
@@ -193,7 +193,10 @@ impl Membership {
     /// Logs an error about a peer, unless that was done a moment ago: a refused peer dials again.
     fn log_error(&mut self, contact: &Contact, words: String) {
         let now = self.now;
-        let logged = &mut self.row(contact.id).logged;
+        let Peer { logged, logged_before, .. } = self.row(contact.id);
+        if logged.as_ref().is_some_and(|(latest, _)| *latest != words) {
+            std::mem::swap(logged, logged_before);
+        }
         if logged.as_ref().is_none_or(|(before, at)| *before != words || now >= at + LOG_AGAIN) {
             tracing::error!(peer = %contact.id, disk = %contact.hello().disk, "{words}");
             *logged = Some((words, now));

@@ -61,6 +61,8 @@ pub(super) struct Peer {
     pub(super) refused: Option<(Cause, u64)>,
     /// The latest error that was logged about it, and at which tick.
     pub(super) logged: Option<(String, u64)>,
+    /// The error before that: two processes that take turns under one id cause two.
+    pub(super) logged_before: Option<(String, u64)>,
     /// Its log has this node's commit mark, as it said on this connection.
     pub(super) has_commit_mark: bool,
     /// The entry that it asked about, while that is read from the disk.
