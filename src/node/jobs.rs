@@ -317,6 +317,25 @@ mod tests {
     use super::*;
     use crate::kv::Limits;
     use crate::raft::roster::{Member, Role};
+    use crate::wire::cluster::CommitMark;
+
+    #[test]
+    fn only_the_latest_content_of_each_file_waits_for_a_slow_disk() {
+        let (shared, (errands, woken)) = (Arc::<Shared>::default(), channel());
+        let (jobs, images) = (channel().0, Images::new(shared.clone(), ClusterId([1; 16])));
+        let sender =
+            JobSender { jobs, errands, unwritten: Arc::default(), shared, digests: Arc::default(), images };
+        let commit = |checksum| StateFile::Commit {
+            mark: CommitMark { position: Position::ZERO, checksum },
+            sync: false,
+        };
+        for checksum in 0..100 {
+            sender.store(StateFile::Peers([].into()));
+            sender.store(commit(checksum));
+        }
+        assert_eq!(*lock(&sender.unwritten), [StateFile::Peers([].into()), commit(99)]);
+        assert_eq!(woken.try_iter().count(), 1);
+    }
 
     #[test]
     fn a_snapshot_says_who_counted() {

@@ -147,3 +147,100 @@ fn read(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
 fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::Wal;
+    use raftmap_storage::model::{ModelFs, Op};
+    use raftmap_storage::types::{ClusterId, NodeId, Position};
+
+    use super::*;
+    use crate::node::membership::files::Incarnation;
+
+    const DIR: &str = "/ours";
+    const ID: ClusterUuid = ClusterUuid::from_bytes([7; 16]);
+
+    fn open(fs: &ModelFs) -> (StateFiles<ModelFs>, Wal<ModelFs>) {
+        let identity = raftmap_storage::Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let options = raftmap_storage::Options::new(Some(1_000), 512);
+        let (wal, _) = raftmap_storage::open(fs.clone(), Path::new(DIR), identity, options).unwrap();
+        (StateFiles::new(fs.clone(), Path::new(DIR), wal.disk_id(), wal.guard()), wal)
+    }
+
+    fn record() -> ClusterRecord {
+        ClusterRecord { id: Some(ID), ..ClusterRecord::default() }
+    }
+
+    fn mark(index: u64) -> CommitMark {
+        CommitMark { position: Position::new(index, 2), checksum: 3 }
+    }
+
+    fn peers() -> Incarnations {
+        [(NodeId(3), Incarnation { disk: DiskId([3; 16]), boot: 5 })].into()
+    }
+
+    fn all() -> [(&'static str, StateFile); 4] {
+        [
+            (CLUSTER, StateFile::Cluster(record())),
+            (FENCED, StateFile::Fenced("why".into())),
+            (COMMIT, StateFile::Commit { mark: mark(9), sync: false }),
+            (PEERS, StateFile::Peers(peers())),
+        ]
+    }
+
+    /// A sync for the other two would be told of a failure that the log has to hear of.
+    #[test]
+    fn files_are_read_back_and_the_directory_is_synced_for_cluster_and_fenced_alone() {
+        let fs = ModelFs::new(1);
+        let (files, _wal) = open(&fs);
+        for (name, file) in all() {
+            let before = fs.count(Op::SyncDir);
+            assert_eq!(files.store(&file), Ok(()));
+            assert_eq!(fs.count(Op::SyncDir) > before, [CLUSTER, FENCED].contains(&name), "{name}");
+        }
+        assert_eq!(
+            (files.cluster().unwrap(), cluster_id_of(&fs, Path::new(DIR))),
+            (Some(record()), Some(ID))
+        );
+        assert_eq!(fenced(&fs, Path::new(DIR)).unwrap().as_deref(), Some("why"));
+        assert_eq!((files.commit().unwrap(), files.peers().unwrap()), (Some(mark(9)), peers()));
+    }
+
+    #[test]
+    fn the_commit_mark_is_overwritten_in_place_and_synced_only_on_request() {
+        let fs = ModelFs::new(1);
+        let (files, _wal) = open(&fs);
+        files.store(&StateFile::Commit { mark: mark(1), sync: false }).unwrap();
+        for (index, sync) in [(2, false), (3, true)] {
+            let (renames, syncs) = (fs.count(Op::Persist), fs.count(Op::SyncData));
+            files.store(&StateFile::Commit { mark: mark(index), sync }).unwrap();
+            assert_eq!((fs.count(Op::Persist), fs.count(Op::SyncData) > syncs), (renames, sync));
+            assert_eq!(files.commit().unwrap(), Some(mark(index)));
+        }
+    }
+
+    #[test]
+    fn files_of_another_data_directory_do_not_count_and_a_corrupt_cluster_does() {
+        let (fs, dir, other) = (ModelFs::new(1), Path::new(DIR), DiskId([8; 16]));
+        let (files, _wal) = open(&fs);
+        fs.put(&dir.join(CLUSTER), record().encode(other));
+        fs.put(&dir.join(COMMIT), files::encode_commit(other, mark(9)));
+        fs.put(&dir.join(FENCED), files::encode_fenced(other, "why"));
+        assert_eq!((files.cluster().unwrap(), cluster_id_of(&fs, dir)), (None, None));
+        assert_eq!((files.commit().unwrap(), fenced(&fs, dir).unwrap()), (None, None));
+        fs.put(&dir.join(CLUSTER), b"torn".to_vec());
+        assert_eq!(files.cluster().unwrap(), Some(ClusterRecord::default()));
+    }
+
+    #[test]
+    fn nothing_is_written_into_a_directory_that_was_put_in_place_of_ours() {
+        let (fs, theirs) = (ModelFs::new(1), ModelFs::new(2));
+        let (files, _wal) = open(&fs);
+        drop(open(&theirs));
+        theirs.files().iter().for_each(|path| fs.put(path, theirs.peek(path).unwrap()));
+        for (name, file) in all() {
+            assert_eq!(files.store(&file).is_err(), [CLUSTER, FENCED].contains(&name), "{name}");
+            assert_eq!(fs.peek(&Path::new(DIR).join(name)), None);
+        }
+    }
+}

@@ -11,6 +11,8 @@ use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, Term,
 };
 
+use super::membership::PeerEvent;
+use super::membership::tests::Plan;
 use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, Replica, ReplicaConfig};
 use crate::kv::{Command, Image, Limits, Owner, SessionId, StateMachine, Write};
 use crate::raft::entry::{Bootstrap, no_op};
@@ -45,8 +47,8 @@ struct Tray {
     jobs: Vec<Job>,
     /// The snapshot that was written last.
     written: Option<(Image, Arc<Roster>)>,
-    /// How often its log has begun by itself.
-    founded: u32,
+    /// How often it has asked for new handshakes.
+    reconnects: u32,
 }
 
 impl Host for Tray {
@@ -68,8 +70,8 @@ impl Host for Tray {
 
     fn changed(&mut self, _state: SoftState) {}
 
-    fn founded(&mut self, _roster: &Arc<Roster>) {
-        self.founded += 1;
+    fn reconnect(&mut self) {
+        self.reconnects += 1;
     }
 }
 
@@ -159,6 +161,13 @@ impl World {
         true
     }
 
+    /// What the network reports at `to` when `from` has connected.
+    fn handshake(&self, from: usize, to: usize) -> Input {
+        let admission = |at: usize| self.nodes[at].0.membership().admission();
+        let (id, handshake) = (member(from).id, admission(from).handshake(member(to).id));
+        Input::Link(PeerEvent::Connected(admission(to).contact(id, address(id), false, handshake)))
+    }
+
     #[track_caller]
     fn leader(&self) -> usize {
         let leads =
@@ -210,8 +219,13 @@ fn replica_that_found(
     max_raft_state: Option<u64>,
 ) -> Replica {
     let raft = raft_that_found((last, sealed), id, membership, limits, max_raft_state);
-    let config = replica_config(membership, max_raft_state);
-    Replica::new(raft, StateMachine::new(limits), vec![], None, config)
+    replica_of(&Plan::empty(id).on(0).speaking(1), raft, limits, replica_config(membership, max_raft_state))
+}
+
+fn replica_of(plan: &Plan, mut raft: Raft, limits: Limits, config: ReplicaConfig) -> Replica {
+    let map = StateMachine::new(limits);
+    let membership = plan.membership(&mut raft, &map);
+    Replica::new(raft, map, membership, vec![], None, config)
 }
 
 fn raft_that_found(
@@ -244,7 +258,7 @@ fn raft_that_found(
     Raft::new(raft_config(id, max_raft_state), restored).expect("valid")
 }
 
-fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
+pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
     Config {
         id: NodeId(id),
         disk: ANY_DISK,
@@ -276,7 +290,6 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         log_bytes_max: 1 << 20,
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
         waiting_max: 8,
-        founding: None,
     }
 }
 

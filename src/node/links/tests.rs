@@ -12,12 +12,10 @@ use crate::kv::{
     Command, KEY_BYTES_MAX, Limits, Page, Pair, SessionId, StateMachine, VALUE_BYTES_MAX, Write,
 };
 use crate::node::fault::Fault;
-use crate::node::shared::Rosters;
+use crate::node::membership::tests::Plan;
 use crate::raft::Append;
-use crate::raft::roster::Roster;
 use crate::raft::{Body, Message};
 use crate::wire::client::{Answer, Ask, Request, Response, encode_request, encode_response};
-use crate::wire::hello::DiskMark;
 use crate::wire::peer::Announcement;
 use raftmap_storage::snapshot::Reader;
 use raftmap_storage::types::DiskId;
@@ -45,22 +43,10 @@ fn peer_input(fs: &ModelFs) -> PeerInput<ModelFs> {
     let dir = PathBuf::from("/ours");
     let identity = raftmap_storage::Identity { cluster: CLUSTER, node: NodeId(1) };
     let options = raftmap_storage::Options::new(Some(1_000), 512);
-    let (wal, recovered) = raftmap_storage::open(fs.clone(), &dir, identity, options).unwrap();
-    let hello = Hello {
-        protocol_min: 1,
-        protocol_max: 1,
-        features: 0,
-        cluster: CLUSTER,
-        node: NodeId(1),
-        disk: recovered.disk_id,
-        boot: 1,
-        group: 0,
-        bootstrap: [0; 32],
-        terms: String::new(),
-    };
-    let others = Arc::new(Others::load(fs.clone(), &dir, wal.guard()));
+    let (wal, _) = raftmap_storage::open(fs.clone(), &dir, identity, options).unwrap();
+    let first = Plan::level_1(1).admission();
     let arrivals = Arrivals::new(fs.clone(), dir, CLUSTER);
-    PeerInput { shared: Arc::default(), hello, was_empty: true, others, arrivals, guard: wal.guard() }
+    PeerInput { shared: Arc::default(), first, arrivals, guard: wal.guard() }
 }
 
 fn receive(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &Bytes) -> Result<(), String> {
@@ -77,21 +63,21 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
     let address = ([127, 0, 0, 1], 7002).into();
     let mut seats = Vec::new();
     for disk in [DiskId([3; 16]), DiskId([4; 16])] {
-        let hello = Hello { node: NodeId(2), disk, ..input.hello.clone() }.knowing(Some(input.hello.disk));
-        input.connected(2, address, hello.encode().unwrap());
+        let handshake = Plan::level_1(2).on(disk.0[0]).admission().handshake(NodeId(1));
+        input.connected(2, address, handshake.encode().unwrap());
         let message = Message { term: Term(1), body: Body::Heartbeat { commit: Index(1), round: 1 } };
         let payload = peer::encode(&message).unwrap().unwrap();
         let credit = raftmap_net::Credit::default();
         let frame = Event::Frame { peer: 2, class: Class::Urgent, kind: KIND_RAFT, payload, credit };
         input.event(frame).unwrap();
         input.event(Event::Disconnected { peer: 2 }).unwrap();
-        let seat = Seat { id: NodeId(2), disk };
-        let knows = Some(DiskMark::of(input.hello.disk));
-        seats.push(format!(
-            "{:?}",
-            Input::Met(Met { seat, speaks: 1, requires: 1, begun: true, knows, remembers: false, address })
-        ));
-        seats.push(format!("{:?}", Input::Peer { from: seat, message }));
+        let contact = Contact { id: NodeId(2), socket: address, dialled: false, handshake: handshake.into() };
+        let expected = [
+            Input::Link(PeerEvent::Connected(contact)),
+            Input::Peer { from: Seat { id: NodeId(2), disk }, message },
+            Input::Link(PeerEvent::Disconnected(NodeId(2))),
+        ];
+        seats.extend(expected.map(|input| format!("{input:?}")));
     }
     let inputs = input.shared.inbox.drain().unwrap();
     assert_eq!(inputs.iter().map(|input| format!("{input:?}")).collect::<Vec<_>>(), seats);
@@ -102,78 +88,27 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
 async fn an_empty_disk_takes_no_snapshot_from_a_member_of_protocol_1() {
     let (offer, _) = offered();
     let input = peer_input(&ModelFs::new(9));
-    let nobody = Arc::new(Roster::first(&[].into()));
-    input.shared.set_rosters(Rosters { newest: nobody.clone(), settled: nobody });
+    input.shared.set_admission(&Plan::empty(1).admission());
     for (protocol_max, taken) in [(1, false), (2, true)] {
-        let hello = Hello { node: NodeId(2), protocol_max, ..input.hello.clone() };
+        let hello = Plan::level_1(2).speaking(protocol_max).admission().hello(NodeId(1));
         input.connected(2, ([127, 0, 0, 1], 7002).into(), hello.encode().unwrap());
         assert_eq!(input.snapshot(offer.clone()).is_ok(), taken, "protocol {protocol_max}");
     }
 }
 
-/// Two of three were started without their volumes, and the third comes later: its log is the only one left.
+/// Only the replica can fence the node, and no connection follows that would tell it.
 #[test]
-fn a_cluster_that_began_anew_is_kept_away_from_a_log_that_names_disks() {
-    let mut input = peer_input(&ModelFs::new(10));
-    input.hello.protocol_max = 2;
-    let first = Arc::new(Roster::first(&[NodeId(1), NodeId(2)].into()));
-    let named = |disk, origin| {
-        let mut roster = Roster { level: 2, origin: [origin; 32], ..Roster::clone(&first) };
-        roster.members.get_mut(&NodeId(2)).unwrap().disk = DiskId([disk; 16]);
-        Arc::new(roster)
-    };
-    // As after a start: nothing is known to be committed.
-    input.shared.set_rosters(Rosters { newest: named(3, 7), settled: first.clone() });
-    let nobody = Arc::new(Roster::first(&[].into()));
-    let check = |disk, log: &Roster| {
-        let hello = Hello { node: NodeId(2), disk: DiskId([disk; 16]), ..input.hello.clone() };
-        input.check_hello(2, &hello.of_log(log, log).encode().unwrap())
-    };
-    assert_eq!(check(3, &first), Ok(()), "it lags");
-    assert_eq!(check(4, &nobody), Ok(()), "it is to be filled");
-    assert_eq!(check(4, &named(4, 7)), Ok(()), "it was replaced since");
-    for log in [&first, &named(4, 8)] {
-        let words = check(4, log).unwrap_err();
-        assert!(words.contains("began another one") && words.len() <= 300, "{} bytes: {words}", words.len());
-    }
-}
-
-#[test]
-fn the_last_member_is_not_given_up_for_one_that_was_removed() {
-    for (origin, is_given_up) in [(7, false), (8, true)] {
-        let fs = ModelFs::new(11);
-        let input = peer_input(&fs);
-        let ours = Arc::new(Roster { level: 2, origin: [7; 32], ..Roster::first(&[NodeId(1)].into()) });
-        input.shared.set_rosters(Rosters { newest: ours.clone(), settled: ours.clone() });
-        let log = Roster { origin: [origin; 32], ..Roster::clone(&ours) };
-        let hello = Hello { node: NodeId(2), ..input.hello.clone() }.knowing(Some(DiskId([3; 16])));
-        let _either = input.check_hello(2, &hello.of_log(&log, &log).encode().unwrap());
-        assert_eq!(fs.peek(Path::new("/ours/FORGOT")).is_some(), is_given_up, "origin {origin}");
-    }
-}
-
-#[test]
-fn of_two_disks_of_one_member_the_named_one_is_connected_or_else_the_first() {
-    let mut input = peer_input(&ModelFs::new(8));
-    input.hello.protocol_max = 2;
-    let rival = |disk, boot| {
-        let hello = Hello { node: NodeId(2), disk: DiskId([disk; 16]), boot, ..input.hello.clone() };
-        raftmap_net::Rival::new(([127, 0, 0, 1], 7002).into(), hello.encode().unwrap())
-    };
-    let judge = |standing: (u8, u64), newer: (u8, u64)| {
-        input.is_another(2, &rival(standing.0, standing.1), &rival(newer.0, newer.1)).ok()
-    };
-    let name = |disk| {
-        let mut roster = Roster::first(&[NodeId(1), NodeId(2)].into());
-        roster.members.get_mut(&NodeId(2)).unwrap().disk = disk;
-        let roster = Arc::new(roster);
-        input.shared.set_rosters(Rosters { newest: roster.clone(), settled: roster });
-    };
-    name(ANY_DISK);
-    assert_eq!((judge((3, 1), (3, 1)), judge((3, 1), (3, 2))), (Some(false), Some(true)));
-    assert_eq!((judge((3, 1), (4, 1)), judge((4, 1), (3, 1))), (None, None));
-    name(DiskId([4; 16]));
-    assert_eq!((judge((3, 1), (4, 1)), judge((4, 1), (3, 1))), (Some(true), None));
+fn the_replica_hears_of_a_handshake_that_the_network_refuses() {
+    let input = peer_input(&ModelFs::new(10));
+    let hello = Plan::level_1(2).admission().hello(NodeId(1)).encode().unwrap();
+    assert_eq!(input.check_hello(2, &hello), Ok(()));
+    assert!(input.check_hello(2, &hello[1..]).is_err());
+    assert!(input.check_hello(3, &hello).is_err());
+    let inputs = Vec::from(input.shared.inbox.drain().unwrap());
+    assert!(
+        matches!(inputs[..], [Input::Link(PeerEvent::Refused(Contact { id: NodeId(3), .. }))]),
+        "{inputs:?}"
+    );
 }
 
 #[test]

@@ -29,7 +29,7 @@ mod join;
 mod legacy;
 mod peers;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::sync::Arc;
 

@@ -1,1 +1,368 @@
-//! x
+//! One node's membership over a real Raft core. Its peers are nodes of the same kind, so each handshake is one that the
+//! product would send.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use raftmap_storage::types::{
+    Batch, ClusterId, DiskId, EntryMeta, HardState, Index, Position, SnapshotId, Term,
+};
+
+use super::files::Incarnation;
+use super::*;
+use crate::kv::Limits;
+use crate::node::host::{ClientId, Job};
+use crate::node::older::Older;
+use crate::raft::entry::no_op;
+use crate::raft::roster::{FIRST_LEVEL, GONE, LEVEL, Member, Role, Roster};
+use crate::raft::{BatchNumber, Body, Config, Greeting, Message, Outbound, Restored, Seat, SoftState, Start};
+use crate::wire::client::Response;
+use crate::wire::handshake::{Handshake, Process};
+use crate::wire::hello::{DiskMark, Hello};
+
+mod admission;
+mod bootstrap;
+mod commit_mark;
+mod fencing;
+mod legacy;
+
+/// Two cluster ids.
+const A: ClusterUuid = ClusterUuid::from_bytes([0xAA; 16]);
+const B: ClusterUuid = ClusterUuid::from_bytes([0xBB; 16]);
+/// Nodes 1 to 3, each on the data directory of its own number.
+const THREE: &[(u64, u8)] = &[(1, 1), (2, 2), (3, 3)];
+/// Ticks of the longest election timeout.
+const ELECTION: u32 = 50;
+
+fn disk(byte: u8) -> DiskId {
+    DiskId([byte; 16])
+}
+
+fn address(id: u64) -> Address {
+    SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16)).into()
+}
+
+/// Where a node is that has moved, or a copy of it.
+fn elsewhere(id: u64) -> Address {
+    address(1000 + id)
+}
+
+/// A configuration of level 2 with these voters on these data directories.
+fn named(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Roster {
+    let member = |&(id, on): &(u64, u8)| {
+        (NodeId(id), Member { disk: disk(on), role: Role::Voter, address: Some(address(id)) })
+    };
+    let members = voters.iter().map(member).collect();
+    Roster { level: LEVEL, origin: cluster.origin(None), members, ..Roster::first(&[].into()) }
+}
+
+/// A node's command line and data directory.
+#[derive(Clone)]
+pub(in crate::node) struct Plan {
+    id: u64,
+    disk: DiskId,
+    boot: u64,
+    process: u64,
+    address: Address,
+    speaks: u32,
+    peers: BTreeMap<NodeId, Address>,
+    joins: bool,
+    /// Stands for the hash of its bootstrap entry.
+    terms: u8,
+    /// Without members the log is empty. At level 1 this is the bootstrap entry, otherwise a snapshot at `snapshot`.
+    committed: Roster,
+    snapshot: Position,
+    /// The entry after that.
+    uncommitted: Option<Roster>,
+    /// Entries at the log's end.
+    no_ops: u64,
+    is_in_startup_check: bool,
+    found: Found,
+}
+
+impl Plan {
+    /// An empty node whose command line lists nodes 1 to 3.
+    pub(in crate::node) fn empty(id: u64) -> Self {
+        let plan = Self {
+            id,
+            disk: disk(id as u8),
+            boot: 1,
+            process: id,
+            address: address(id),
+            speaks: LEVEL.into(),
+            peers: BTreeMap::new(),
+            joins: false,
+            terms: 0,
+            committed: Roster::first(&[].into()),
+            snapshot: Position::new(5, 1),
+            uncommitted: None,
+            no_ops: 0,
+            is_in_startup_check: false,
+            found: Found::default(),
+        };
+        plan.listing(1..=3)
+    }
+
+    /// An empty node that was started with `--join`.
+    fn joiner(id: u64) -> Self {
+        Self { joins: true, ..Self::empty(id) }.listing([id])
+    }
+
+    /// A node with the bootstrap entry of nodes 1 to 3 and itself.
+    pub(in crate::node) fn level_1(id: u64) -> Self {
+        Self { committed: Roster::first(&[1, 2, 3, id].map(NodeId).into()), ..Self::empty(id) }
+    }
+
+    /// A node whose snapshot has this configuration.
+    fn level_2(id: u64, committed: Roster) -> Self {
+        Self { committed, ..Self::empty(id) }
+    }
+
+    pub(in crate::node) fn listing(self, ids: impl IntoIterator<Item = u64>) -> Self {
+        Self { peers: ids.into_iter().map(|id| (NodeId(id), address(id))).collect(), ..self }
+    }
+
+    pub(in crate::node) fn on(self, byte: u8) -> Self {
+        Self { disk: disk(byte), process: byte.into(), ..self }
+    }
+
+    pub(in crate::node) fn speaking(self, speaks: u32) -> Self {
+        Self { speaks, ..self }
+    }
+
+    fn at_boot(self, boot: u64) -> Self {
+        Self { boot, ..self }
+    }
+
+    /// Another process of the same data directory, at another address.
+    fn copied(self) -> Self {
+        Self { process: self.process + 1000, address: elsewhere(self.id), ..self }
+    }
+
+    /// `PEERS` has this peer on this data directory, at its fourth start.
+    fn knowing(mut self, peer: u64, on: u8) -> Self {
+        self.found.incarnations.insert(NodeId(peer), Incarnation { disk: disk(on), boot: 4 });
+        self
+    }
+
+    /// `CLUSTER` has this id.
+    fn of_cluster(mut self, id: ClusterUuid) -> Self {
+        self.found.record = Some(ClusterRecord { id: Some(id), ..ClusterRecord::default() });
+        self
+    }
+
+    fn with_writes(mut self) -> Self {
+        self.found.has_writes = true;
+        self
+    }
+
+    fn bootstrap(&self, voters: BTreeSet<NodeId>) -> Bootstrap {
+        let limits = Limits::default().encode().unwrap().into();
+        Bootstrap { cluster: ClusterId([9; 16]), voters, limits }
+    }
+
+    /// The membership of this node over a core and a map of the caller's.
+    pub(in crate::node) fn membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
+        let hello = Hello {
+            protocol_min: if self.joins { LEVEL.into() } else { 1 },
+            protocol_max: self.speaks,
+            features: 0,
+            cluster: ClusterId([9; 16]),
+            node: NodeId(self.id),
+            disk: self.disk,
+            boot: self.boot,
+            group: 0,
+            bootstrap: [self.terms; 32],
+            terms: format!("terms {}", self.terms),
+        };
+        let process = Process { id: self.process, address: self.address.clone() };
+        let join = (1..=3).filter(|_| self.joins).map(address).collect();
+        let settings = Settings {
+            own: Own { hello, process, peers: self.peers.clone(), join },
+            dir: "/data".into(),
+            seeks: Seeks::Vote { instead_of: None },
+            bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
+            longest_election: ELECTION,
+            drawn_id: ClusterUuid::from_bytes([self.id as u8; 16]),
+        };
+        Membership::new(settings, self.found.clone(), raft, map)
+    }
+
+    fn restored(&self) -> Restored {
+        if self.committed.members.is_empty() {
+            return Restored::default();
+        }
+        let (membership, mut rosters, mut tail) = (self.committed.membership(), Vec::new(), Vec::new());
+        let snapshot = SnapshotId { position: self.snapshot, length: 1, digest: [0; 32] };
+        let snapshot = (self.committed.level > FIRST_LEVEL).then_some(snapshot);
+        match snapshot {
+            Some(_) => rosters.push((self.snapshot.index, Arc::new(self.committed.clone()))),
+            None => tail.push(self.bootstrap(membership.voters.clone()).entry().unwrap()),
+        }
+        let Position { mut index, term } = snapshot.map_or(Position::new(1, 1), |_| self.snapshot);
+        rosters.extend(self.uncommitted.clone().map(|roster| (index.next(), Arc::new(roster))));
+        let roster = self.uncommitted.iter().map(|roster| roster.encode().unwrap());
+        for payload in roster.chain((0..self.no_ops).map(|_| no_op())) {
+            index = index.next();
+            tail.push(Entry::new(Position { index, term }, payload));
+        }
+        let meta = |entry: &Entry| EntryMeta { term, payload_len: entry.payload.len() as u32 };
+        Restored {
+            hard_state: HardState { term, vote: None },
+            snapshot,
+            membership,
+            rosters,
+            log: tail.iter().map(meta).collect(),
+            sealed_through: Index(index.0 - tail.len() as u64),
+            tail,
+        }
+    }
+
+    fn start(&self) -> Node {
+        let config = Config {
+            id: NodeId(self.id),
+            disk: self.disk,
+            start: Start::default(),
+            speaks: self.speaks as u16,
+            addresses: self.peers.clone(),
+            ..crate::node::tests::raft_config(self.id, None)
+        };
+        let mut raft = Raft::new(config, self.restored()).unwrap();
+        while raft.is_in_roll_call() && !self.is_in_startup_check {
+            raft.tick();
+        }
+        let membership = self.membership(&mut raft, &StateMachine::new(Limits::default()));
+        Node { membership, raft, host: Recorder::default() }
+    }
+
+    /// The admission with which this node starts.
+    pub(in crate::node) fn admission(&self) -> Arc<Admission> {
+        self.start().membership.admission
+    }
+
+    /// Its first handshake to node 1.
+    fn handshake(&self) -> Handshake {
+        self.admission().handshake(NodeId(1))
+    }
+}
+
+/// What a node has asked of its host.
+#[derive(Default)]
+struct Recorder {
+    files: Vec<StateFile>,
+    /// Why no file is written.
+    fails: Option<NotStored>,
+    notes: Vec<(NodeId, Note)>,
+    disconnected: Vec<NodeId>,
+    has_deleted_quarantine: bool,
+}
+
+impl Host for Recorder {
+    fn send(&mut self, _: Outbound) {}
+    fn submit(&mut self, _: BatchNumber, _: Batch) {}
+    fn reply(&mut self, _: ClientId, _: Response) {}
+    fn start(&mut self, _: Job) {}
+    fn changed(&mut self, _: SoftState) {}
+
+    fn note(&mut self, to: NodeId, note: Note) {
+        self.notes.push((to, note));
+    }
+
+    fn disconnect(&mut self, peer: NodeId, _: &str) {
+        self.disconnected.push(peer);
+    }
+
+    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+        self.fails.clone().map_or(Ok(()), Err)?;
+        self.files.push(file);
+        Ok(())
+    }
+
+    fn delete_quarantine(&mut self) {
+        self.has_deleted_quarantine = true;
+    }
+}
+
+struct Node {
+    membership: Membership,
+    raft: Raft,
+    host: Recorder,
+}
+
+impl Node {
+    fn admission(&self) -> &Admission {
+        &self.membership.admission
+    }
+
+    /// A handshake that a peer sends from its own address.
+    fn contact(&self, handshake: Handshake) -> Contact {
+        let id = handshake.hello.node;
+        let from = handshake.extension.as_ref().map_or(address(id.0), |said| said.process.address.clone());
+        self.admission().contact(id, from.socket().unwrap(), false, handshake)
+    }
+
+    fn event(&mut self, event: PeerEvent) {
+        self.membership.on_event(event, &mut self.raft, &mut Older::new(Vec::new()), &mut self.host);
+    }
+
+    /// Judges a handshake as the network does, and reports it.
+    fn judge(&mut self, contact: Contact) -> Result<(), Refusal> {
+        let verdict = self.admission().judge(&contact);
+        self.event(if verdict.is_ok() { PeerEvent::Connected(contact) } else { PeerEvent::Refused(contact) });
+        // A longer reason is cut off in the packet that closes the connection.
+        verdict.inspect_err(|refusal| assert!(refusal.words.len() <= 300, "{refusal:?}"))
+    }
+
+    /// A peer calls. Returns why it is refused.
+    fn meet(&mut self, peer: &Node) -> Option<Cause> {
+        let contact = self.contact(peer.admission().handshake(self.admission().seat().id));
+        self.judge(contact).err().map(|refusal| refusal.cause)
+    }
+
+    /// Time passes for the membership alone: Raft keeps its leader.
+    fn tick(&mut self, ticks: u64) {
+        (0..ticks).for_each(|_| self.membership.tick(&mut self.raft, &mut self.host));
+    }
+
+    /// Before this, Raft hears nothing on a new connection.
+    fn greeted_by(&mut self, peer: u64) {
+        let greeting =
+            Greeting { to: Start::default(), last: Position::ZERO, voters: Vec::new(), known: None };
+        self.raft.step(seat(peer), Message { term: Term(1), body: Body::Greeting(Box::new(greeting)) });
+    }
+
+    fn follow(&mut self, leader: u64) {
+        let message = heartbeat(self.raft.soft_state().term);
+        self.greeted_by(leader);
+        self.raft.step(seat(leader), message);
+        self.membership.look_at_raft(&self.raft, &mut self.host);
+        assert!(self.admission().log.has_leader);
+    }
+
+    fn lose_leader(&mut self) {
+        (0..2 * ELECTION).for_each(|_| self.raft.tick());
+        self.membership.look_at_raft(&self.raft, &mut self.host);
+        assert!(!self.admission().log.has_leader);
+    }
+
+    /// Whether it has written `FENCED`. Then it stops, too.
+    #[track_caller]
+    fn is_fenced(&self) -> bool {
+        let is_fenced = self.host.files.iter().any(|file| matches!(file, StateFile::Fenced(_)));
+        assert_eq!(self.membership.fault().is_some(), is_fenced, "{:?}", self.membership.fault());
+        is_fenced
+    }
+
+    /// The latest error that was logged about a peer, and its tick.
+    fn logged(&self, peer: u64) -> Option<(String, u64)> {
+        self.admission().peers.get(NodeId(peer))?.logged.clone()
+    }
+}
+
+fn seat(id: u64) -> Seat {
+    Seat { id: NodeId(id), disk: disk(id as u8) }
+}
+
+fn heartbeat(term: Term) -> Message {
+    Message { term, body: Body::Heartbeat { commit: Index(0), round: 1 } }
+}

@@ -129,5 +129,8 @@ fn a_leader_without_what_is_committed_here_stops_this_node() {
     let _wholly = replica.advance(Duration::ZERO, &mut tray).expect("the same log");
     replica.step(Duration::ZERO, says(append(Position::new(1, 1), vec![entry(2, 2)])), &mut tray);
     let fault = replica.advance(Duration::ZERO, &mut tray).expect_err("another log").to_string();
-    assert!(fault.contains("node 2, elected by the others, has 2@2") && fault.contains("emptied"), "{fault}");
+    assert!(
+        fault.contains("node 2, elected by the others, has 2@2") && fault.contains("is fenced"),
+        "{fault}"
+    );
 }

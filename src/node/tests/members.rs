@@ -4,26 +4,18 @@ use raftmap_storage::types::SnapshotId;
 
 use super::*;
 use crate::kv::{Image, Restore, Select, Selected, Transact, Transacted, Transaction, Wanted, WantedKey};
-use crate::node::replica::{Arrived, Founding, Met};
+use crate::node::replica::Arrived;
 use crate::raft::roster::LEVEL;
 use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
-use crate::wire::hello::DiskMark;
 
 /// A node whose log is empty, and which may begin a cluster of three.
 fn empty(id: u64, disk: u8) -> (Replica, Tray) {
-    let (disk, limits) = (DiskId([disk; 16]), Limits::default());
+    let (plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
     let raft = Config { disk, speaks: LEVEL, addresses, ..raft_config(id, None) };
-    let bootstrap = Bootstrap {
-        cluster: ClusterId([9; 16]),
-        voters: membership.voters.clone(),
-        limits: limits.encode().expect("encodes").into(),
-    };
-    let founding = Some(Founding::new(bootstrap, NodeId(id), disk, 50));
-    let config = ReplicaConfig { founding, ..replica_config(&membership, None) };
     let raft = Raft::new(raft, Restored::default()).expect("valid");
-    let replica = Replica::new(raft, StateMachine::new(limits), vec![], None, config);
+    let replica = replica_of(&plan, raft, Limits::default(), replica_config(&membership, None));
     (replica, Tray { disk, ..Tray::default() })
 }
 
@@ -32,24 +24,10 @@ impl World {
         Seat { disk: self.nodes[at].1.disk, ..member(at) }
     }
 
-    /// One node connects to all others, who know it by `known`.
-    fn connect(&mut self, at: usize, known: Option<DiskId>) {
+    /// One node connects to all others.
+    fn connect(&mut self, at: usize) {
         for other in (0..3).filter(|other| *other != at) {
-            let met = |world: &Self, from: usize, knows| {
-                let (seat, raft) = (world.seat(from), world.nodes[from].0.raft());
-                let requires = raft.roster().level;
-                let address = address(seat.id);
-                Input::Met(Met {
-                    seat,
-                    speaks: LEVEL,
-                    requires,
-                    begun: raft.has_begun(),
-                    knows,
-                    remembers: true,
-                    address,
-                })
-            };
-            let (theirs, ours) = (met(self, other, known.map(DiskMark::of)), met(self, at, None));
+            let (theirs, ours) = (self.handshake(other, at), self.handshake(at, other));
             self.step(at, theirs);
             self.step(other, ours);
         }
@@ -89,7 +67,7 @@ fn founded() -> World {
     let mut world = World::still(nodes);
     world.run(100);
     assert!(world.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()), "nobody has said hello");
-    (0..3).for_each(|at| world.connect(at, None));
+    (0..3).for_each(|at| world.connect(at));
     world.run(200);
     world
 }
@@ -100,7 +78,7 @@ fn founders_that_have_met_begin_and_name_their_disks() {
     let seats: Vec<Seat> = (0..3).map(|at| world.seat(at)).collect();
     for (replica, tray) in &world.nodes {
         assert!(replica.raft().roster().voters().eq(seats.iter().copied()));
-        assert_eq!(tray.founded, 1, "others met an empty disk, which nobody remembers");
+        assert_eq!(tray.reconnects, 1, "others met an empty disk, which nobody remembers");
     }
 }
 
@@ -150,9 +128,8 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
     let session = world.open(leader);
     world.call(leader, append(session, 1, "a")).expect("it leads");
     let lost = (leader + 1) % 3;
-    let before = world.nodes[lost].1.disk;
     world.nodes[lost] = empty(lost as u64 + 1, 77);
-    world.connect(lost, Some(before));
+    world.connect(lost);
     let joiner = Joiner {
         seat: world.seat(lost),
         speaks: LEVEL,

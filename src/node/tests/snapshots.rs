@@ -44,7 +44,7 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
     let snapshots_in_ten_maps_of_log = |log_follows_map, free_bytes| {
         let raft = raft_that_found((1, 0), 1, &membership, limits, Some(BOUND));
         let config = ReplicaConfig { log_follows_map, ..replica_config(&membership, Some(BOUND)) };
-        let mut world = World::of(vec![Replica::new(raft, StateMachine::new(limits), vec![], None, config)]);
+        let mut world = World::of(vec![replica_of(&Plan::empty(1).on(0).speaking(1), raft, limits, config)]);
         world.free_bytes = free_bytes;
         let (session, mut logged, mut snapshots) = (world.open(0), 0, 0);
         for sequence in 1.. {

@@ -1,7 +1,6 @@
 //! Requests for the members at a leader: which voters `tolerates` counts, and when the answer comes.
 
 use super::*;
-use crate::node::replica::Met;
 
 /// Ticks after which a leader answers at the latest.
 const TIMEOUT: u32 = 20;
@@ -86,9 +85,7 @@ fn a_voter_that_reconnects_is_counted_only_with_its_log() {
             world.run(5); // its term is durable now
             world.stuck = vec![follower];
         }
-        let address = address(seat.id);
-        let met = Met { seat, speaks: 1, requires: 1, begun: true, knows: None, remembers: false, address };
-        world.step(leader, Input::Met(met));
+        world.step(leader, world.handshake(follower, leader));
         let id = world.ask(leader, Ask::Members);
         world.run(TIMEOUT + 1);
         assert_eq!(tolerates(world.answer(leader, id)), Some(u32::from(!is_emptied)));
