@@ -14,6 +14,8 @@ use super::client::{
     Answer, Ask, ClientHello, NodeCluster, NodeStatus, Query, Refusal, Request, Response, Welcome,
     decode_request, decode_response, encode_request, encode_response,
 };
+use super::cluster::{BootstrapState, ClusterInfo, ClusterUuid, CommitMark, Init, InitialMember};
+use super::handshake::{Extension, Handshake, IdSource, Note, Process, Receiver};
 use super::hello::Hello;
 use super::members::{About, MemberRole, MemberStatus, Members};
 use super::peer::{self, Announcement};
@@ -22,7 +24,7 @@ use crate::kv::{
     Selected, SessionId, Through, Transact, Transacted, Transaction, Undone, Versioned, Wanted, WantedKey,
     Write,
 };
-use crate::raft::roster::Roster;
+use crate::raft::roster::{Roster, SEATS_MAX};
 use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
 use crate::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Seat, Start};
 
@@ -137,9 +139,8 @@ fn what_stays_in_a_node_is_not_sent() {
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
 
-#[test]
-fn hello_and_announcement() {
-    let hello = Hello {
+fn hello() -> Hello {
+    Hello {
         protocol_min: 1,
         protocol_max: 1,
         features: 0,
@@ -150,7 +151,12 @@ fn hello_and_announcement() {
         group: 0,
         bootstrap: [5; 32],
         terms: "nodes 1".into(),
-    };
+    }
+}
+
+#[test]
+fn hello_and_announcement() {
+    let hello = hello();
     let bytes = hello.encode().expect("encodes");
     assert_eq!(
         hex(&bytes),
@@ -170,9 +176,105 @@ fn hello_and_announcement() {
     assert_eq!(Announcement::decode(&bytes), Ok(announcement));
 }
 
+/// Without an extension a handshake is the hello that released versions read, and an extension stands behind that.
+#[test]
+fn handshakes() {
+    let check = |extension: Option<Extension>, golden: &str| {
+        let (handshake, plain) =
+            (Handshake { hello: hello(), extension }, hello().encode().expect("encodes"));
+        let bytes = handshake.encode().expect("encodes");
+        assert_eq!(hex(&bytes), hex(&plain) + golden);
+        assert_eq!(Handshake::decode(&bytes), Ok(handshake));
+        for cut in (0..bytes.len()).filter(|cut| *cut != plain.len()) {
+            assert!(Handshake::decode(&bytes[..cut]).is_err(), "cut at {cut}");
+        }
+        assert!(Handshake::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
+    };
+    check(None, "");
+    check(Some(extension()), "0703613a31000000010000000000");
+    let (id, parent, disk) = ("ab".repeat(16), "cd".repeat(16), "d3".repeat(16));
+    for (source, code) in [(IdSource::Entry, 0), (IdSource::Configuration, 1), (IdSource::Replacement, 2)] {
+        let connected = Process { id: 8, address: "c:3".parse().expect("an address") };
+        let full = Extension {
+            cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
+            parent_id: Some(ClusterUuid::from_bytes([0xcd; 16])),
+            has_writes: true,
+            awaits_leader: false,
+            configuration_of_several: Some(Position::new(9, 2)),
+            receiver: Receiver {
+                is_in_command_line: true,
+                disk: Some(DiskId([0xd3; 16])),
+                address: Some("b:2".parse().expect("an address")),
+                connected: Some((connected, DiskId([0xd3; 16]))),
+            },
+            ..extension()
+        };
+        let receiver = format!("0101{disk}0103623a32010803633a33{disk}");
+        check(Some(full), &format!("0703613a3101{id}0{code}01{parent}0100010902{receiver}"));
+    }
+}
+
+/// That of an empty node which has heard of a cluster.
+fn extension() -> Extension {
+    Extension {
+        process: Process { id: 7, address: "a:1".parse().expect("an address") },
+        cluster_id: None,
+        parent_id: None,
+        has_writes: false,
+        awaits_leader: true,
+        configuration_of_several: None,
+        receiver: Receiver::default(),
+    }
+}
+
+#[test]
+fn notes() {
+    let check = |note: Note, golden: &str| {
+        let bytes = note.encode().expect("encodes");
+        assert_eq!(hex(&bytes), golden);
+        assert_eq!(Note::decode(&bytes), Ok(note));
+        assert!((0..bytes.len()).all(|cut| Note::decode(&bytes[..cut]).is_err()));
+        assert!(Note::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
+    };
+    let plain = hex(&hello().encode().expect("encodes"));
+    let handshake = |extension| Note::Handshake(Box::new(Handshake { hello: hello(), extension }));
+    check(handshake(None), &format!("00{plain}00"));
+    check(handshake(Some(extension())), &format!("00{plain}010703613a31000000010000000000"));
+    let mark = CommitMark { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
+    check(Note::Compare(mark), "010902fc0d0c0b0a");
+    check(Note::Compared { mark, is_absent: false, leads: None }, "020902fc0d0c0b0a0000");
+    check(Note::Compared { mark, is_absent: true, leads: Some(Term(3)) }, "020902fc0d0c0b0a010103");
+}
+
+#[test]
+fn cluster_info_and_init() {
+    let (disk, on) = (DiskId([0xd3; 16]), "d3".repeat(16));
+    check_request(Ask::ClusterInfo, "050f");
+    let member =
+        InitialMember { seat: Seat { id: NodeId(3), disk }, address: "a:1".parse().expect("an address") };
+    let init = |count| Ask::Init(Init { members: vec![member.clone(); count] });
+    check_request(init(1), &format!("05100103{on}03613a31"));
+    for (count, is_read) in [(SEATS_MAX, true), (SEATS_MAX + 1, false)] {
+        let bytes = encode_request(&Request { id: 5, body: init(count) }).expect("encodes");
+        assert_eq!(decode_request(&bytes).is_ok(), is_read, "{count} members");
+    }
+    let info = |state| ClusterInfo { node: 3, disk, cluster_id: None, state, advises_join: false };
+    for (state, code) in [
+        (BootstrapState::AwaitsInit, 0),
+        (BootstrapState::AwaitsPeers, 1),
+        (BootstrapState::AwaitsLeader, 2),
+        (BootstrapState::Initializing, 3),
+    ] {
+        check_response(Ok(Answer::ClusterInfo(info(state))), &format!("05001103{on}000{code}00"));
+    }
+    let cluster_id = Some(ClusterUuid::from_bytes([0xab; 16]));
+    let member = ClusterInfo { cluster_id, advises_join: true, ..info(BootstrapState::HasLog) };
+    check_response(Ok(Answer::ClusterInfo(member)), &format!("05001103{on}01{}0401", "ab".repeat(16)));
+}
+
 #[test]
 fn hellos_of_clients_and_their_answers() {
-    let id = NodeCluster::Id(super::cluster::ClusterUuid::from_bytes([0xab; 16]));
+    let id = NodeCluster::Id(ClusterUuid::from_bytes([0xab; 16]));
     let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
