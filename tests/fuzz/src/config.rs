@@ -4,16 +4,24 @@
 //! certificate has two names.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap::kv::StateMachine;
+use raftmap::node::membership::{Admission, Found, Membership, Own, Settings};
+use raftmap::raft::entry::Bootstrap;
+use raftmap::raft::roster::{ClusterUuid, LEVEL, Roster};
+use raftmap::raft::wishes::Seeks;
+use raftmap::raft::{Raft, Restored};
+use raftmap::wire::handshake::{Handshake, Process};
 use raftmap::wire::hello::Hello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
 use raftmap_net::identity::read_certificate;
 use raftmap_net::{Name, Role};
-use raftmap_storage::types::{ClusterId, DiskId, NodeId};
+use raftmap_storage::types::{ClusterId, DiskId, Index, NodeId};
 
 use crate::input::Input;
-use crate::memory;
+use crate::{memory, raft_step};
 
 #[path = "../../../src/cli/duration.rs"]
 mod duration;
@@ -187,14 +195,46 @@ fn hellos(mut input: Input<'_>) {
     theirs.features = input.number();
     let bytes = theirs.encode().unwrap();
     assert_eq!(Hello::decode(&bytes).as_ref(), Ok(&theirs));
+    let admission = admission(&ours, authenticated);
+    let ours = admission.hello(authenticated);
+    let only_joins = |hello: &Hello| !hello.has_begun() && hello.protocol_min > 1;
     let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // Logs that name their origins are told apart by those; the others by the entry that they began with.
     let same_log = match (ours.origin(), theirs.origin()) {
         (Some(ours), Some(theirs)) => ours == theirs,
-        (None, None) => differs & 2 == 0,
+        (None, None) => differs & 2 == 0 || only_joins(&ours) || only_joins(&theirs),
         _ => true,
     };
     let welcome = theirs.node == authenticated && differs & 5 == 0 && same_log && speak;
-    let refused = ours.check(&theirs, authenticated);
+    let handshake = Handshake { hello: theirs.clone(), extension: None };
+    let refused =
+        admission.judge(&admission.contact(authenticated, ([127, 0, 0, 1], 1).into(), false, handshake));
     assert_eq!(refused.is_ok(), welcome, "{refused:?}: {ours:?} meets {theirs:?}");
+}
+
+/// The admission of a node with this hello. Its log is empty, or has the hello's origin and `peer` among its voters.
+fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
+    let roster = hello.origin().map(|mark| {
+        let mut origin = [0; 32];
+        origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
+        (Index(0), Arc::new(Roster { level: LEVEL, origin, ..Roster::first(&[peer].into()) }))
+    });
+    let restored = Restored { rosters: roster.into_iter().collect(), ..Restored::default() };
+    let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
+    let process = Process { id: 1, address: "a:1".parse().unwrap() };
+    let settings = Settings {
+        own: Own { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
+        dir: String::new(),
+        seeks: Seeks::Copy,
+        bootstrap: Bootstrap {
+            cluster: hello.cluster,
+            voters: [hello.node].into(),
+            limits: Default::default(),
+        },
+        longest_election: 1,
+        drawn_id: ClusterUuid::from_bytes([1; 16]),
+    };
+    Membership::new(settings, Found::default(), &mut raft, &StateMachine::new(Limits::default()))
+        .admission()
+        .clone()
 }

@@ -7,16 +7,19 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use raftmap::kv::{Limits, PAGE_PAIRS, Proposal, StateMachine};
+use raftmap::node::membership::files::{self, ClusterRecord};
 use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
+use raftmap::raft::roster::SEATS_MAX;
 use raftmap::raft::{Append, Body, Message};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
     Answer, Ask, ClientHello, ServerHello, Welcome, decode_request, decode_response, encode_request,
     encode_response,
 };
+use raftmap::wire::handshake::{Handshake, Note};
 use raftmap::wire::hello::Hello;
 use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
-use raftmap_storage::types::{Membership, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{DiskId, Membership, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
 use crate::{memory, messages, words};
@@ -33,6 +36,8 @@ pub(crate) fn message(data: &[u8]) {
     match kind {
         192.. => made(bytes),
         128.. => made_otherwise(Input::new(bytes)),
+        10 => check(bytes, 2, Note::decode, Note::encode, |_| ()),
+        11 => state_file(bytes),
         _ => read(kind % 10, bytes),
     }
 }
@@ -41,7 +46,13 @@ fn read(kind: u8, bytes: &[u8]) {
     match kind {
         0 => of_a_member(bytes),
         1 => check(bytes, 2, Announcement::decode, Announcement::encode, announcement_limits),
-        2 => check(bytes, 2, Hello::decode, Hello::encode, |hello| assert!(hello.terms.len() < bytes.len())),
+        2 => {
+            check(bytes, 2, Hello::decode, Hello::encode, |hello| assert!(hello.terms.len() < bytes.len()));
+            check(bytes, 2, Handshake::decode, Handshake::encode, |handshake| {
+                // Released versions read exactly those without an extension.
+                assert_eq!(Hello::decode(bytes).is_ok(), handshake.extension.is_none());
+            });
+        }
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
         4 => {
             check(bytes, 2, ServerHello::decode, ServerHello::encode, |_| ());
@@ -52,6 +63,13 @@ fn read(kind: u8, bytes: &[u8]) {
                 |welcome| welcome.encode(&ClientHello::OURS),
                 |_| (),
             );
+            if let Some(notice) = Welcome::decode_notice(bytes) {
+                assert!(decode_response(bytes).is_err(), "a notice is no response");
+                assert_eq!(
+                    Welcome::decode_notice(&notice.encode_notice().expect("it is short")),
+                    Some(notice)
+                );
+            }
         }
         5 => check_any_spelling(bytes, TRANSACTION, decode_request, encode_request, |request| {
             let factor = if matches!(
@@ -76,6 +94,32 @@ fn read(kind: u8, bytes: &[u8]) {
             assert!(bootstrap.limits.len() <= LIMITS_BYTES_MAX);
         }),
         _ => proposal(bytes),
+    }
+}
+
+/// A file beside the log, as it is and with its hash behind it: no fuzzer would find that.
+fn state_file(content: &[u8]) {
+    for bytes in [content, &[content, blake3::hash(content).as_bytes()].concat()] {
+        let cluster = |bytes: &[u8]| ClusterRecord::decode(bytes).ok_or(());
+        check(
+            bytes,
+            2,
+            cluster,
+            |(disk, record)| Ok::<_, ()>(record.encode(*disk)),
+            |(_, record)| {
+                assert!(record.init.as_ref().is_none_or(|init| init.members.len() <= SEATS_MAX));
+            },
+        );
+        if let Some((disk, mark)) = files::decode_commit(bytes) {
+            assert!(bytes.starts_with(&files::encode_commit(disk, mark)));
+        }
+        if let Some(peers) = files::decode_peers(bytes) {
+            assert_eq!(files::decode_peers(&files::encode_peers(&peers)), Some(peers));
+        }
+    }
+    let disk = DiskId([0xD1; 16]);
+    if let Some(why) = files::decode_fenced(content, disk) {
+        assert_eq!(files::decode_fenced(&files::encode_fenced(disk, &why), disk), Some(why));
     }
 }
 

@@ -50,7 +50,7 @@ fn seat(id: NodeId) -> Seat {
     Seat { id, disk: ANY_DISK }
 }
 
-fn config(input: &mut Input<'_>) -> Config {
+pub(crate) fn config(input: &mut Input<'_>) -> Config {
     Config {
         id: ME,
         disk: ANY_DISK,
