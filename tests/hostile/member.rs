@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use raftmap::raft::{Append, AppendOutcome, Body, Message};
+use raftmap::wire::cluster::CommitMark;
+use raftmap::wire::handshake::{Handshake, Note};
 use raftmap::wire::hello::Hello;
-use raftmap::wire::{KIND_RAFT, peer};
+use raftmap::wire::{KIND_NOTE, KIND_RAFT, peer};
 use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
 
 use crate::arena::{Arena, PATIENCE};
-use crate::bare::{self, HELLO, PEER, frame, says, shown};
+use crate::bare::{self, EXTENDED_PEER, HELLO, PEER, frame, says, shown};
 
 const SNAPSHOT_OFFER: u8 = 4;
 const SNAPSHOT_ACCEPT: u8 = 5;
@@ -43,8 +45,12 @@ async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
 
 /// A connection whose hello nobody has heard yet.
 async fn knock(arena: &Arena, to: u64) -> Connection {
+    knock_by(PEER, arena, to).await
+}
+
+async fn knock_by(alpn: &[u8], arena: &Arena, to: u64) -> Connection {
     let shown = shown(&arena.dir.path().join("n1"));
-    let config = bare::quic(bare::tls(&arena.dir.path().join("ca"), shown, PEER));
+    let config = bare::quic(bare::tls(&arena.dir.path().join("ca"), shown, alpn));
     bare::knock(config, arena.addresses[&to]).await.expect("node 1 is a member")
 }
 
@@ -140,6 +146,63 @@ fn a_hello_that_does_not_fit_is_refused_in_words() {
             assert!(says(&end, words), "{words}: {end}");
             assert!(arena.stats(2).refused > before, "{words}: it is counted");
         }
+    });
+}
+
+/// Node 2 refuses a handshake that cannot be read, and ends the connection of such a note. Notes that can be read and are
+/// absurd move nothing.
+#[test]
+fn garbage_in_handshakes_and_notes_ends_their_connection() {
+    let arena = Arena::new(&[2, 3]);
+    let sound = hello(&arena).encode().unwrap();
+    // Process 7, at an address of 2^63 bytes.
+    let endless = [&sound[..], &[7, 253], &(1_u64 << 63).to_le_bytes()].concat();
+    let too_long = vec![0; 64 * 1024 + 1];
+    let handshakes = [vec![], vec![0xFF; 300], [&sound[..], &[0]].concat(), endless];
+    let mark = CommitMark { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
+    let absurd = [
+        Note::Compare(mark),
+        Note::Compare(CommitMark { position: Position::ZERO, ..mark }),
+        Note::Compared { mark, is_absent: true, leads: Some(Term(u64::MAX)) },
+        Note::Compared { mark, is_absent: false, leads: None },
+        Note::Handshake(Box::new(Handshake { hello: hello(&arena), extension: None })),
+    ];
+    let compare = absurd[0].encode().unwrap();
+    let in_a_note = [&[0], &sound[..], &[1, 7, 253], &(1_u64 << 63).to_le_bytes()].concat();
+    let notes =
+        [vec![], vec![9], compare[..3].to_vec(), [&compare[..], &[0]].concat(), in_a_note, too_long.clone()];
+    arena.under(|| {
+        arena.runtime.block_on(async {
+            for (number, bytes) in handshakes.iter().enumerate() {
+                let connection = knock_by(EXTENDED_PEER, &arena, 2).await;
+                let (mut send, mut recv) = connection.open_bi().await.unwrap();
+                send.write_all(&frame(HELLO, bytes)).await.unwrap();
+                let (_, theirs) = read_frame(&mut recv).await.expect("its handshake");
+                assert!(Handshake::decode(&theirs).unwrap().extension.is_some());
+                let (_, verdict) = read_frame(&mut recv).await.expect("its verdict");
+                assert!(verdict.starts_with(b"malformed hello"), "handshake {number}: {verdict:?}");
+                // As if it had been admitted.
+                send.write_all(&frame(HELLO, b"")).await.unwrap();
+                let end = tokio::time::timeout(PATIENCE, connection.closed()).await.unwrap().to_string();
+                assert!(says(&end, "malformed hello"), "handshake {number}: {end}");
+            }
+            let connection = knock_by(EXTENDED_PEER, &arena, 2).await;
+            let (mut send, mut recv) = connection.open_bi().await.unwrap();
+            let _closed_or_not = send.write_all(&frame(HELLO, &too_long)).await;
+            assert_eq!(read_frame(&mut recv).await, None, "it is not read, so not answered");
+            for (number, bytes) in notes.iter().enumerate() {
+                let mad = Mad::new(&arena, 2).await;
+                let mut log = mad.connection.open_uni().await.unwrap();
+                let _closed_or_not = log.write_all(&frame(KIND_NOTE, bytes)).await;
+                let end = mad.end().await;
+                assert!(says(&end, "malformed note"), "note {number}: {end}");
+            }
+            let mut mad = Mad::new(&arena, 2).await;
+            for note in &absurd {
+                mad.send.write_all(&frame(KIND_NOTE, &note.encode().unwrap())).await.unwrap();
+            }
+            assert!(mad.was_heard(1).await, "{:?}", mad.connection.close_reason());
+        });
     });
 }
 

@@ -12,7 +12,9 @@ use raftmap_net::{frame, identity};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+/// The protocol of members of versions 0.1.0 and 0.2.0.
 pub(crate) const PEER: &[u8] = b"raftmap-peer/1";
+pub(crate) const EXTENDED_PEER: &[u8] = b"raftmap-peer/2";
 pub(crate) const CLIENT: &[u8] = b"raftmap-client/1";
 pub(crate) const HELLO: u8 = 1;
 pub(crate) const REQUEST: u8 = 2;

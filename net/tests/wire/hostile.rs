@@ -1,5 +1,6 @@
 //! What a bare QUIC client may do to a transport that no client of ours would.
 
+mod hellos;
 mod packets;
 mod snapshots;
 

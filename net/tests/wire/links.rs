@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use raftmap_net::*;
@@ -81,6 +82,12 @@ fn the_larger_id_dials_where_the_smaller_one_does_not() {
     let started = Instant::now();
     let two = Plan::new(node(&authority, 2), free_addr(), &[(1, one.addr)]).start(&runtime);
     assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    assert!(started.elapsed() < Duration::from_secs(1), "a new address is dialled at once");
+    // From then on the smaller id has a second to dial first.
+    let started = Instant::now();
+    one.peers.disconnect(2, "once more");
+    assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
     let took = started.elapsed();
     assert!(took > Duration::from_secs(1) && took < Duration::from_secs(3), "{took:?}");
     one.talks_to(&two, [1, 2]);
@@ -94,12 +101,50 @@ fn whoever_is_at_an_address_is_found() {
     let [one, two, three] =
         [1, 2, 3].map(|id| Plan::new(node(&authority, id), free_addr(), &[]).start(&runtime));
     // The same list for all, as one start line for all has it.
-    two.peers.seek([&one, &two, &three].map(|node| node.addr.to_string().into()).to_vec());
+    two.peers.seek([&two, &one].map(|node| node.addr.to_string().into()).to_vec());
     assert_eq!((one.connected().0, two.connected().0), (2, 1));
     one.talks_to(&two, [1, 2]);
+    two.peers.seek(vec![three.addr.to_string().into()]);
     two.nothing_for(Duration::from_millis(1_500));
     runtime.block_on(one.peers.shutdown());
     assert_eq!((two.disconnected(), two.connected().0, three.connected().0), (1, 3, 2));
+}
+
+/// Or five nodes could form a star around one that cannot be elected.
+#[test]
+fn every_address_is_dialled_while_the_handler_seeks_peers() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let [two, three, four] =
+        [2, 3, 4].map(|id| Plan::new(node(&authority, id), free_addr(), &[]).start(&runtime));
+    let one = Plan::new(node(&authority, 1), free_addr(), &[(2, two.addr)]).start(&runtime);
+    assert_eq!(one.connected().0, 2);
+    one.node.seeks_peers.store(true, Ordering::Relaxed);
+    one.peers
+        .seek([free_addr(), two.addr, three.addr, four.addr].map(|addr| addr.to_string().into()).to_vec());
+    assert_eq!(BTreeSet::from([one.connected().0, one.connected().0]), [3, 4].into());
+    assert_eq!(two.node.checked.lock().unwrap().len(), 1, "a peer that is connected is not dialled again");
+}
+
+#[test]
+fn both_sides_see_the_others_hello_before_either_refuses() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    // The last node has taken the address of node 2.
+    for (called, refusing) in [(2, 1), (2, 2), (3, 0)] {
+        let start = |id, peers: &[(u64, SocketAddr)]| {
+            let mut plan = Plan::new(node(&authority, id), free_addr(), peers);
+            plan.extended_hello = Some(format!("more from {id}").into());
+            plan.refuse_hello = (id == refusing).then(|| "another cluster".into());
+            plan.start(&runtime)
+        };
+        let other = start(called, &[]);
+        let one = start(1, &[(2, other.addr)]);
+        eventually("the dial ends", || one.peers.stats().dials_failed > 0);
+        let first = |side: &Running| side.node.checked.lock().unwrap().first().cloned();
+        assert_eq!(first(&one), Some((called, format!("more from {called}").into(), Dialled::Here)));
+        assert_eq!(first(&other), Some((1, "more from 1".into(), Dialled::There)));
+        one.nothing_for(Duration::from_millis(20));
+        other.nothing_for(Duration::from_millis(1));
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -21,6 +21,10 @@ pub(crate) type Start = Box<dyn Fn(SnapshotOffer) -> Result<SnapshotAccept, Stri
 /// A peer handler that passes events on, and whose answers a test may choose.
 pub(crate) struct Node {
     hello: Bytes,
+    extended_hello: Option<Bytes>,
+    /// Every hello that it was asked to check.
+    pub(crate) checked: Mutex<Vec<(u64, Bytes, Dialled)>>,
+    pub(crate) seeks_peers: AtomicBool,
     events: Mutex<Sender<Event>>,
     refuse_hello: Mutex<Option<String>>,
     refuse_rivals: Option<String>,
@@ -31,6 +35,19 @@ pub(crate) struct Node {
 impl PeerHandler for Node {
     fn hello(&self, _: u64) -> Bytes {
         self.hello.clone()
+    }
+
+    fn extended_hello(&self, peer: u64) -> Bytes {
+        self.extended_hello.clone().unwrap_or_else(|| self.hello(peer))
+    }
+
+    fn seeks_peers(&self) -> bool {
+        self.seeks_peers.load(Ordering::Relaxed)
+    }
+
+    fn check_peer(&self, peer: u64, who: &Rival, dialled: Dialled) -> Result<(), String> {
+        self.checked.lock().unwrap().push((peer, who.hello.clone(), dialled));
+        self.check_hello(peer, &who.hello)
     }
 
     fn check_hello(&self, _: u64, _: &[u8]) -> Result<(), String> {
@@ -127,6 +144,7 @@ pub(crate) struct Plan {
     pub(crate) listen: SocketAddr,
     pub(crate) peers: BTreeMap<u64, SocketAddr>,
     pub(crate) limits: Limits,
+    pub(crate) extended_hello: Option<Bytes>,
     pub(crate) refuse_hello: Option<String>,
     pub(crate) refuse_rivals: Option<String>,
     pub(crate) snapshot: Start,
@@ -139,10 +157,21 @@ impl Plan {
             listen,
             peers: peers.iter().copied().collect(),
             limits: Limits::default(),
+            extended_hello: None,
             refuse_hello: None,
             refuse_rivals: None,
             snapshot: Box::new(|_| Err("no snapshots here".into())),
         }
+    }
+
+    /// Starts a node that dials nobody before a peer has connected, and waits for that: where both sides dial at once, one
+    /// connection may replace the other.
+    pub(crate) fn start_when_called(mut self, runtime: &Runtime) -> Running {
+        let peers = std::mem::take(&mut self.peers);
+        let running = self.start(runtime);
+        eventually("a peer calls", || peers.keys().any(|peer| running.peers.is_connected(*peer)));
+        running.peers.set(peers.iter().map(|(peer, addr)| (*peer, vec![addr.to_string().into()])).collect());
+        running
     }
 
     pub(crate) fn start(self, runtime: &Runtime) -> Running {
@@ -151,6 +180,9 @@ impl Plan {
         let (rivals_in, rivals) = channel();
         let node = Arc::new(Node {
             hello: format!("hello from {}", self.identity.role()).into(),
+            extended_hello: self.extended_hello,
+            checked: Mutex::default(),
+            seeks_peers: AtomicBool::new(false),
             events: Mutex::new(events_in),
             refuse_hello: Mutex::new(self.refuse_hello),
             refuse_rivals: self.refuse_rivals,
@@ -240,12 +272,13 @@ pub(crate) fn client(authority: &Authority, name: &str) -> Identity {
 pub(crate) fn pair(runtime: &Runtime, change: impl Fn(u64, &mut Plan)) -> (Running, Running) {
     let authority = Authority::new().unwrap();
     let (one, two) = (free_addr(), free_addr());
-    let start = |id, addr, other| {
+    let plan = |id, addr, other| {
         let mut plan = Plan::new(node(&authority, id), addr, &[other]);
         change(id, &mut plan);
-        plan.start(runtime)
+        plan
     };
-    let (one, two) = (start(1, one, (2, two)), start(2, two, (1, one)));
+    let (one, two) =
+        (plan(1, one, (2, two)).start(runtime), plan(2, two, (1, one)).start_when_called(runtime));
     assert_eq!(one.connected(), (2, "hello from node/2".into()));
     assert_eq!(two.connected(), (1, "hello from node/1".into()));
     (one, two)
