@@ -82,7 +82,8 @@ async fn who_began_alone_does_not_begin_again_beside_the_others() -> Result<(), 
     std::fs::remove_dir_all(dir.path().join("1"))?;
     let anew = Node::start(config(1)).await?;
     let why = tokio::time::timeout(READY, anew.stopped()).await?.ok_or("it stopped in good order")?;
-    assert!(why.to_string().contains("start it with --join"), "{why}");
+    assert!(why.to_string().contains("a new data directory and --join"), "{why}");
+    assert!(dir.path().join("1/FENCED").exists(), "{why}");
     drop(anew);
 
     std::fs::remove_dir_all(dir.path().join("1"))?;

@@ -402,14 +402,15 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     let mut double = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
     let said = || fs::read_to_string(cluster.dir.path().join("copy.log")).unwrap();
     let begun = Instant::now();
-    while !said().contains("this node lives on another disk") {
+    while !said().contains("node 3 runs twice") {
         assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert!(said().contains("starts again: the log: it is an older copy"), "{}", said());
-    let status = shown(&cluster, elsewhere);
-    assert!(status["forgot"].to_string().contains("an older copy"), "{status}");
-    assert!(status["waits_for"].to_string().contains("let in"), "{status}");
+    // It is refused before it is told anything, and so keeps its files.
+    while !shown(&cluster, elsewhere)["waits_for"].to_string().contains("keeps its place") {
+        assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
+    }
+    assert!(!said().contains("starts again") && !copy.join("damaged").exists(), "{}", said());
     double.kill().unwrap();
     double.wait().unwrap();
     let disk = |members: &Members| members.get(3).and_then(|member| member.disk);
@@ -422,6 +423,9 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     cluster.spawn(3);
     let replaced = |members: &Members| settled(&[1, 2, 3])(members) && disk(members) != disk(&before);
     wait(&cluster, &clerk, "node 3 filled anew", replaced).await;
+    says(&cluster, "starts again: the log: it is an older copy").await;
+    let status = shown(&cluster, cluster.addresses[&3]);
+    assert!(status["forgot"].to_string().contains("an older copy"), "{status}");
     writer.check(&clerk).await;
     cluster.wait_equal().await;
 }
@@ -429,7 +433,7 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
 /// No leader has ever seen this disk follow.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_of_the_leader_is_known_by_its_followers() {
-    let cluster = three().await;
+    let mut cluster = three().await;
     let clerk = cluster.clerk();
     let before = wait(&cluster, &clerk, "a new cluster", settled(&[1, 2, 3])).await;
     cluster.wait_all_applied().await;
@@ -445,21 +449,28 @@ async fn an_older_copy_of_the_leader_is_known_by_its_followers() {
     let log = cluster.dir.path().join("copy.log");
     let mut command = cluster.serve_from(leader, &copy, free_address());
     let mut double = command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
-    let (said, begun) = (|| fs::read_to_string(&log).unwrap(), Instant::now());
-    while !said().contains("it had acknowledged entry") {
-        assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    double.kill().unwrap();
-    double.wait().unwrap();
+    let copy_says = async |cluster: &Cluster, words| {
+        let (said, begun) = (|| fs::read_to_string(&log).unwrap(), Instant::now());
+        while !said().contains(words) {
+            assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    copy_says(&cluster, "runs twice").await;
     let after = wait(&cluster, &clerk, "the original goes on", settled(&[1, 2, 3])).await;
     assert_eq!(after.get(leader).unwrap().disk, before.get(leader).unwrap().disk);
+
+    // The copy is told what it lacks only once the original is gone.
+    cluster.kill(leader);
+    copy_says(&cluster, "it had acknowledged entry").await;
+    double.kill().unwrap();
+    double.wait().unwrap();
     writer.check(&clerk).await;
 }
 
 /// Both logs have the same indexes and terms, and no roster names disks yet.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_stops_beside_a_second_log_that_was_begun_while_it_was_away() {
+async fn a_second_log_that_was_begun_while_a_founder_was_away_stops_beside_it() {
     let mut cluster = Cluster::prepare(3, &[]);
     let put = async |cluster: &Cluster, value| {
         cluster.clerk().with_deadline(PATIENCE).put("k", value).await.unwrap()
@@ -471,10 +482,12 @@ async fn a_founder_stops_beside_a_second_log_that_was_begun_while_it_was_away() 
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     (2..=3).for_each(|id| cluster.spawn(id));
     put(&cluster, "new").await;
-    // Node 1 has never met node 3, and can tell the logs apart by node 2 alone.
+    // Of the two that meet, node 2 has the log that began without the other.
     cluster.kill(3);
     cluster.spawn(1);
-    assert_eq!(ended(&mut cluster, 1).await.code(), Some(5), "{}", cluster.logs());
+    assert_eq!(ended(&mut cluster, 2).await.code(), Some(5), "{}", cluster.logs());
+    assert!(cluster.node_dir(2).join("FENCED").exists(), "{}", cluster.logs());
+    assert!(cluster.has_ended(1).is_none(), "{}", cluster.logs());
 }
 
 /// Its old disk still has the seat, and no majority is there to change that.
