@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
-pub use self::init::{InitError, Initialized, init};
+pub use self::init::{InitError, Initialized, init, init_with_progress};
 use crate::clerk::ConnectOptions;
 use crate::clerk::link::{Connector, Handed, Link, Listener};
 use crate::clerk::servers::Cause;

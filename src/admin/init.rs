@@ -15,6 +15,8 @@ use crate::wire::members::{Address, SEATS_MAX};
 
 /// How long one node may take to answer one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for the request to bootstrap. It is longer: only the answer tells that this call has made the cluster.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two looks at the nodes.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -45,9 +47,9 @@ pub enum InitError {
     #[error("no cluster was bootstrapped: {0}")]
     NotReady(String),
     /// A cluster has begun, or may have, and did not serve in time. It goes on by itself; call again to see the end.
-    #[error("the cluster does not serve yet: waiting for {waits_for}; run init again to see the end")]
+    #[error("the cluster does not serve yet: {waits_for}; run init again to see the end")]
     Unfinished {
-        /// What has to happen first, in words.
+        /// What stands in the way, in words.
         waits_for: String,
     },
 }
@@ -85,16 +87,31 @@ pub async fn init(
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<Initialized, InitError> {
+    init_with_progress(members, options, timeout, |_| {}).await
+}
+
+/// [`init`], which tells `progress` in words what it waits for, after each look at the nodes.
+///
+/// # Errors
+/// See [`InitError`].
+pub async fn init_with_progress(
+    members: &[(u64, Address)],
+    options: &ConnectOptions,
+    timeout: Duration,
+    mut progress: impl FnMut(&str),
+) -> Result<Initialized, InitError> {
     check(members)?;
     let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
     options.endpoint(&addresses)?;
-    let mut run = Run { options, created: false, has_begun: false, waits_for: "the nodes to answer".into() };
+    let mut run =
+        Run { options, created: false, has_begun: false, waits_for: "not every node has answered".into() };
     let end = Instant::now().checked_add(timeout);
     let steps = async {
         loop {
             if let Some(cluster_id) = run.step(members).await? {
                 return Ok(cluster_id);
             }
+            progress(&run.waits_for);
             tokio::time::sleep(PAUSE).await;
         }
     };
@@ -142,11 +159,15 @@ impl Run<'_> {
         match init_plan::next(&inspect_all(members, self.options).await?)? {
             Step::Bootstrap(init) => self.bootstrap(init).await?,
             Step::AwaitRead(cluster_id, addresses) => {
-                (self.has_begun, self.waits_for) = (true, format!("cluster {cluster_id} to have a quorum"));
-                let clerk = Clerk::connect_by_name(&addresses, self.options)?.with_deadline(REQUEST_TIMEOUT);
+                (self.has_begun, self.waits_for) =
+                    (true, format!("waiting for cluster {cluster_id} to have a quorum"));
+                let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
+                    .with_deadline(REQUEST_TIMEOUT);
                 return Ok(clerk.read_index().await.ok().map(|_| cluster_id));
             }
-            Step::AwaitCluster(what) => (self.has_begun, self.waits_for) = (true, what),
+            Step::AwaitCluster(what) => {
+                (self.has_begun, self.waits_for) = (true, format!("waiting for {what}"))
+            }
             Step::AwaitNodes(why) => self.waits_for = why,
         }
         Ok(None)
@@ -154,8 +175,8 @@ impl Run<'_> {
 
     async fn bootstrap(&mut self, init: Init) -> Result<(), InitError> {
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
-        (self.has_begun, self.waits_for) = (true, format!("node {} to bootstrap", first.seat.id));
-        match ask(&first.address, self.options, Ask::Init(init)).await {
+        (self.has_begun, self.waits_for) = (true, format!("waiting for node {} to bootstrap", first.seat.id));
+        match ask(&first.address, self.options, BOOTSTRAP_TIMEOUT, Ask::Init(init)).await {
             Some(Ok(_granted)) => self.created = true,
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
             // Another call may have been first: the next look shows it.
@@ -174,13 +195,18 @@ async fn inspect_all(
     let mut asking = tokio::task::JoinSet::new();
     for (id, address) in members.iter().cloned() {
         let options = options.clone();
-        asking.spawn(async move { (id, ask(&address, &options, Ask::ClusterInfo).await, address) });
+        asking.spawn(async move {
+            (id, ask(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo).await, address)
+        });
     }
     let inspected = |(id, answer, address)| match answer {
         Some(Ok(Answer::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
         Some(Ok(_) | Err(Error::Unsupported(_))) => Err(InitError::Refused(format!(
             "node {id} at {address} is of a version before 0.3.0: upgrade it"
         ))),
+        Some(Err(Error::Unreachable { why, .. })) => Ok((id, (address, Err(why)))),
+        // Its own words would ask for a quorum.
+        Some(Err(Error::NoAnswer { .. })) => Ok((id, (address, Err("is it up, and does UDP pass?".into())))),
         Some(Err(error)) => Ok((id, (address, Err(chain(&error))))),
         None => Ok((id, (address, Err("the name is not resolved".into())))),
     };
@@ -188,8 +214,13 @@ async fn inspect_all(
 }
 
 /// Asks the node at an address. `None`: its name is not resolved, which may change while `init` runs.
-async fn ask(address: &Address, options: &ConnectOptions, body: Ask) -> Option<Result<Answer, Error>> {
+async fn ask(
+    address: &Address,
+    options: &ConnectOptions,
+    timeout: Duration,
+    body: Ask,
+) -> Option<Result<Answer, Error>> {
     // Few nodes listen on the IPv6 address of `localhost`, which comes first.
     let server = tokio::net::lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
-    Some(super::ask(server, options, REQUEST_TIMEOUT, body).await)
+    Some(super::ask(server, options, timeout, body).await)
 }

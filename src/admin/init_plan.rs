@@ -77,6 +77,7 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
         Ok(info) => {
             Ok(InitialMember { seat: Seat { id: NodeId(*id), disk: info.disk }, address: address.clone() })
         }
+        Err(why) if why.contains(address.as_str()) => Err(format!("node {id} does not answer: {why}")),
         Err(why) => Err(format!("node {id} does not answer at {address}: {why}")),
     };
     let members = nodes.iter().map(member).collect::<Result<_, _>>();

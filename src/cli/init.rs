@@ -6,6 +6,7 @@ use std::time::Duration;
 use raftmap::admin::{self, InitError};
 use raftmap::{Address, ConnectOptions};
 use serde_json::json;
+use tokio::sync::watch;
 
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::output::Style;
@@ -43,8 +44,11 @@ pub(crate) struct Args {
 /// Carries it out.
 pub(crate) async fn run(Args { peers, identity, timeout }: Args, style: Style) -> Outcome {
     let options = ConnectOptions { identity };
-    let waiting = async || "waiting for all nodes to answer, and for the cluster to serve".to_owned();
-    let cluster = progress::during(admin::init(&peers, &options, timeout), waiting).await.map_err(failure)?;
+    let state = watch::Sender::new("waiting for all nodes to answer".to_owned());
+    let init = admin::init_with_progress(&peers, &options, timeout, |words| {
+        state.send_replace(words.into());
+    });
+    let cluster = progress::during(init, async || state.borrow().clone()).await.map_err(failure)?;
     let (id, created) = (cluster.cluster_id, cluster.created);
     let words = || match created {
         true => format!("cluster {id} is bootstrapped, and serves"),

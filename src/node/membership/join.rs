@@ -14,6 +14,7 @@ use crate::node::fault::Fault;
 use crate::node::host::Host;
 use crate::raft::roster::{FIRST_LEVEL, GONE, Role};
 use crate::raft::{Raft, RoleKind};
+use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskMark;
 use crate::wire::members::{Joiner, MemberRole, Members, Seeks, Wish, WishError};
 
@@ -125,6 +126,11 @@ impl Membership {
     pub(super) fn tend_join(&mut self, raft: &Raft, host: &mut impl Host) {
         if self.now < self.join.next_look || !self.admission.speaks_extension() {
             return;
+        }
+        if self.join.looks == 0 && self.state(raft) == BootstrapState::AwaitsInit {
+            tracing::info!(
+                "this node joins a cluster that it finds by --join; a new one begins with raftmap init"
+            );
         }
         let (id, standing, join) = (self.admission.seat().id, self.standing(raft), &mut self.join);
         (join.next_look, join.looks) = (self.now + LOOK_EVERY, join.looks.wrapping_add(1));
