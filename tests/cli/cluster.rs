@@ -84,7 +84,7 @@ pub(crate) fn free_address() -> SocketAddr {
 pub(crate) struct Cluster {
     pub(crate) dir: TempDir,
     pub(crate) addresses: BTreeMap<u64, SocketAddr>,
-    /// Who begins the cluster; the others join it.
+    /// Who begins the cluster; the others join it. With nobody, each has `--join` with the addresses of all.
     pub(crate) founders: Vec<u64>,
     /// Where a node is to look for another one, where that is not its address.
     pub(crate) roads: BTreeMap<(u64, u64), SocketAddr>,
@@ -126,7 +126,16 @@ impl Cluster {
         self.wait_all_applied().await;
     }
 
-    fn road(&self, from: u64, to: u64) -> SocketAddr {
+    /// The nodes that command lines and clients name.
+    fn named(&self) -> Vec<u64> {
+        if self.founders.is_empty() {
+            self.addresses.keys().copied().collect()
+        } else {
+            self.founders.clone()
+        }
+    }
+
+    pub(crate) fn road(&self, from: u64, to: u64) -> SocketAddr {
         self.roads.get(&(from, to)).copied().unwrap_or(self.addresses[&to])
     }
 
@@ -149,7 +158,7 @@ impl Cluster {
             command.args(["--peers", &peers.join(",")]);
         } else {
             let join: Vec<String> =
-                self.founders.iter().map(|other| self.road(id, *other).to_string()).collect();
+                self.named().iter().map(|other| self.road(id, *other).to_string()).collect();
             command.args(["--join", &join.join(",")]);
         }
         command.args(&self.more);
@@ -224,7 +233,7 @@ impl Cluster {
     }
 
     pub(crate) fn clerk(&self) -> Clerk {
-        self.clerk_of(&self.founders)
+        self.clerk_of(&self.named())
     }
 
     /// One that was told of these servers alone.

@@ -18,6 +18,7 @@ mod cluster;
 mod cluster_id;
 mod crash;
 mod examples;
+mod init;
 mod load;
 mod mapreduce;
 #[allow(dead_code, reason = "tests/slow uses the rest")]

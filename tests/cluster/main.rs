@@ -5,6 +5,7 @@
 //! | `embedded`     | the calls, and how a node starts and stops                         |
 //! | `recipes`      | what applications build with the map, by many clients at once      |
 //! | `cluster_id`   | clients whose servers turn into another cluster                    |
+//! | `init`         | nodes that only join, and the call that bootstraps them            |
 //! | `faults`       | a node on a disk that fails or fills up                            |
 
 #![allow(
@@ -19,4 +20,5 @@
 mod cluster_id;
 mod embedded;
 mod faults;
+mod init;
 mod recipes;

@@ -6,6 +6,8 @@
 //! | `commands`, `readers`             | the command's words and exit codes, also where it gets no answer  |
 //! | `transactions`, `transfer`        | transactions and locks; export, import and backup                 |
 //! | `members`, `restore`              | membership changes, lost disks, a lost majority                   |
+//! | `init`                            | `raftmap init` raced, killed and refused                          |
+//! | `bootstrap`, `copies`             | empty, older and copied directories; `operator` has their helpers |
 //! | `tolerance`                       | disks replaced in turn, as fast as `tolerates` allows             |
 //! | `damage`, `failing`, `descriptors` | flipped bits, a disk that fails, too few file descriptors        |
 //! | `offline`, `told`                 | data directories and certificates, and what a node logs of them   |
@@ -42,10 +44,12 @@ mod counted;
 mod single;
 
 mod addresses;
+mod bootstrap;
 mod bounds;
 mod certificates;
 mod clerks;
 mod commands;
+mod copies;
 mod damage;
 mod demo;
 mod descriptors;
@@ -53,10 +57,12 @@ mod directories;
 mod doubles;
 mod failing;
 mod heap;
+mod init;
 mod lab;
 mod mapreduce;
 mod members;
 mod offline;
+mod operator;
 mod readers;
 mod redis;
 mod restarts;

@@ -11,15 +11,7 @@ use raftmap::storage::os::OsFs;
 use raftmap::storage::{DumpLine, dump};
 
 use super::cluster::{Cluster, PATIENCE, run};
-
-fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
-    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
-    let files = entries.filter(|entry| entry.file_type().unwrap().is_file());
-    files
-        .map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()))
-        .filter(|(name, _)| name != "LOCK")
-        .collect()
-}
+use super::operator::files;
 
 /// A byte of one entry's payload turns over.
 fn damage(dir: &Path, index: u64) {

@@ -1,0 +1,44 @@
+//! `raftmap init` without certificates. Races, kills and refusals are in `tests/slow/init.rs`.
+
+use super::cluster::{free_address, raftmap, run};
+use super::single::Running;
+
+#[test]
+fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
+    let mut serve = raftmap(&["serve", "--id", "7", "--listen", &address, "--join", &address]);
+    let node = Running::start(serve.arg("--dir").arg(dir.path().join("data")));
+    node.says("a new one begins with raftmap init");
+    let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", "30s"]].concat()).code(0);
+    let status = call(&["status"]);
+    assert!(status.text().contains("waits for raftmap init"), "{status:?}");
+
+    let init = ["init", "--peers", &format!("7={address}")];
+    let first = run(&init).code(0);
+    call(&["put", "color", "green"]);
+    let before = call(&["status", "--json"]).json();
+    let id = before["cluster_id"].as_str().unwrap();
+    assert_eq!(first.text(), format!("cluster {id} is bootstrapped, and serves\n"));
+    assert_eq!(before["nodes"][0]["advises_join"], false);
+    assert_eq!(run(&init).code(0).text(), format!("cluster {id} exists, and serves; nothing was changed\n"));
+    let again = run(&[&init[..], &["--json"]].concat()).code(0).json();
+    assert_eq!(again, serde_json::json!({ "cluster_id": id, "created": false }));
+    assert_eq!(call(&["get", "color"]).text(), "green");
+}
+
+#[test]
+fn wrong_arguments_of_init_are_named() {
+    let check = |args: &[&str], words: &str| {
+        let said = run(&[&["init"], args].concat()).code(2).stderr;
+        assert!(said.contains(words), "{said}");
+    };
+    let (one, other) = (free_address(), free_address());
+    check(&[], "--peers");
+    check(&["--peers", &one.to_string()], "write ID=HOST:PORT");
+    check(&["--peers", "1=localhost"], "write ID=HOST:PORT");
+    check(&["--peers", &format!("0={one}")], "node ids begin at 1");
+    check(&["--peers", &format!("1={one},1={other}")], "node 1 is listed twice");
+    check(&["--peers", &format!("1={one},2={one}")], "nodes 1 and 2 have the same address");
+    check(&["--peers", &format!("1={one}"), "--timeout", "0s"], "--timeout");
+    check(&["--peers", &format!("1={one}"), "--identity", "no-such-identity"], "no-such-identity");
+}

@@ -1,0 +1,84 @@
+//! `admin::init`, on nodes that were started with `join`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::admin::{self, InitError, Initialized};
+use raftmap::{Address, BootstrapState, ConnectOptions, Node, NodeConfig, NodeOptions};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn members(count: u64) -> Vec<(u64, Address)> {
+    (1..=count).map(|id| (id, raftmap::free_addresses(1).unwrap()[&1].into())).collect()
+}
+
+async fn start(dir: &Path, id: u64, members: &[(u64, Address)]) -> Node {
+    let listen = members[id as usize - 1].1.socket().unwrap();
+    let options = NodeOptions::of(NodeConfig::new(id, dir.join(id.to_string()), listen));
+    Node::start(options.join(members.iter().map(|(_, address)| address.clone()))).await.unwrap()
+}
+
+async fn init(members: &[(u64, Address)], timeout: Duration) -> Result<Initialized, InitError> {
+    admin::init(members, &ConnectOptions::default(), timeout).await
+}
+
+async fn state((_, address): &(u64, Address)) -> BootstrapState {
+    admin::cluster_info(address.socket().unwrap(), &ConnectOptions::default(), PATIENCE).await.unwrap().state
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_needs_every_node_under_its_id_and_may_be_raced_and_repeated() {
+    let (dir, members) = (tempfile::tempdir().unwrap(), members(3));
+    let (one, _two) = (start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await);
+    let early = init(&members, Duration::from_millis(700)).await;
+    assert!(matches!(early, Err(InitError::NotReady(_))), "{early:?}");
+    let swapped = init(&[(1, members[1].1.clone()), (2, members[0].1.clone())], PATIENCE).await;
+    assert!(matches!(swapped, Err(InitError::Refused(_))), "{swapped:?}");
+    assert_eq!([state(&members[0]).await, state(&members[1]).await], [BootstrapState::AwaitsInit; 2]);
+
+    let three = start(dir.path(), 3, &members).await;
+    let (first, second) = tokio::join!(init(&members, PATIENCE), init(&members, PATIENCE));
+    let (first, second) = (first.unwrap(), second.unwrap());
+    assert!(
+        first.cluster_id == second.cluster_id && !(first.created && second.created),
+        "{first:?} {second:?}"
+    );
+    assert_eq!(one.members().await.unwrap().voters(), 3);
+    three.put("color", "green").await.unwrap();
+    let again = init(&members, PATIENCE).await.unwrap();
+    assert_eq!((again.cluster_id, again.created), (first.cluster_id, false));
+    assert_eq!(one.get("color").await.unwrap().unwrap().value, "green");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancelled_init_is_finished_by_the_nodes() {
+    let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+    let nodes = [start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await];
+    let has_begun = async {
+        while state(&members[0]).await == BootstrapState::AwaitsInit {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        ended = init(&members, PATIENCE) => assert!(ended.is_ok(), "{ended:?}"),
+        () = has_begun => {}
+    }
+    nodes[1].wait_ready(PATIENCE).await.unwrap();
+    nodes[1].put("color", "green").await.unwrap();
+    assert_eq!(nodes[0].members().await.unwrap().voters(), 2);
+    assert!(!init(&members, PATIENCE).await.unwrap().created);
+}
+
+#[tokio::test]
+async fn a_list_that_is_wrong_in_itself_is_refused_at_once() {
+    let check = async |members: &[(u64, Address)], words: &str| match init(members, PATIENCE).await {
+        Err(InitError::Members(why)) => assert!(why.contains(words), "{why}"),
+        other => panic!("{other:?}"),
+    };
+    let at = members(1).remove(0).1;
+    check(&[], "0 members are listed").await;
+    check(&Vec::from_iter((1..=100).map(|id| (id, at.clone()))), "100 members are listed").await;
+    check(&[(0, at.clone())], "node ids begin at 1").await;
+    check(&[(1, at.clone()), (1, at.clone())], "listed twice").await;
+    check(&[(1, at.clone()), (2, at)], "the same address").await;
+}

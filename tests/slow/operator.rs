@@ -1,0 +1,307 @@
+//! What an operator does to a [`Cluster`], rightly or not, and what is looked at afterwards.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use raftmap::{BootstrapState, ClusterInfo, Members, admin};
+use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
+
+use super::cluster::{Cluster, Ended, PATIENCE, copy_dir, free_address, raftmap, run};
+use super::single::Running;
+
+/// A majority bootstraps after 3 s by these, and a silent member is replaced after 6 s.
+pub(crate) const QUICK: [&str; 6] =
+    ["--heartbeat", "50ms", "--election-min", "200ms", "--election-max", "300ms"];
+/// Longer than a node that may bootstrap waits for the others, and than the election after it.
+pub(crate) const PAST_BOOTSTRAP: &str = "4500ms";
+pub(crate) const ALL: [u64; 3] = [1, 2, 3];
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Clusters, as they begin.
+impl Cluster {
+    /// So many nodes that do not run yet, each with `--join` and the addresses of all.
+    pub(crate) fn joining(nodes: u64) -> Self {
+        let mut cluster = Self::prepare(nodes, &QUICK);
+        cluster.founders.clear();
+        cluster
+    }
+
+    /// Three nodes with `--join`, after `init`.
+    pub(crate) async fn by_init() -> Self {
+        let mut cluster = Self::joining(3);
+        cluster.spawn_each(&ALL);
+        cluster.init(&ALL, "60s").code(0);
+        cluster.wait_whole(3).await;
+        cluster
+    }
+
+    /// Three nodes with `--peers`, at level 2.
+    pub(crate) async fn by_peers() -> Self {
+        let cluster = Self::start(&QUICK).await;
+        cluster.wait_whole(3).await;
+        cluster
+    }
+
+    /// `init` of these nodes, each at the address by which node 1 looks for it. Not yet running.
+    pub(crate) fn init_command(&self, ids: &[u64], timeout: &str) -> Command {
+        let peers: Vec<String> = ids.iter().map(|id| format!("{id}={}", self.road(1, *id))).collect();
+        let mut command = raftmap(&["init", "--json", "--peers", &peers.join(","), "--timeout", timeout]);
+        command.arg("--identity").arg(self.dir.path().join("identity-1"));
+        command
+    }
+
+    pub(crate) fn init(&self, ids: &[u64], timeout: &str) -> Ended {
+        Ended::of(self.init_command(ids, timeout).output().unwrap())
+    }
+
+    pub(crate) fn spawn_init(&self, ids: &[u64]) -> Init {
+        let mut command = self.init_command(ids, "60s");
+        Init(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
+    }
+}
+
+/// An `init` that runs. Dropped, it is killed.
+pub(crate) struct Init(Option<Child>);
+
+impl Init {
+    pub(crate) fn ended(mut self) -> Ended {
+        Ended::of(self.0.take().unwrap().wait_with_output().unwrap())
+    }
+}
+
+impl Drop for Init {
+    fn drop(&mut self) {
+        let _ended = self.0.as_mut().map(|child| child.kill().and_then(|()| child.wait()));
+    }
+}
+
+/// Processes and data directories.
+impl Cluster {
+    pub(crate) fn spawn_each(&mut self, ids: &[u64]) {
+        ids.iter().for_each(|id| self.spawn(*id));
+    }
+
+    pub(crate) async fn stop_each(&mut self, ids: &[u64]) {
+        for id in ids {
+            self.terminate(*id).await;
+        }
+    }
+
+    fn volume(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("volume-{id}"))
+    }
+
+    /// The next start finds no data directory.
+    pub(crate) fn unmount(&self, id: u64) {
+        fs::rename(self.node_dir(id), self.volume(id)).unwrap();
+    }
+
+    pub(crate) fn copy_volume(&self, id: u64) {
+        copy_dir(&self.node_dir(id), &self.volume(id));
+    }
+
+    /// What was unmounted or copied takes the place of the data directory.
+    pub(crate) fn mount(&self, id: u64) {
+        fs::remove_dir_all(self.node_dir(id)).unwrap();
+        fs::rename(self.volume(id), self.node_dir(id)).unwrap();
+    }
+
+    pub(crate) fn log(&self, id: u64) -> String {
+        fs::read_to_string(self.dir.path().join(format!("node-{id}.log"))).unwrap()
+    }
+}
+
+/// Calls, each by a new process that knows these servers and no cluster id.
+impl Cluster {
+    pub(crate) fn call_at(&self, ids: &[u64], timeout: &str, args: &[&str]) -> Ended {
+        let servers: Vec<String> = ids.iter().map(|id| self.addresses[id].to_string()).collect();
+        let mut command = raftmap(args);
+        command.args(["--servers", &servers.join(","), "--timeout", timeout]);
+        Ended::of(command.arg("--identity").arg(self.dir.path().join("client")).output().unwrap())
+    }
+
+    #[track_caller]
+    pub(crate) fn put(&self, ids: &[u64], key: &str) {
+        let put = self.call_at(ids, "60s", &["put", key, "v"]);
+        assert_eq!(put.code, Some(0), "{put:?}\n{}", self.logs());
+    }
+
+    #[track_caller]
+    pub(crate) fn acknowledges_nothing(&self, ids: &[u64], within: &str) {
+        let put = self.call_at(ids, within, &["put", "unacknowledged", "v"]);
+        assert!(matches!(put.code, Some(3 | 4)), "{put:?}\n{}", self.logs());
+    }
+
+    /// All keys, by a linearizable read.
+    #[track_caller]
+    pub(crate) fn keys(&self, ids: &[u64]) -> Vec<String> {
+        let scan = self.call_at(ids, "60s", &["scan", ""]);
+        assert_eq!(scan.code, Some(0), "{scan:?}\n{}", self.logs());
+        keys_of(&scan)
+    }
+
+    /// `restore` of one source into `dir`.
+    pub(crate) fn restore(&self, from: &Path, dir: &Path, listen: SocketAddr) {
+        let (from, dir, listen) = (from.to_str().unwrap(), dir.to_str().unwrap(), listen.to_string());
+        let args = ["restore", "--from", from, "--dir", dir, "--id", "1", "--listen", &listen];
+        run(&[&args[..], &["--accept-lost-writes"]].concat()).code(0);
+    }
+
+    /// The keys of a cluster that is restored from `from`, at an address of its own.
+    pub(crate) fn restored_keys(&self, from: &Path) -> Vec<String> {
+        let (temp, listen) = (tempfile::tempdir().unwrap(), free_address());
+        let (dir, identity) = (temp.path().join("restored"), self.dir.path().join("identity-1"));
+        self.restore(from, &dir, listen);
+        let mut serve = raftmap(&["serve", "--id", "1", "--listen", &listen.to_string()]);
+        let _node = Running::start(serve.arg("--dir").arg(dir).arg("--identity").arg(&identity));
+        let mut scan = raftmap(&["scan", "", "--timeout", "60s", "--servers", &listen.to_string()]);
+        keys_of(&Ended::of(scan.arg("--identity").arg(identity).output().unwrap()).code(0))
+    }
+}
+
+fn keys_of(scan: &Ended) -> Vec<String> {
+    scan.text().lines().map(|line| line.split('\t').next().unwrap().into()).collect()
+}
+
+/// Waits.
+impl Cluster {
+    pub(crate) async fn until<T>(&self, what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+        let begun = Instant::now();
+        loop {
+            if let Some(found) = look().await {
+                return found;
+            }
+            assert!(begun.elapsed() < PATIENCE, "waited in vain for {what}\n{}", self.logs());
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Until so many vote at level 2, all answer, and no change is under way.
+    pub(crate) async fn wait_whole(&self, voters: usize) -> Members {
+        let clerk = self.clerk_of(&Vec::from_iter(self.addresses.keys().copied()));
+        let is_whole = |members: &Members| {
+            let all_answer = members.tolerates == Some((voters as u32 - 1) / 2);
+            members.level == 2 && members.voters() == voters && all_answer && members.waits_for.is_none()
+        };
+        self.until("a whole cluster", async || clerk.members().await.ok().filter(is_whole)).await
+    }
+
+    /// What a node says of its cluster, once it answers.
+    pub(crate) async fn info(&self, id: u64) -> ClusterInfo {
+        let (address, options) = (self.addresses[&id], self.options());
+        let ask = async || admin::cluster_info(address, &options, Duration::from_secs(1)).await.ok();
+        self.until("an answer", ask).await
+    }
+
+    pub(crate) async fn wait_state(&self, id: u64, state: BootstrapState) {
+        let what = format!("node {id} in state {state:?}");
+        self.until(&what, async || (self.info(id).await.state == state).then_some(())).await;
+    }
+
+    /// Until a node has exited by itself, with the code of a storage that refuses.
+    pub(crate) async fn wait_exit(&mut self, id: u64) {
+        let begun = Instant::now();
+        loop {
+            if let Some(status) = self.has_ended(id) {
+                return assert_eq!(status.code(), Some(5), "{}", self.logs());
+            }
+            assert!(begun.elapsed() < PATIENCE, "node {id} goes on\n{}", self.logs());
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Until a node is fenced with these words. It does not start again, and that changes nothing in its files.
+    pub(crate) async fn wait_fenced(&mut self, id: u64, words: &str) {
+        self.wait_exit(id).await;
+        let reason = fs::read_to_string(self.node_dir(id).join("FENCED")).unwrap_or_default();
+        assert!(reason.contains(words) && self.log(id).contains(words), "{reason}\n{}", self.logs());
+        let (before, logged) = (files(&self.node_dir(id)), self.log(id).len());
+        self.spawn(id);
+        self.wait_exit(id).await;
+        let said = self.log(id).split_off(logged);
+        assert!(said.contains("FENCED") && said.contains(words) && !said.contains("is ready"), "{said}");
+        assert!(files(&self.node_dir(id)) == before, "a start has changed the files of node {id}");
+    }
+
+    #[track_caller]
+    pub(crate) fn is_unharmed(&mut self, id: u64) {
+        let marks = ["FENCED", "FORGOT", "damaged"].map(|name| self.node_dir(id).join(name).exists());
+        assert!(self.has_ended(id).is_none() && marks == [false; 3], "node {id}: {marks:?}\n{}", self.logs());
+    }
+
+    /// Overrules the fence.
+    pub(crate) fn unfence(&self, id: u64) {
+        fs::remove_file(self.node_dir(id).join("FENCED")).unwrap();
+    }
+}
+
+/// The files of a data directory and their bytes.
+pub(crate) fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
+    let files = entries.filter(|entry| entry.file_type().unwrap().is_file());
+    files
+        .map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()))
+        .filter(|(name, _)| name != "LOCK")
+        .collect()
+}
+
+/// A relay before one node that lets clients through, and members only once it is open. It holds `init` between the
+/// bootstrap and the change that gives all their votes.
+pub(crate) struct Gate {
+    is_open: Arc<AtomicBool>,
+    _relay: JoinSet<()>,
+}
+
+impl Gate {
+    /// Changes the command lines: the others know node `id` by the gate's address, and it knows only itself.
+    pub(crate) async fn before(cluster: &mut Cluster, id: u64) -> Self {
+        let (front, node) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), cluster.addresses[&id]);
+        for other in cluster.addresses.keys().filter(|other| **other != id) {
+            cluster.roads.insert((*other, id), front.local_addr().unwrap());
+            cluster.roads.insert((id, *other), node);
+        }
+        let (is_open, mut relay) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+        let (members, opened) = (Vec::from_iter(cluster.addresses.values().copied()), is_open.clone());
+        let passes = move |from| opened.load(Ordering::Relaxed) || !members.contains(&from);
+        relay.spawn(forward(Arc::new(front), node, passes));
+        Self { is_open, _relay: relay }
+    }
+
+    pub(crate) fn open(&self) {
+        self.is_open.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Gives each caller a socket of its own towards `node`. A datagram that cannot be sent is lost, as on any network.
+async fn forward(front: Arc<UdpSocket>, node: SocketAddr, passes: impl Fn(SocketAddr) -> bool) {
+    let (mut backs, mut answering, mut buffer) = (BTreeMap::new(), JoinSet::new(), vec![0; 1 << 16]);
+    while let Ok((length, from)) = front.recv_from(&mut buffer).await {
+        if !passes(from) {
+            continue;
+        }
+        let back = match backs.get(&from) {
+            Some(back) => Arc::clone(back),
+            None => {
+                let back = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+                answering.spawn(answer(back.clone(), front.clone(), from));
+                backs.entry(from).or_insert(back).clone()
+            }
+        };
+        let _lost = back.send_to(&buffer[..length], node).await;
+    }
+}
+
+async fn answer(back: Arc<UdpSocket>, front: Arc<UdpSocket>, caller: SocketAddr) {
+    let mut buffer = vec![0; 1 << 16];
+    while let Ok((length, _)) = back.recv_from(&mut buffer).await {
+        let _lost = front.send_to(&buffer[..length], caller).await;
+    }
+}
