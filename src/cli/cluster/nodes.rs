@@ -12,8 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use raftmap::admin::{InitError, Initialized};
 use raftmap::storage::os::lock_holder;
-use raftmap::{ConnectOptions, NodeStatus};
+use raftmap::{Address, ClusterUuid, ConnectOptions, NodeStatus};
 use tokio::process::{Child, Command};
 
 use crate::cli::random::{Random, fresh_seed};
@@ -36,6 +37,18 @@ pub(crate) const LISTENS: &str = "listens on";
 /// Lines of a node's log that are quoted when it ended by itself.
 const LAST_LINES: usize = 3;
 
+/// What a node's command line says about the other members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Line {
+    /// `--peers`: a majority with empty data directories bootstraps a cluster.
+    #[default]
+    Peers,
+    /// `--join`: only `init` bootstraps one.
+    Join,
+    /// Neither: with an empty data directory the node bootstraps alone.
+    Alone,
+}
+
 /// All nodes of a run.
 pub(crate) struct Nodes {
     dir: PathBuf,
@@ -50,6 +63,7 @@ struct Member {
     address: SocketAddr,
     /// Where it is told that all are.
     peers: BTreeMap<u64, SocketAddr>,
+    line: Line,
     child: Option<Child>,
     /// Bytes of its log from before its latest start.
     said_before: u64,
@@ -78,6 +92,7 @@ impl Nodes {
         let member = |address: &SocketAddr| Member {
             address: *address,
             peers: addresses.clone(),
+            line: Line::default(),
             child: None,
             said_before: 0,
         };
@@ -88,6 +103,21 @@ impl Nodes {
     /// Lets all of them be started with these arguments besides.
     pub(crate) fn with_settings(self, settings: &[&str]) -> Self {
         Self { settings: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
+    }
+
+    /// As many nodes with the same settings, at new addresses and with `--join`. They know only each other.
+    pub(crate) fn elsewhere(&self, dir: &Path) -> io::Result<Self> {
+        let mut nodes =
+            Self { settings: self.settings.clone(), ..Self::new(dir, self.members.len() as u64)? };
+        nodes.set_line(&self.ids(), Line::Join);
+        Ok(nodes)
+    }
+
+    /// Gives these nodes another command line, from their next start on.
+    pub(crate) fn set_line(&mut self, ids: &[u64], line: Line) {
+        for (_, member) in self.members.iter_mut().filter(|(id, _)| ids.contains(id)) {
+            member.line = line;
+        }
     }
 
     /// Tells a node that another one is at `address`, from its next start on.
@@ -131,6 +161,16 @@ impl Nodes {
         self.members.get(&id).map(|member| member.address)
     }
 
+    /// Where each node says that it is reached: at its relay, if it has one.
+    pub(crate) fn advertised(&self) -> Vec<(u64, Address)> {
+        self.members.iter().map(|(id, member)| (*id, member.advertised(*id).into())).collect()
+    }
+
+    /// The directory that holds their data directories and logs.
+    pub(crate) fn root(&self) -> &Path {
+        &self.dir
+    }
+
     /// The directory of one.
     pub(crate) fn directory(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}"))
@@ -147,8 +187,6 @@ impl Nodes {
         let dir = self.directory(id);
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
         member.said_before = log.metadata()?.len();
-        let peers: Vec<String> =
-            member.peers.iter().map(|(peer, address)| format!("{peer}={address}")).collect();
         let mut command = Command::new(std::env::current_exe()?);
         command
             .arg("serve")
@@ -156,7 +194,7 @@ impl Nodes {
             .arg("--dir")
             .arg(dir)
             .args(["--listen", &member.address.to_string()])
-            .args(["--peers", &peers.join(",")])
+            .args(member.arguments(id))
             .args(&self.settings)
             .arg("--exit-with-stdin")
             // Loopback: the development identity, whatever the caller uses elsewhere.
@@ -171,6 +209,11 @@ impl Nodes {
         Ok(())
     }
 
+    /// Does what `raftmap init` does with all of them.
+    pub(crate) async fn init(&self, timeout: Duration) -> Result<Initialized, InitError> {
+        raftmap::admin::init(&self.advertised(), &ConnectOptions::default(), timeout).await
+    }
+
     /// Whether a node that runs has its directory, by the lock that it took.
     pub(crate) fn has_opened(&self, id: u64) -> bool {
         self.process(id).is_some_and(|process| lock_holder(&self.directory(id)) == Some(process))
@@ -178,10 +221,15 @@ impl Nodes {
 
     /// Whether a node has opened its log since its latest start, by its own words.
     pub(crate) fn has_recovered(&self, id: u64) -> bool {
+        self.has_said(id, LISTENS)
+    }
+
+    /// Whether a node has logged these words since its latest start.
+    pub(crate) fn has_said(&self, id: u64, words: &str) -> bool {
         let said = fs::read(self.log_path(id)).unwrap_or_default();
         let before = self.members.get(&id).map_or(0, |member| member.said_before as usize);
         let said = String::from_utf8_lossy(said.get(before..).unwrap_or_default()).into_owned();
-        said.contains(LISTENS)
+        said.contains(words)
     }
 
     /// Sends SIGKILL to a node and waits until it is gone.
@@ -245,6 +293,17 @@ impl Nodes {
         self.ask_all(ask).await
     }
 
+    /// The running nodes' cluster ids; silent nodes and those that have none are left out.
+    pub(crate) async fn cluster_ids(&self) -> BTreeMap<u64, ClusterUuid> {
+        let ask = |address| async move {
+            raftmap::admin::cluster_info(address, &ConnectOptions::default(), STATUS_WAIT)
+                .await
+                .ok()?
+                .cluster_id
+        };
+        self.ask_all(ask).await
+    }
+
     async fn ask_all<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> BTreeMap<u64, T>
     where
         T: Send + 'static,
@@ -259,6 +318,25 @@ impl Nodes {
             }
         }
         answers
+    }
+}
+
+impl Member {
+    fn advertised(&self, id: u64) -> SocketAddr {
+        self.peers.get(&id).copied().unwrap_or(self.address)
+    }
+
+    /// Its [`Line`], as `serve` takes it.
+    fn arguments(&self, id: u64) -> Vec<String> {
+        let list = |item: fn((&u64, &SocketAddr)) -> String| {
+            self.peers.iter().map(item).collect::<Vec<_>>().join(",")
+        };
+        let advertise = format!("--advertise={}", self.advertised(id));
+        match self.line {
+            Line::Peers => vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))],
+            Line::Join => vec![advertise, "--join".into(), list(|(_, address)| address.to_string())],
+            Line::Alone => vec![advertise],
+        }
     }
 }
 

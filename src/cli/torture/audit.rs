@@ -166,8 +166,8 @@ pub(crate) fn ledger(_: Unwritable) -> Problem {
     "the ledger cannot be written".into()
 }
 
-/// Waits until healed nodes have come to rest: one leader, room on all disks, equal replicas. A node that
-/// ended by itself is a problem that is known by now: the others are held to this without it.
+/// Waits until healed nodes have come to rest: one leader, room on all disks, equal replicas, one cluster
+/// id. A node that ended by itself is a problem that is known by now: the others are held to this without it.
 ///
 /// # Errors
 /// One of these did not come within `patience`, in words.
@@ -178,7 +178,24 @@ pub(crate) async fn come_to_rest(
 ) -> Result<(), Problem> {
     one_leader(nodes, patience).await?;
     room_again(nodes).await?;
-    equal_replicas(nodes, patience, tally).await
+    equal_replicas(nodes, patience, tally).await?;
+    one_cluster(nodes, &[], tally).await
+}
+
+/// Holds the cluster id of every node but the `strangers` against the first one of the run.
+///
+/// # Errors
+/// A node has another one, in words.
+pub(crate) async fn one_cluster(nodes: &Nodes, strangers: &[u64], tally: &mut Tally) -> Result<(), Problem> {
+    for (node, id) in nodes.cluster_ids().await.into_iter().filter(|(node, _)| !strangers.contains(node)) {
+        let first = *tally.cluster_id.get_or_insert(id);
+        if id != first {
+            return Err(format!(
+                "a second cluster has begun: node {node} is of cluster {id}, not of {first}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Waits until all nodes that should run do, under one leader.

@@ -30,6 +30,8 @@ const OPERATIONS_MAX: usize = 200_000;
 const DEADLINE: Duration = Duration::from_secs(3);
 /// After a refusal a client waits this long.
 const AFTER_REFUSAL: Duration = Duration::from_millis(50);
+/// Between two operations of a client while clients go slowly.
+const SLOW_PAUSE: Duration = Duration::from_millis(20);
 
 /// What clients and faults share.
 pub(crate) struct Shared {
@@ -39,6 +41,8 @@ pub(crate) struct Shared {
     stop: AtomicBool,
     /// Logs are to grow fast.
     large: AtomicBool,
+    /// Clients pause between operations.
+    slow: AtomicBool,
     /// Bytes sent to each log of this cycle: they say which part of it is in use.
     logs: [AtomicU64; LOGS as usize],
     /// Writes acknowledged so far, for the eye,
@@ -58,6 +62,7 @@ impl Shared {
             screen: Screen::new(),
             stop: AtomicBool::new(true),
             large: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
             logs: Default::default(),
             acked: AtomicU64::new(0),
             reads: AtomicU64::new(0),
@@ -87,6 +92,12 @@ impl Shared {
     /// Lets values be large from now on, or not.
     pub(crate) fn ask_for_large(&self, large: bool) {
         self.large.store(large, Ordering::Relaxed);
+    }
+
+    /// Lets clients go slowly from now on, or not. Slips mostly wait, and need clients that are still at work
+    /// at their end.
+    pub(crate) fn go_slowly(&self, slow: bool) {
+        self.slow.store(slow, Ordering::Relaxed);
     }
 
     pub(super) fn stopped(&self) -> bool {
@@ -132,6 +143,9 @@ impl Client {
         let mut history = History::default();
         let mut written = Ok(());
         while !self.shared.stopped() && history.len() < OPERATIONS_MAX && written.is_ok() {
+            if self.shared.slow.load(Ordering::Relaxed) {
+                tokio::time::sleep(SLOW_PAUSE).await;
+            }
             let (key, command, call) = self.choose(cycle);
             written = match command {
                 Some(command) => self.write(&mut history, key, command, call, patience).await,

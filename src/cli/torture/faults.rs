@@ -235,7 +235,9 @@ impl<'a> Faults<'a> {
         self.look()?;
         let may_begin = match act.sort.kind() {
             Kind::Wipe | Kind::Replace => self.may_lose(act.sort, leader).await,
-            Kind::Kill | Kind::Stop | Kind::Partition | Kind::Disk => !act.in_turn || leader.is_some(),
+            Kind::Kill | Kind::Stop | Kind::Partition | Kind::Disk | Kind::Slip => {
+                !act.in_turn || leader.is_some()
+            }
         };
         if !may_begin {
             self.put_off(act);
@@ -263,6 +265,7 @@ impl<'a> Faults<'a> {
             }
             Kind::Disk => self.begin_full(&act, leader, end),
             Kind::Wipe | Kind::Replace => self.begin_loss(act, leader).await,
+            Kind::Slip => Err(format!("`{}` was planned among other faults", act.sort)),
         }
     }
 

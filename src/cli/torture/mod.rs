@@ -8,6 +8,7 @@
 //! | `sorts`    | the catalogue of faults (pure)                             |
 //! | `plan`     | which of them hit whom, when and for how long (pure)       |
 //! | `faults`   | doing it, and putting everything right                     |
+//! | `slips`    | an operator's mistakes, each as a short script             |
 //! | `screen`   | what a person sees while it runs                           |
 //! | `network`  | a relay before each node                                   |
 //! | `clients`  | load, and what it saw                                      |
@@ -32,6 +33,7 @@ mod recipes;
 pub(crate) mod report;
 mod screen;
 mod settings;
+mod slips;
 pub(crate) mod sorts;
 pub(crate) mod tally;
 mod totals;
@@ -47,6 +49,7 @@ use self::play::{Course, Play};
 use self::report::Report;
 use self::sorts::Kind;
 use self::totals::Totals;
+use super::cluster::nodes::Line;
 use super::cluster::place::Place;
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::output::{self, Style};
@@ -55,6 +58,10 @@ use super::signals;
 
 /// Once everything is healed, nodes, replicas and calls have this long to come to rest.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// The kinds of faults of a run that names none.
+const USUAL: [Kind; 4] = [Kind::Kill, Kind::Stop, Kind::Partition, Kind::Disk];
+/// From this length on such a run has slips as well: one of them may take longer than a shorter run.
+const SLIPS_FROM: Duration = Duration::from_secs(60);
 /// The ledger's name below the run's directory.
 const HISTORY: &str = "history.jsonl";
 
@@ -64,6 +71,10 @@ every call resolved, memory and disk within bounds, and nothing that clients saw
 acknowledged write exactly once, in an order that respects real time. Needs no privileges: links are cut, slow,
 lossy, one-way, doubling and reordering by UDP relays of its own, disks fill up by `serve --disk-quota`. With `wipe`
 and `replace` members lose their disks or machines for good, one at a time, and the others fill an empty one.
+
+With `slip` each cycle begins with an operator's mistake: volumes that are not mounted, `init` once more, copies that
+run elsewhere, and others. Its time comes on top. Alone, `slip` makes all ten in each cycle, which takes over a minute.
+An even seed starts the cluster with --join and `init`, an odd one with --peers.
 
 Every operation is in the ledger (--history): a write before it is sent, synced. `raftmap check FILE` checks it again.
 Without --history it lies beside the nodes' directories, and goes with them where all is well and no --dir is given.
@@ -79,6 +90,7 @@ Examples:
   raftmap torture --nodes 5 --minutes 30 --clients 16 --history history.jsonl --json
   raftmap torture --faults kill,partition --seed 7
   raftmap torture --faults kill,wipe,replace --minutes 10
+  raftmap torture --faults slip --minutes 1
   for run in 1 2 3; do raftmap torture --minutes 30 --tally tally.json; done";
 
 /// Run a cluster under every fault that needs no privileges, and check that nothing is lost, doubled or
@@ -95,8 +107,8 @@ pub(crate) struct Args {
     /// Clients, each with one operation under way
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
-    /// What is done to the nodes
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Kind::Kill, Kind::Stop, Kind::Partition, Kind::Disk])]
+    /// What is done to the nodes; otherwise kill, stop, partition and disk, and in a run of a minute or more slip
+    #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Kind>,
     /// The ledger, a new file outside of the nodes' directories; otherwise beside them, and kept only if they
     /// are
@@ -139,6 +151,9 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
 
 impl Args {
     fn asked(&self) -> Result<BTreeSet<Kind>, Failure> {
+        if self.faults.is_empty() {
+            return Ok(USUAL.into_iter().chain((self.minutes >= SLIPS_FROM).then_some(Kind::Slip)).collect());
+        }
         let asked: BTreeSet<Kind> = self.faults.iter().copied().collect();
         if asked.len() != self.faults.len() {
             return Err(Failure::usage("--faults names a kind twice: name each once"));
@@ -173,7 +188,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let asked = args.asked()?;
     let place = Place::new(args.dir.as_deref(), "raftmap-torture-")?;
     let (history, seed) = (args.history(&place)?, args.seed()?);
-    let report = Report { seed, nodes: args.nodes, clients: args.clients, asked, ..Report::default() };
+    let line = if seed.is_multiple_of(2) { Line::Join } else { Line::Peers };
+    let report = Report { seed, nodes: args.nodes, clients: args.clients, asked, line, ..Report::default() };
     let mut report = play(report, args.minutes, place.path(), &history).await?;
     if let Some(path) = &args.tally {
         match Totals::add_to(path, &report) {

@@ -87,7 +87,8 @@ impl Network {
         Ok(())
     }
 
-    fn tell(&self, nodes: &mut Nodes, id: u64) {
+    /// Tells a node where all are, from its next start on.
+    pub(crate) fn tell(&self, nodes: &mut Nodes, id: u64) {
         for other in nodes.ids() {
             let relay = self.relays.get(&other).map(Relay::address);
             if let Some(address) = relay.or(nodes.address(other)) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::net::relay::Weather;
 
-use super::sorts::{Kind, Sort};
+use super::sorts::{Kind, Slip, Sort};
 use crate::cli::random::Random;
 
 /// One fault.
@@ -85,6 +85,25 @@ pub(crate) struct Plan {
     bag: Vec<Sort>,
     /// Nothing of that, but kills at an interval.
     beat: Option<Beat>,
+    /// Where slips were asked for.
+    slips: Option<Slips>,
+}
+
+/// Slips are drawn apart, so that a seed gives the same other faults with and without them.
+#[derive(Clone, Debug)]
+struct Slips {
+    random: Random,
+    /// What is to come before any slip comes again. The last is next.
+    bag: Vec<Slip>,
+}
+
+impl Slips {
+    fn next(&mut self, nodes: &[u64]) -> Option<(Slip, Vec<u64>)> {
+        if self.bag.is_empty() {
+            self.bag = shuffled(&mut self.random, &Slip::ALL);
+        }
+        Some((self.bag.pop()?, shuffled(&mut self.random, nodes)))
+    }
 }
 
 /// One node is killed after the other.
@@ -107,9 +126,12 @@ const CYCLE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_sec
 impl Plan {
     /// The plan of `seed` for these nodes and kinds.
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<Kind>) -> Self {
-        let sorts = Sort::of(kinds, nodes.len() as u64);
+        let mut sorts = Sort::of(kinds, nodes.len() as u64);
+        sorts.retain(|sort| sort.kind() != Kind::Slip);
+        let slips = Slips { random: Random::branch(seed, u64::MAX - 2), bag: Vec::new() };
+        let slips = kinds.contains(&Kind::Slip).then_some(slips);
         let random = Random::branch(seed, u64::MAX);
-        let mut plan = Self { random, nodes, sorts, bag: Vec::new(), beat: None };
+        let mut plan = Self { random, nodes, sorts, bag: Vec::new(), beat: None, slips };
         plan.refill();
         // A short run, too, begins with one of each kind.
         let mut first = BTreeMap::new();
@@ -127,8 +149,23 @@ impl Plan {
         Self { beat: Some(Beat { every, next: every }), ..Self::new(seed, nodes, &BTreeSet::new()) }
     }
 
+    /// Whether there is nothing but slips.
+    pub(crate) fn has_only_slips(&self) -> bool {
+        self.slips.is_some() && self.sorts.is_empty()
+    }
+
+    /// The slips that the next cycle begins with, each with all nodes in the order in which it hits them: one slip,
+    /// or all of them where there are no other faults.
+    pub(crate) fn slips(&mut self) -> Vec<(Slip, Vec<u64>)> {
+        let count = if self.has_only_slips() { Slip::ALL.len() } else { 1 };
+        (0..count).filter_map(|_| self.slips.as_mut()?.next(&self.nodes)).collect()
+    }
+
     /// The acts of the next cycle, of which at most `left` is to come, and how long the cycle takes.
     pub(crate) fn cycle(&mut self, left: Duration) -> (Vec<Act>, Duration) {
+        if self.has_only_slips() {
+            return (Vec::new(), Duration::ZERO);
+        }
         let length = self.between(CYCLE.0, CYCLE.1);
         // A rest that is too short for a cycle of its own belongs to this one.
         let length = if left < length + CYCLE.0 / 2 { left } else { length };
@@ -180,8 +217,7 @@ impl Plan {
     }
 
     fn act(&mut self, sort: Sort, at: Duration, lasts: Duration) -> Act {
-        let mut order = self.nodes.clone();
-        self.shuffle(&mut order);
+        let order = shuffled(&mut self.random, &self.nodes);
         let weather = self.weather(sort);
         let lives = match sort {
             Sort::KillInRecovery => {
@@ -200,7 +236,7 @@ impl Plan {
             Kind::Stop => (length / 100, length / 6),
             Kind::Partition => (length / 20, length / 5),
             Kind::Disk => (length / 6, length / 4),
-            Kind::Wipe | Kind::Replace => (length / 4, length / 3),
+            Kind::Wipe | Kind::Replace | Kind::Slip => (length / 4, length / 3),
         };
         self.between(least.min(LASTS_MAX), most.min(LASTS_MAX))
     }
@@ -239,21 +275,21 @@ impl Plan {
     }
 
     fn refill(&mut self) {
-        let mut sorts = self.sorts.clone();
-        self.shuffle(&mut sorts);
-        self.bag = sorts;
-    }
-
-    fn shuffle<T>(&mut self, items: &mut [T]) {
-        for last in (1..items.len()).rev() {
-            items.swap(last, self.random.below(last as u64 + 1) as usize);
-        }
+        self.bag = shuffled(&mut self.random, &self.sorts);
     }
 
     fn between(&mut self, least: Duration, most: Duration) -> Duration {
         let range = most.saturating_sub(least).as_micros() as u64;
         least + Duration::from_micros(self.random.below(range + 1))
     }
+}
+
+fn shuffled<T: Clone>(random: &mut Random, items: &[T]) -> Vec<T> {
+    let mut items = items.to_vec();
+    for last in (1..items.len()).rev() {
+        items.swap(last, random.below(last as u64 + 1) as usize);
+    }
+    items
 }
 
 /// A node that is killed in recovery has its directory for this long at most.
@@ -288,6 +324,21 @@ mod tests {
         };
         assert_eq!(cycles(5), cycles(5));
         assert_ne!(cycles(5), cycles(6));
+    }
+
+    #[test]
+    fn every_slip_comes_in_its_turn_and_changes_no_other_fault() {
+        let all = BTreeSet::from(Slip::ALL);
+        let (mut without, mut seen) = (plan(5, 3), BTreeSet::new());
+        let mut with = Plan::new(5, vec![1, 2, 3], &kinds().into_iter().chain([Kind::Slip]).collect());
+        for _ in &all {
+            seen.extend(with.slips().into_iter().map(|(slip, _)| slip));
+            assert_eq!((with.cycle(LONG), Vec::new()), (without.cycle(LONG), without.slips()));
+        }
+        assert_eq!(seen, all);
+        let mut alone = Plan::new(5, vec![1, 2, 3], &[Kind::Slip].into());
+        assert_eq!(alone.slips().into_iter().map(|(slip, _)| slip).collect::<BTreeSet<_>>(), all);
+        assert_eq!(alone.cycle(LONG), (Vec::new(), Duration::ZERO));
     }
 
     #[test]

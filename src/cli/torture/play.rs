@@ -25,9 +25,10 @@ use super::plan::{Act, Plan};
 use super::recipes::Recipes;
 use super::report::{ACKNOWLEDGED_MIN, Report};
 use super::settings::SERVE;
-use super::sorts::Kind;
+use super::slips::Stage;
+use super::sorts::{Kind, Slip, Sort};
 use super::tally::{Problem, Tally};
-use crate::cli::cluster::nodes::Nodes;
+use crate::cli::cluster::nodes::{Line, Nodes};
 use crate::cli::exit::chain;
 
 /// However patient a run is: its first leader, and calls whose outcome is unknown once all is healed, have
@@ -120,10 +121,7 @@ impl Play {
             true => Network::between(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => Network::direct(),
         };
-        for id in nodes.ids() {
-            nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
-        }
-        let leader = audit::one_leader(nodes, self.course.patience.min(ANSWER_MAX)).await?;
+        let leader = bootstrap(nodes, &mut self.report, self.course.patience.min(ANSWER_MAX)).await?;
         screen.tell(&format!("node {leader} leads; seed {seed}, in {}", self.course.dir.display()));
         let plan = match self.course.kill_every {
             Some(every) => Plan::of_kills(seed, nodes.ids(), every),
@@ -149,9 +147,9 @@ impl Play {
         for cycle in 1.. {
             let (acts, length) = workload.plan.cycle(left);
             self.cycle(&mut workload, cycle, acts, length, left).await?;
-            left = match self.course.kill_every {
-                Some(_) => self.course.load.saturating_sub(begun.elapsed()),
-                None => left.saturating_sub(length),
+            left = match self.course.kill_every.is_some() || workload.plan.has_only_slips() {
+                true => self.course.load.saturating_sub(begun.elapsed()),
+                false => left.saturating_sub(length),
             };
             if let Some(why) = *self.stop.borrow() {
                 return Err(format!("stopped by {why} after {} s", self.begun.elapsed().as_secs()));
@@ -193,7 +191,7 @@ impl Play {
             std::future::pending().await
         };
         let healed = tokio::select! {
-            healed = self.strike_and_heal(acts, length) => healed,
+            healed = self.strike_and_heal(workload.plan.slips(), acts, length) => healed,
             never = screen.follow(&shared, load.saturating_sub(left), load) => never,
             never = stopping => never,
         };
@@ -215,9 +213,21 @@ impl Play {
         }
     }
 
-    /// Carries out the acts, until they are over or somebody says stop, and puts everything right.
-    async fn strike_and_heal(&mut self, acts: Vec<Act>, length: Duration) -> Result<(), Problem> {
+    /// Carries out the slips and then the acts, until they are over or somebody says stop, and puts everything right.
+    async fn strike_and_heal(
+        &mut self,
+        slips: Vec<(Slip, Vec<u64>)>,
+        acts: Vec<Act>,
+        length: Duration,
+    ) -> Result<(), Problem> {
+        let (line, patience) = (self.report.line, self.course.patience);
         let (nodes, network, tally) = running(&mut self.nodes, &mut self.network, &mut self.report)?;
+        for (slip, order) in slips.into_iter().take_while(|_| self.stop.borrow().is_none()) {
+            // A machine may have been replaced since the command lines were written.
+            nodes.ids().into_iter().for_each(|id| network.tell(nodes, id));
+            let played = Stage::new(nodes, &self.shared, tally, line, patience).play(slip, &order).await;
+            played.map_err(|problem| format!("{}: {problem}", Sort::Slip(slip)))?;
+        }
         let mut faults = Faults::new(nodes, network, &self.shared, tally);
         let struck = faults.run(acts, length, &mut self.stop).await;
         struck.and(faults.heal().await)
@@ -294,6 +304,24 @@ impl Play {
             }
         }
     }
+}
+
+/// Starts all nodes with the run's command line, and says who leads.
+async fn bootstrap(nodes: &mut Nodes, report: &mut Report, limit: Duration) -> Result<u64, Problem> {
+    nodes.set_line(&nodes.ids(), report.line);
+    for id in nodes.ids() {
+        nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
+    }
+    if report.line == Line::Join
+        && let Err(error) = nodes.init(limit).await
+    {
+        return Err(nodes
+            .ended_by_itself()
+            .map_or_else(|| format!("init: {}", chain(&error)), |ended| ended.words));
+    }
+    let leader = audit::one_leader(nodes, limit).await?;
+    audit::one_cluster(nodes, &[], &mut report.tally).await?;
+    Ok(leader)
 }
 
 /// Reads the ledger as anybody can, and checks it.

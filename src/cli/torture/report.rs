@@ -8,9 +8,10 @@ use std::time::Duration;
 use raftmap::net::relay::Counts;
 use serde_json::{Map, Value, json};
 
-use super::sorts::{Kind, Sort};
+use super::sorts::{Kind, Slip, Sort};
 use super::tally::{Most, Tally};
 use super::totals::Totals;
+use crate::cli::cluster::nodes::Line;
 
 /// A cycle that acknowledged less than this proves little; more than one in ten of them, and the run does not
 /// count.
@@ -25,6 +26,8 @@ pub(crate) struct Report {
     pub(crate) nodes: u64,
     pub(crate) clients: u64,
     pub(crate) asked: BTreeSet<Kind>,
+    /// The members' command line, and so how the cluster was bootstrapped.
+    pub(crate) line: Line,
     pub(crate) ran: Duration,
     pub(crate) tally: Tally,
     pub(crate) datagrams: Counts,
@@ -69,7 +72,7 @@ impl Report {
         if let Some(kind) = self.asked.iter().find(|kind| tally.fired_of(**kind) == 0) {
             return Some(format!("no fault of the kind `{}` took hold", kind));
         }
-        if let Some(sort) = self.never_fired().first().filter(|_| self.had_its_rounds()) {
+        if let Some(sort) = self.never_fired().into_iter().find(|sort| self.had_its_rounds(sort.kind())) {
             return Some(format!("`{sort}` never took hold in {} faults", tally.begun));
         }
         if tally.cycles == 0 {
@@ -100,9 +103,14 @@ impl Report {
         sorts
     }
 
-    /// Whether there were faults enough for every sort.
-    fn had_its_rounds(&self) -> bool {
-        self.tally.begun >= ROUNDS_ENOUGH * Sort::of(&self.asked, self.nodes).len() as u64
+    /// Whether there were faults enough for every sort of this kind. Slips need one round: none can miss.
+    fn had_its_rounds(&self, kind: Kind) -> bool {
+        let slips = self.tally.fired_of(Kind::Slip);
+        if kind == Kind::Slip {
+            return slips >= Slip::ALL.len() as u64;
+        }
+        let sorts = Sort::of(&self.asked, self.nodes).into_iter().filter(|sort| sort.kind() != Kind::Slip);
+        self.tally.begun >= slips + ROUNDS_ENOUGH * sorts.count() as u64
     }
 
     /// Each sort of a kind that can be, and how often it was.
@@ -136,6 +144,8 @@ impl Report {
             "nodes": self.nodes,
             "clients": self.clients,
             "faults": self.asked.iter().map(Kind::to_string).collect::<Vec<_>>(),
+            "bootstrap": if self.line == Line::Join { "init" } else { "peers" },
+            "cluster_id": tally.cluster_id.map(|id| id.to_string()),
             "seconds": self.ran.as_secs(),
             "cycles": tally.cycles,
             "idle_cycles": tally.idle_cycles,
@@ -163,6 +173,7 @@ impl Report {
             "disk_full": by_sort(Kind::Disk),
             "wiped": by_sort(Kind::Wipe),
             "replaced": by_sort(Kind::Replace),
+            "slips": by_sort(Kind::Slip),
             "refused_starts": tally.refused_starts,
             "datagrams": {
                 "sent": datagrams.came,
@@ -405,6 +416,23 @@ mod tests {
         }
         assert_eq!(well().json()["kills"]["all"], 0, "told as well");
         assert_eq!(well().json()["partitions"]["ring"], Value::Null, "three make no ring");
+    }
+
+    #[test]
+    fn slips_that_never_took_hold_are_missed() {
+        let with = |report: &mut Report, count| {
+            report.asked.insert(Kind::Slip);
+            report.tally.fired.insert(Sort::Slip(Slip::Unmounted), count);
+        };
+        not_passed(|report| with(report, 0), "no fault of the kind `slip` took hold");
+        not_passed(|report| with(report, 10), "`slip init again` never took hold");
+        let mut short = well();
+        with(&mut short, 1);
+        assert!(short.passed(), "{short}");
+        assert_eq!(
+            (&short.json()["slips"]["unmounted"], &short.json()["slips"]["stray"]),
+            (&json!(1), &json!(0))
+        );
     }
 
     #[test]

@@ -18,12 +18,14 @@ pub(crate) enum Kind {
     Wipe,
     /// A member's machine lost for good, and another one in its place
     Replace,
+    /// An operator's mistakes with volumes, copies, addresses and command lines
+    Slip,
 }
 
 impl Kind {
     /// In the order of the table in docs/torture.md.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Kill, Self::Stop, Self::Partition, Self::Disk, Self::Wipe, Self::Replace];
+    pub(crate) const ALL: [Self; 7] =
+        [Self::Kill, Self::Stop, Self::Partition, Self::Disk, Self::Wipe, Self::Replace, Self::Slip];
 
     /// Whether a member loses its disk by it.
     pub(crate) fn loses_disks(self) -> bool {
@@ -48,6 +50,7 @@ impl fmt::Display for Kind {
             Self::Disk => "disk",
             Self::Wipe => "wipe",
             Self::Replace => "replace",
+            Self::Slip => "slip",
         })
     }
 }
@@ -82,10 +85,57 @@ pub(crate) enum Sort {
     WipeLeader,
     ReplaceOne,
     ReplaceLeader,
+    Slip(Slip),
+}
+
+/// What an operator does by mistake, or in a hurry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Slip {
+    Unmounted,
+    InitAgain,
+    CopyOne,
+    CopyAll,
+    Stray,
+    Foreign,
+    EditedLines,
+    MoveAll,
+    TrialRestore,
+    DisksInTurn,
+}
+
+impl Slip {
+    pub(crate) const ALL: [Self; 10] = [
+        Self::Unmounted,
+        Self::InitAgain,
+        Self::CopyOne,
+        Self::CopyAll,
+        Self::Stray,
+        Self::Foreign,
+        Self::EditedLines,
+        Self::MoveAll,
+        Self::TrialRestore,
+        Self::DisksInTurn,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Unmounted => "unmounted",
+            Self::InitAgain => "init_again",
+            Self::CopyOne => "copy_one",
+            Self::CopyAll => "copy_all",
+            Self::Stray => "stray",
+            Self::Foreign => "foreign",
+            Self::EditedLines => "edited_lines",
+            Self::MoveAll => "move_all",
+            Self::TrialRestore => "trial_restore",
+            Self::DisksInTurn => "disks_in_turn",
+        }
+    }
 }
 
 impl Sort {
-    pub(crate) const ALL: [Self; 27] = [
+    /// All but the slips.
+    const TIMED: [Self; 27] = [
         Self::KillOne,
         Self::KillLeader,
         Self::KillMajority,
@@ -145,6 +195,7 @@ impl Sort {
             Self::WipeLeader => (Kind::Wipe, "leader"),
             Self::ReplaceOne => (Kind::Replace, "one"),
             Self::ReplaceLeader => (Kind::Replace, "leader"),
+            Self::Slip(slip) => (Kind::Slip, slip.name()),
         }
     }
 
@@ -156,7 +207,7 @@ impl Sort {
     /// All of these kinds that so many nodes can meet: a ring of three has everybody next to everybody.
     pub(crate) fn of(kinds: &BTreeSet<Kind>, nodes: u64) -> Vec<Self> {
         let can_be = |sort: &Self| kinds.contains(&sort.kind()) && (*sort != Self::Ring || nodes > 3);
-        Self::ALL.into_iter().filter(can_be).collect()
+        Self::TIMED.into_iter().chain(Slip::ALL.map(Self::Slip)).filter(can_be).collect()
     }
 
     /// Whether it is for whoever leads.

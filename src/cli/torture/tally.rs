@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftmap::ClusterUuid;
 use raftmap::check::{Checks, History, Operation, Outcome, Verdict};
 
 use super::sorts::{Kind, Sort};
@@ -54,6 +55,8 @@ pub(crate) struct Tally {
     pub(crate) failovers: Vec<Duration>,
     /// Whether all replicas were equal when they were last compared, if they were.
     pub(crate) replicas_equal: Option<bool>,
+    /// The first cluster id that a node told. No member may ever tell another one.
+    pub(crate) cluster_id: Option<ClusterUuid>,
     /// From healing to equal replicas.
     pub(crate) converged: Vec<Duration>,
     /// Operations by their end.

@@ -1,0 +1,242 @@
+//! An operator's slips, each as a short script on real processes while the run's clients work.
+//!
+//! A slip begins and ends with a whole cluster, and meets no other fault: beside a partition, or with `--peers` on a
+//! majority of empty data directories, the product does not promise that nothing is lost. Each script waits for evidence
+//! that its slip took hold, so it either counts or fails the run. What clients saw is checked with the rest of the cycle.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftmap::restore::{self, AcceptLostWrites};
+use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
+
+pub(super) use self::stage::Stage;
+use self::stage::{cannot, remove, start};
+use super::sorts::Slip;
+use super::tally::Problem;
+use crate::cli::cluster::nodes::{Line, Nodes};
+
+mod stage;
+
+/// How long a slip stays in place once it has taken hold. A refused node dials several times in it.
+const HOLD: Duration = Duration::from_secs(2);
+/// Longer than a node waits before it acts on silence: 5 s until a majority bootstraps, or a node among strangers stops.
+const HOLD_LONG: Duration = Duration::from_secs(6);
+/// Written to the cluster before it is copied, and where it has moved to.
+const OWN_KEY: &str = "slips/own";
+/// Written to copies and other clusters only.
+const ALIEN_KEY: &str = "slips/alien";
+
+impl Stage<'_> {
+    /// `order` has all nodes, and those that are hit come first.
+    async fn script(&mut self, slip: Slip, order: &[u64]) -> Result<(), Problem> {
+        let (minority, majority) = (order.len() / 2, order.len() / 2 + 1);
+        let first = |count: usize| order.get(..count).unwrap_or(order);
+        match slip {
+            Slip::Unmounted => self.unmounted(first(majority), order).await,
+            Slip::InitAgain => self.init_again().await,
+            Slip::CopyOne => self.copy_one(first(1)).await,
+            Slip::CopyAll => self.copy_all(order).await,
+            Slip::Stray => self.stray(first(1)).await,
+            Slip::Foreign => self.foreign(first(minority)).await,
+            Slip::EditedLines => self.edited_lines(order).await,
+            Slip::MoveAll => self.move_all(order).await,
+            Slip::TrialRestore => self.trial_restore(order).await,
+            Slip::DisksInTurn => self.disks_in_turn(first(majority)).await,
+        }
+    }
+
+    /// After a power cut a majority boots without its volumes, and the others boot late. `init` runs all the while.
+    async fn unmounted(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
+        self.kill(all).await?;
+        self.unmount(majority).await?;
+        self.nodes.set_line(majority, Line::Join);
+        for (nodes, hold) in [(majority, HOLD_LONG), (all, HOLD)] {
+            self.start(nodes)?;
+            self.until("the nodes listen", async |stage| {
+                nodes.iter().all(|id| stage.nodes.has_recovered(*id))
+            })
+            .await?;
+            self.hold(hold).await?;
+        }
+        Ok(())
+    }
+
+    /// `init` runs twice at once on a cluster that serves.
+    async fn init_again(&mut self) -> Result<(), Problem> {
+        let (one, other) = tokio::join!(self.nodes.init(self.patience), self.nodes.init(self.patience));
+        for found in [one, other] {
+            let found = found.map_err(cannot("run init"))?;
+            if found.created || Some(found.cluster_id) != self.tally.cluster_id {
+                return Err(format!("init did not find the cluster that exists: {found:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// A member's machine is cloned, and the clone boots with the original's `--join` at another address.
+    async fn copy_one(&mut self, original: &[u64]) -> Result<(), Problem> {
+        let mut copies = self.copy(original).await?;
+        for id in original {
+            let others = self.nodes.advertised().into_iter().filter(|(peer, _)| peer != id);
+            others
+                .filter_map(|(peer, address)| Some((peer, address.socket()?)))
+                .for_each(|(peer, at)| copies.place(*id, peer, at));
+        }
+        self.start_beside(&mut copies, original).await?;
+        self.hold_undisturbed(HOLD).await?;
+        self.until("the copy is refused", async |_| {
+            original.iter().all(|id| copies.has_said(*id, "runs twice"))
+        })
+        .await?;
+        stop_copies(copies).await
+    }
+
+    /// A backup of all data directories is tried out at other addresses, and written to.
+    async fn copy_all(&mut self, all: &[u64]) -> Result<(), Problem> {
+        let mut copies = self.copy(all).await?;
+        copies.set_line(all, self.line);
+        self.start_beside(&mut copies, all).await?;
+        let clerk = clerk_of(&copies)?.with_deadline(HOLD);
+        // Copies that have met their originals stand back, and need not serve.
+        let (_served, held) = tokio::join!(clerk.put(ALIEN_KEY, "copy"), self.hold_undisturbed(HOLD));
+        held?;
+        stop_copies(copies).await
+    }
+
+    /// A plain `serve` with a new data directory runs under a member's id, at that member's address.
+    async fn stray(&mut self, member: &[u64]) -> Result<(), Problem> {
+        self.unmount(member).await?;
+        self.nodes.set_line(member, Line::Alone);
+        self.start_strangers(member)?;
+        let is_fenced = |stage: &Self, id: &u64| stage.nodes.directory(*id).join("FENCED").exists();
+        self.until("the stray node is fenced", async |stage| member.iter().all(|id| is_fenced(stage, id)))
+            .await?;
+        self.hold(HOLD).await?;
+        self.clients_are_served().await
+    }
+
+    /// A minority boots with the volumes of another cluster that has the same node ids.
+    async fn foreign(&mut self, minority: &[u64]) -> Result<(), Problem> {
+        let mut other = self.elsewhere()?;
+        start(&mut other, &self.nodes.ids())?;
+        other.init(self.patience).await.map_err(cannot("bootstrap another cluster"))?;
+        self.put(&clerk_of(&other)?, ALIEN_KEY).await?;
+        let all_know = async |_: &mut Self| other.cluster_ids().await.len() == other.running();
+        self.until("the other cluster's members know its id", all_know).await?;
+        other.kill_all().await;
+        self.unmount(minority).await?;
+        for id in minority {
+            std::fs::rename(other.directory(*id), self.nodes.directory(*id))
+                .map_err(cannot("mount a volume"))?;
+        }
+        let before = self.contents(minority)?;
+        self.start_strangers(minority)?;
+        let is_refused = |stage: &Self, id: &u64| stage.nodes.has_said(*id, "another cluster");
+        self.until("the strangers are refused", async |stage| {
+            minority.iter().all(|id| is_refused(stage, id))
+        })
+        .await?;
+        self.hold(HOLD_LONG).await?;
+        self.clients_are_served().await?;
+        self.kill(minority).await?;
+        match self.contents(minority)? {
+            after if after == before => Ok(()),
+            after => Err(format!(
+                "the other cluster's id, last index and pairs were {before:?}, and are {after:?}"
+            )),
+        }
+    }
+
+    /// The members get different command lines in a rolling restart. Later all restart at once.
+    async fn edited_lines(&mut self, all: &[u64]) -> Result<(), Problem> {
+        for (id, line) in all.iter().zip([Line::Join, Line::Alone, Line::Peers].into_iter().cycle()) {
+            self.nodes.set_line(&[*id], line);
+            self.restart(&[*id]).await?;
+        }
+        self.restart(all).await
+    }
+
+    /// All members move to new addresses at once and take a write there. Then they move back, to where the clients are.
+    async fn move_all(&mut self, all: &[u64]) -> Result<(), Problem> {
+        let mut moved = self.nodes.elsewhere(self.nodes.root()).map_err(cannot("find addresses"))?;
+        self.kill(all).await?;
+        std::mem::swap(self.nodes, &mut moved);
+        let written = async {
+            self.restart(all).await?;
+            self.put(&self.clerk()?, OWN_KEY).await
+        };
+        let written = written.await;
+        let killed = self.kill(all).await;
+        std::mem::swap(self.nodes, &mut moved);
+        let value = killed.and(written)?;
+        self.restart(all).await?;
+        self.check_value(&self.clerk()?, OWN_KEY, Some(&value)).await
+    }
+
+    /// `restore` is tried out on copies of all data directories, and its result is started elsewhere and written to.
+    async fn trial_restore(&mut self, all: &[u64]) -> Result<(), Problem> {
+        let value = self.put(&self.clerk()?, OWN_KEY).await?;
+        let copies = self.copy(all).await?;
+        let sources: Vec<PathBuf> = all.iter().map(|id| copies.directory(*id)).collect();
+        let mut trial =
+            copies.elsewhere(&copies.root().join("restored")).map_err(cannot("find addresses"))?;
+        let Some((id, address)) = all.first().and_then(|id| Some((*id, trial.address(*id)?))) else {
+            return Ok(());
+        };
+        let options = NodeOptions::of(NodeConfig::new(id, trial.directory(id), address));
+        let restoring =
+            tokio::task::spawn_blocking(move || restore::look(&sources)?.restore(&options, AcceptLostWrites));
+        let restored = restoring.await.map_err(cannot("restore"))?.map_err(cannot("restore"))?;
+        if Some(restored.cluster_id) == self.tally.cluster_id {
+            return Err("the restored cluster has the id of its source".into());
+        }
+        trial.set_line(&[id], Line::Alone);
+        self.start_beside(&mut trial, &[id]).await?;
+        let clerk = Clerk::connect(&[address], &ConnectOptions::default()).map_err(cannot("connect"))?;
+        self.check_value(&clerk, OWN_KEY, Some(&value)).await?;
+        self.put(&clerk, ALIEN_KEY).await?;
+        self.hold_undisturbed(HOLD).await?;
+        stop_copies(trial).await
+    }
+
+    /// A script replaces the disks of a majority, each as soon as `tolerates` is above 0.
+    async fn disks_in_turn(&mut self, majority: &[u64]) -> Result<(), Problem> {
+        for id in majority {
+            let may_fail = async |stage: &mut Self| {
+                stage.members().await.is_some_and(|members| members.tolerates > Some(0))
+            };
+            self.until("another voter may fail", may_fail).await?;
+            self.kill(&[*id]).await?;
+            remove(&self.nodes.directory(*id))?;
+            self.start(&[*id])?;
+        }
+        Ok(())
+    }
+
+    /// The cluster id, the last index and the number of pairs in each of these nodes' data directories.
+    fn contents(&self, ids: &[u64]) -> Result<Vec<(Option<ClusterUuid>, u64, u64)>, Problem> {
+        let look = |id: &u64| {
+            let found =
+                restore::look(&[self.nodes.directory(*id)]).map_err(cannot("read a data directory"))?;
+            Ok((found.cluster_id(), found.index(), found.pairs()))
+        };
+        ids.iter().map(look).collect()
+    }
+}
+
+/// A client that is given only these nodes' addresses.
+fn clerk_of(nodes: &Nodes) -> Result<Clerk, Problem> {
+    Clerk::connect(&nodes.addresses(), &ConnectOptions::default()).map_err(cannot("connect"))
+}
+
+/// Ends copies. Meeting their originals must not have harmed them either.
+async fn stop_copies(mut copies: Nodes) -> Result<(), Problem> {
+    let ended = copies.ended_by_itself();
+    copies.kill_all().await;
+    match (ended, copies.ids().into_iter().find(|id| copies.directory(*id).join("damaged").exists())) {
+        (Some(ended), _) => Err(format!("the copy of {}", ended.words)),
+        (None, Some(id)) => Err(format!("the copy of node {id} has quarantined its log")),
+        (None, None) => Ok(()),
+    }
+}
