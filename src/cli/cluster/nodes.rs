@@ -28,6 +28,8 @@ const PORTS: std::ops::Range<u16> = 12_000..32_000;
 const PORT_TRIES: usize = 1_000;
 /// A node that does not tell its status within this is counted as silent.
 const STATUS_WAIT: Duration = Duration::from_millis(500);
+/// A node that is counted as silent escapes the check of its cluster id, so a busy machine is given longer.
+const CLUSTER_WAIT: Duration = Duration::from_secs(3);
 /// Digests of a large map take their time.
 const DIGEST_WAIT: Duration = Duration::from_secs(3);
 /// A killed process is usually gone within milliseconds.
@@ -296,7 +298,7 @@ impl Nodes {
     /// The running nodes' cluster ids; silent nodes and those that have none are left out.
     pub(crate) async fn cluster_ids(&self) -> BTreeMap<u64, ClusterUuid> {
         let ask = |address| async move {
-            raftmap::admin::cluster_info(address, &ConnectOptions::default(), STATUS_WAIT)
+            raftmap::admin::cluster_info(address, &ConnectOptions::default(), CLUSTER_WAIT)
                 .await
                 .ok()?
                 .cluster_id

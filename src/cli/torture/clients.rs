@@ -31,7 +31,7 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// After a refusal a client waits this long.
 const AFTER_REFUSAL: Duration = Duration::from_millis(50);
 /// Between two operations of a client while clients go slowly.
-const SLOW_PAUSE: Duration = Duration::from_millis(20);
+const SLOW_PAUSE: Duration = Duration::from_millis(50);
 
 /// What clients and faults share.
 pub(crate) struct Shared {
@@ -100,6 +100,10 @@ impl Shared {
         self.slow.store(slow, Ordering::Relaxed);
     }
 
+    pub(super) fn is_slow(&self) -> bool {
+        self.slow.load(Ordering::Relaxed)
+    }
+
     pub(super) fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
@@ -143,7 +147,7 @@ impl Client {
         let mut history = History::default();
         let mut written = Ok(());
         while !self.shared.stopped() && history.len() < OPERATIONS_MAX && written.is_ok() {
-            if self.shared.slow.load(Ordering::Relaxed) {
+            if self.shared.is_slow() {
                 tokio::time::sleep(SLOW_PAUSE).await;
             }
             let (key, command, call) = self.choose(cycle);

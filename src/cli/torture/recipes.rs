@@ -239,7 +239,7 @@ impl Recipes {
     }
 
     async fn goes_on(&self) -> bool {
-        sleep(PAUSE).await;
+        sleep(if self.shared.is_slow() { PAUSE * 16 } else { PAUSE }).await;
         !self.shared.stopped()
     }
 
