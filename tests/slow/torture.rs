@@ -33,6 +33,11 @@ fn a_short_run_with_every_fault_is_well() {
         within_bounds(&json);
         ledger_is_whole(&history, &json);
         assert_eq!(json["history"], name, "{json}");
+        assert_eq!(
+            (&json["bootstrap"], &json["slips"]),
+            (&json!("peers"), &json!({})),
+            "too short for slips"
+        );
         assert_eq!(run(&["check", &name, "--json"]).code(0).json()["passed"], true);
         let met = json["says_nothing"].is_null()
             && count(&json, "pauses", "leader") * count(&json, "kills", "leader") > 0;
@@ -79,6 +84,19 @@ fn a_machine_that_is_lost_for_good_is_replaced_under_load() {
     nothing_is_wrong(&ended);
     passes(&ended, 3);
     assert_eq!(count(&json, "replaced", "one") + count(&json, "replaced", "leader"), 1, "{json}");
+}
+
+/// Mostly waiting: for nodes that act on silence, and for disks to count as lost.
+#[test]
+fn every_slip_takes_hold_and_loses_nothing() {
+    let ended =
+        run(&["torture", "--minutes", "0.2", "--clients", "1", "--faults", "slip", "--seed", "2", "--json"]);
+    let json = ended.json();
+    nothing_is_wrong(&ended);
+    passes(&ended, 3);
+    let slips = json["slips"].as_object().unwrap();
+    assert!(slips.len() == 10 && slips.values().all(|count| *count == 1), "{json}");
+    assert!(json["bootstrap"] == "init" && json["cluster_id"].is_string(), "{json}");
 }
 
 /// A test of the plan holds it to that: all are a ring at first, and one is killed.
@@ -197,6 +215,7 @@ fn a_loss_is_noticed() {
         let problems = json["problems"].as_array().unwrap();
         let told = problems.iter().any(|words| words.as_str().unwrap().starts_with("lost: "));
         if told && json["lost"].as_u64() > Some(0) {
+            assert!(json["problems"].to_string().contains("a second cluster has begun"), "{json}");
             return;
         }
         assert!(!json["says_nothing"].is_null() && attempt < TRIES, "{json}");
@@ -235,7 +254,8 @@ fn signal(process: &Child, signal: &str) {
     assert!(Command::new("kill").args([signal, &process.id().to_string()]).status().unwrap().success());
 }
 
-/// A test of the plan holds it to that: all are down for more than a second, after two seconds.
+/// A test of the plan holds it to that: all are down for more than a second, after two seconds. It is odd, so the
+/// nodes have `--peers` and bootstrap a second cluster.
 const SEED_OF_ALL: &str = "923";
 
 #[test]
@@ -297,7 +317,7 @@ fn what_cannot_be_asked_for_is_said() {
         (&["--nodes", "4"][..], "neither 3 nor 5"),
         (&["--minutes", "0"], "no number from 0.2"),
         (&["--clients", "0"], "0 is not in 1..=64"),
-        (&["--faults", "fire"], "[possible values: kill, stop, partition, disk, wipe, replace]"),
+        (&["--faults", "fire"], "[possible values: kill, stop, partition, disk, wipe, replace, slip]"),
         (&["--faults", "kill,kill"], "name each once"),
         (&["--history", &ledger], "exists: name a new file"),
         (&["--dir", &used], "is not empty"),
