@@ -325,8 +325,8 @@ fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
     let drowsy = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let mut plan = Plan::new(node(&authority, 2), second, &[(1, first)]);
     plan.limits.socket_buffer = 16 << 10;
-    let (two, one) =
-        (plan.start(&drowsy), Plan::new(node(&authority, 1), first, &[(2, second)]).start(&home));
+    let one = Plan::new(node(&authority, 1), first, &[(2, second)]).start(&home);
+    let two = plan.start_when_called(&drowsy);
     one.connected();
     two.connected();
     drowsy.spawn(async {
