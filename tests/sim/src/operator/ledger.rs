@@ -376,7 +376,10 @@ impl World {
             self.trace.sometimes("a second cluster acknowledged a write");
         }
         let cluster = &self.ledger.clusters[&id];
-        let Some(Init { places, begun }) = &cluster.init else { return };
+        // Each copy of a directory that has accepted `init` begins a cluster.
+        let Some(Init { places, begun }) = cluster.init.as_ref().filter(|_| !cluster.is_excused) else {
+            return;
+        };
         for (at, volume) in places.iter().map(|at| (at, &self.nodes[*at].volume)) {
             let earlier = volume
                 .cluster
