@@ -132,6 +132,7 @@ fn both_sides_see_the_others_hello_before_either_refuses() {
     for (called, refusing) in [(2, 1), (2, 2), (3, 0)] {
         let start = |id, peers: &[(u64, SocketAddr)]| {
             let mut plan = Plan::new(node(&authority, id), free_addr(), peers);
+            plan.limits.handshake = PATIENCE / 2;
             plan.extended_hello = Some(format!("more from {id}").into());
             plan.refuse_hello = (id == refusing).then(|| "another cluster".into());
             plan.start(&runtime)

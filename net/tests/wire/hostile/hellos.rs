@@ -7,6 +7,7 @@ impl World {
     /// A server whose extended hello differs from its plain one.
     fn extended(refusal: Option<&str>) -> Self {
         Self::new(|plan| {
+            plan.limits.handshake = PATIENCE / 2;
             plan.extended_hello = Some("more".into());
             plan.refuse_hello = refusal.map(Into::into);
         })
