@@ -399,6 +399,8 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     let log = fs::File::create(cluster.dir.path().join("copy.log")).unwrap();
     let elsewhere = free_address();
     let mut command = cluster.serve_from(3, &copy, elsewhere);
+    // Its entry in `--peers` has the original's address.
+    command.args(["--advertise", &elsewhere.to_string()]);
     let mut double = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
     let said = || fs::read_to_string(cluster.dir.path().join("copy.log")).unwrap();
     let begun = Instant::now();
