@@ -53,8 +53,12 @@ async fn a_failed_write_is_final() -> Outcome {
     let fs = ModelFs::new(8);
     let node = alone(&fs).await?;
     node.put("kept", "1").await?;
-    fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Eio, lasting: false });
-    assert!(node.clerk().with_deadline(Duration::from_secs(2)).put("doubtful", "2").await.is_err());
+    let fails = async || {
+        fs.fail(Fault { on: Some(Op::WriteAt), after: 0, effect: Effect::Eio, lasting: false });
+        node.clerk().with_deadline(Duration::from_secs(2)).put("doubtful", "2").await.is_err()
+    };
+    // The write of `COMMIT`, on which nothing depends, may meet the fault before the log does.
+    assert!(fails().await || fails().await || fails().await);
     assert!(tokio::time::timeout(READY, node.stopped()).await?.is_some());
     drop(node);
     let node = alone(&fs.kill()).await?;
