@@ -328,13 +328,9 @@ impl Admission {
         &self.own.join
     }
 
-    /// The address that a member's process advertises, or else `listed`, the one in the configuration. A node that has moved
-    /// keeps that one to itself: it may be a copy, whose clients must not find the originals.
+    /// The address that a member's connected process advertises, or else `listed`, the one in the configuration.
     pub fn address_for_clients<'a>(&'a self, member: Seat, listed: &'a Address) -> Option<&'a Address> {
-        if member == self.seat() && self.has_moved() {
-            return Some(&self.own.process.address);
-        }
-        self.advertised(member).or(Some(listed).filter(|_| !self.has_moved()))
+        self.advertised(member).or(Some(listed))
     }
 
     /// The address that a connected peer advertises, if that can be dialled.

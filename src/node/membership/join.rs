@@ -330,28 +330,17 @@ impl Membership {
             return Err(WishError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
         if let Wish::Join(joiner) = wish {
-            self.check_new_address(joiner, raft)?;
+            let advertised =
+                self.admission.advertised(joiner.seat).filter(|_| raft.roster().names(joiner.seat));
+            let own = (joiner.seat == self.admission.seat()).then_some(&self.admission.own.process.address);
+            if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
+                return Err(WishError::UnderWay {
+                    waits_for: format!("its other process, at {first}, to stop"),
+                });
+            }
             self.record_own_address(raft)?;
         }
         raft.wish(wish)
-    }
-
-    /// A member's address changes only to that of the process that is connected. The request may be from a copy of it.
-    fn check_new_address(&self, joiner: &Joiner, raft: &Raft) -> Result<(), WishError> {
-        let (admission, seat) = (&self.admission, joiner.seat);
-        let listed = raft.roster().member(seat.id).filter(|member| member.disk == seat.disk);
-        let Some(listed) = listed.map(|member| member.address.as_ref()) else { return Ok(()) };
-        let own = (seat == admission.seat()).then_some(&admission.own.process.address);
-        let waits_for = match admission.advertised(seat).or(own) {
-            Some(first) if *first != joiner.address => format!("its other process, at {first}, to stop"),
-            None if admission.connected(seat.id).is_none()
-                && listed.is_some_and(|listed| *listed != joiner.address) =>
-            {
-                "a connection to the leader".into()
-            }
-            Some(_) | None => return Ok(()),
-        };
-        Err(WishError::UnderWay { waits_for })
     }
 
     /// Writes this leader's address into the configuration, before it adds anybody: the members of a copy that has grown would
