@@ -149,7 +149,10 @@ pub struct Raft {
 
 /// What belongs to a role goes when the role goes.
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant, reason = "a node has one role, and the leader is on the path of every write")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a node has one role, and the leader is on the path of every write"
+)]
 enum Role {
     Follower(Follower),
     PreCandidate(Campaign),
