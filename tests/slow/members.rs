@@ -266,7 +266,7 @@ async fn a_damaged_member_is_filled_though_its_line_names_only_one_that_has_left
     operate(&cluster, &["member", "remove", "1"]).code(0);
     let before = wait(&cluster, &clerk, "node 1 has left", settled(&[2, 3, 4])).await;
     ended(&mut cluster, 1).await;
-    says(&cluster, "empty, and with --join").await;
+    says(&cluster, "with a new directory in place of").await;
     cluster.wait_all_applied().await;
 
     cluster.terminate(4).await;
