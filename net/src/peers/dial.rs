@@ -96,7 +96,7 @@ pub(super) async fn until_connected(
             (true, false) => *SECOND.start() / 2,
             (true, true) => shared.limits.backoff_max,
         };
-        tokio::time::sleep(pauses.next().min(longest)).await;
+        tokio::time::sleep(pauses.next(shared.handler.seeks_peers()).min(longest)).await;
         match dial_any(shared, Some(link.peer), addresses).await {
             Ok((_, established)) => return established,
             // Whoever waits for this hears of that, too.
@@ -193,6 +193,7 @@ async fn dial(shared: &Shared, peer: Option<u64>, addr: SocketAddr) -> Result<(u
 /// What a link waits before each dial.
 pub(super) struct Pauses {
     backoff: Backoff,
+    dials_first: bool,
     hurry: bool,
 }
 
@@ -200,7 +201,7 @@ impl Pauses {
     pub(super) fn new(shared: &Shared, peer: u64) -> Self {
         let dials_first = shared.node < peer;
         let first = shared.limits.backoff_min..=shared.limits.backoff_max;
-        Self { backoff: Backoff::new(if dials_first { first } else { SECOND }), hurry: true }
+        Self { backoff: Backoff::new(if dials_first { first } else { SECOND }), dials_first, hurry: true }
     }
 
     /// The next dial is the first one to new addresses.
@@ -213,8 +214,10 @@ impl Pauses {
         self.backoff.reset();
     }
 
-    fn next(&mut self) -> Duration {
-        if std::mem::take(&mut self.hurry) { Duration::ZERO } else { self.backoff.next() }
+    /// Where both sides dial at once, one connection may replace the other. The larger id risks that only while it seeks peers.
+    fn next(&mut self, seeks_peers: bool) -> Duration {
+        let hurry = std::mem::take(&mut self.hurry) && (self.dials_first || seeks_peers);
+        if hurry { Duration::ZERO } else { self.backoff.next() }
     }
 }
 

@@ -71,9 +71,9 @@ impl Remote {
         self.alpn == Alpn::Peer
     }
 
-    fn hello(self, shared: &Shared) -> Bytes {
+    fn hello(self, shared: &Shared, connection: &Connection) -> Bytes {
         if self.is_extended() {
-            shared.handler.extended_hello(self.node)
+            shared.handler.extended_hello(self.node, connection.remote_address())
         } else {
             shared.handler.hello(self.node)
         }
@@ -106,7 +106,7 @@ pub(super) async fn introduce(
     connection: &Connection,
 ) -> Result<(SendStream, FrameReader, Bytes), GreetError> {
     let (mut send, recv) = connection.open_bi().await?;
-    write_frame(&mut send, HELLO, remote.hello(shared)).await?;
+    write_frame(&mut send, HELLO, remote.hello(shared, connection)).await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
     check_hello(shared, remote.node, &hello, connection, Dialled::Here)
@@ -125,7 +125,7 @@ pub(super) async fn second(
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
     // Before the check: what the handler concludes from their hello must not change the one that they judge.
-    let ours = remote.hello(shared);
+    let ours = remote.hello(shared, &connection);
     let refusal = check_hello(shared, remote.node, &hello, &connection, Dialled::There).err();
     if let Some(why) = refusal.clone().filter(|_| !remote.is_extended()) {
         return Err(refuse(&connection, why));

@@ -52,13 +52,14 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// The first thing said on a new connection to `peer`; at most 64 KiB.
     fn hello(&self, peer: u64) -> Bytes;
 
-    /// The same to a peer of version 0.3.0 or later, which may be told more. Such a peer gets this hello also where its own
-    /// is refused.
-    fn extended_hello(&self, peer: u64) -> Bytes {
+    /// The same to a peer of version 0.3.0 or later at `addr`, which may be told more. Such a peer gets this hello also where
+    /// its own is refused.
+    fn extended_hello(&self, peer: u64, _addr: SocketAddr) -> Bytes {
         self.hello(peer)
     }
 
-    /// Whether the addresses of [`Peers::seek`](super::Peers::seek) are dialled although a peer is connected. Must not block.
+    /// Whether this node looks for peers urgently: it then dials a smaller id without waiting for its call, and the addresses of
+    /// [`Peers::seek`](super::Peers::seek) although a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {
         false
     }

@@ -1,7 +1,8 @@
 //! A node's end of the wire: one port on which peers and clients meet it, and one connection to each peer.
 //!
-//! A node dials every new address at once. After that the one of two with the smaller id dials, and the other one after
-//! a second without a connection: it may have moved. Of two connections the one that the smaller id dialled stays; when that one dials again,
+//! Of two nodes the one with the smaller id dials, and the other one after a second without a connection: it
+//! may have moved. A node that [seeks peers](PeerHandler::seeks_peers) dials every new address at once.
+//! Of two connections the one that the smaller id dialled stays; when that one dials again,
 //! the newer connection replaces the older one at once, for it is the one that the other side believes in.
 //! Nodes of this cluster that are no peers are let in as well: they may know of newer members. On a
 //! connection, [`Class::Urgent`] frames have a stream of their own that goes before all others,

@@ -259,7 +259,7 @@ fn another_node_than_the_one_dialled_is_refused() {
     let addrs = [free_addr(), free_addr()];
     // Node 1 believes that node 3 is at the address where node 2 is.
     let one = Plan::new(node(&home, 1), addrs[0], &[(3, addrs[1])]).start(&runtime);
-    let two = Plan::new(node(&home, 2), addrs[1], &[]).start(&runtime);
+    let two = Plan::new(node(&home, 2), addrs[1], &[(1, addrs[0])]).start(&runtime);
     one.nothing_for(Duration::from_millis(700));
     two.nothing_for(Duration::from_millis(1));
     eventually("it is counted", || one.peers.stats().refused > 0);

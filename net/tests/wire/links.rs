@@ -82,12 +82,6 @@ fn the_larger_id_dials_where_the_smaller_one_does_not() {
     let started = Instant::now();
     let two = Plan::new(node(&authority, 2), free_addr(), &[(1, one.addr)]).start(&runtime);
     assert_eq!((one.connected().0, two.connected().0), (2, 1));
-    assert!(started.elapsed() < Duration::from_secs(1), "a new address is dialled at once");
-    // From then on the smaller id has a second to dial first.
-    let started = Instant::now();
-    one.peers.disconnect(2, "once more");
-    assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
-    assert_eq!((one.connected().0, two.connected().0), (2, 1));
     let took = started.elapsed();
     assert!(took > Duration::from_secs(1) && took < Duration::from_secs(3), "{took:?}");
     one.talks_to(&two, [1, 2]);
@@ -108,6 +102,21 @@ fn whoever_is_at_an_address_is_found() {
     two.nothing_for(Duration::from_millis(1_500));
     runtime.block_on(one.peers.shutdown());
     assert_eq!((two.disconnected(), two.connected().0, three.connected().0), (1, 3, 2));
+}
+
+/// A starting member must meet a restored cluster, or the other process of its data directory, before its first election.
+#[test]
+fn a_node_that_seeks_peers_dials_a_smaller_id_at_once() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let [one, two] = [1, 2].map(|id| Plan::new(node(&authority, id), free_addr(), &[]).start(&runtime));
+    two.node.seeks_peers.store(true, Ordering::Relaxed);
+    let started = Instant::now();
+    two.peers.set([(1, vec![one.addr.to_string().into()])].into());
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    one.peers.disconnect(2, "once more");
+    assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
 }
 
 /// Or five nodes could form a star around one that cannot be elected.

@@ -36,10 +36,9 @@ fn three_nodes_find_each_other_whoever_starts_first() {
         nodes.push(Plan::new(node(&authority, *id), *addr, &addrs).start(&runtime));
         std::thread::sleep(Duration::from_millis(30));
     }
-    for (node, others) in nodes.iter().zip([[1, 2], [1, 3], [2, 3]]) {
-        eventually("both others are connected", || {
-            others.iter().all(|other| node.peers.is_connected(*other))
-        });
+    for node in &nodes {
+        node.connected();
+        node.connected();
     }
 }
 
@@ -53,7 +52,7 @@ fn a_restarted_peer_is_noticed_and_reconnected_within_a_second() {
     for lost in [0, 1] {
         let (home, doomed, reborn) = (runtime(), runtime(), runtime());
         let stays = plan(1 - lost).start(&home);
-        let goes = plan(lost).start_when_called(&doomed);
+        let goes = plan(lost).start(&doomed);
         stays.connected();
         goes.connected();
         // As SIGKILL would: the socket is gone, and nobody says goodbye.
@@ -93,7 +92,7 @@ fn a_silent_peer_is_given_up_after_the_idle_time() {
     let (home, doomed) = (runtime(), runtime());
     let addrs = [free_addr(), free_addr()];
     let one = Plan::new(node(&authority, 1), addrs[0], &[(2, addrs[1])]).start(&home);
-    let two = Plan::new(node(&authority, 2), addrs[1], &[(1, addrs[0])]).start_when_called(&doomed);
+    let two = Plan::new(node(&authority, 2), addrs[1], &[(1, addrs[0])]).start(&doomed);
     one.connected();
     two.connected();
     doomed.shutdown_timeout(Duration::from_secs(1));
@@ -129,8 +128,8 @@ fn a_newer_connection_replaces_the_older_one_at_once() {
     let authority = Authority::new().unwrap();
     let (home, elsewhere) = (runtime(), runtime());
     let (first, second, addr) = (free_addr(), free_addr(), free_addr());
+    let two = Plan::new(node(&authority, 2), addr, &[(1, first)]).start(&home);
     let old = Plan::new(node(&authority, 1), first, &[(2, addr)]).start(&elsewhere);
-    let two = Plan::new(node(&authority, 2), addr, &[(1, first)]).start_when_called(&home);
     assert_eq!(two.connected().0, 1);
     old.connected();
     // Another process with the same identity, as after a restart elsewhere.
@@ -274,7 +273,7 @@ fn shutdown_says_goodbye_and_frees_the_port() {
     let authority = Authority::new().unwrap();
     let addrs = [free_addr(), free_addr()];
     let one = Plan::new(node(&authority, 1), addrs[0], &[(2, addrs[1])]).start(&runtime);
-    let two = Plan::new(node(&authority, 2), addrs[1], &[(1, addrs[0])]).start_when_called(&runtime);
+    let two = Plan::new(node(&authority, 2), addrs[1], &[(1, addrs[0])]).start(&runtime);
     one.connected();
     two.connected();
     let started = Instant::now();
@@ -325,8 +324,8 @@ fn a_burst_far_beyond_the_socket_buffers_arrives_whole() {
     let drowsy = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let mut plan = Plan::new(node(&authority, 2), second, &[(1, first)]);
     plan.limits.socket_buffer = 16 << 10;
-    let one = Plan::new(node(&authority, 1), first, &[(2, second)]).start(&home);
-    let two = plan.start_when_called(&drowsy);
+    let (two, one) =
+        (plan.start(&drowsy), Plan::new(node(&authority, 1), first, &[(2, second)]).start(&home));
     one.connected();
     two.connected();
     drowsy.spawn(async {

@@ -37,7 +37,7 @@ impl PeerHandler for Node {
         self.hello.clone()
     }
 
-    fn extended_hello(&self, peer: u64) -> Bytes {
+    fn extended_hello(&self, peer: u64, _: SocketAddr) -> Bytes {
         self.extended_hello.clone().unwrap_or_else(|| self.hello(peer))
     }
 
@@ -164,16 +164,6 @@ impl Plan {
         }
     }
 
-    /// Starts a node that dials nobody before a peer has connected, and waits for that: where both sides dial at once, one
-    /// connection may replace the other.
-    pub(crate) fn start_when_called(mut self, runtime: &Runtime) -> Running {
-        let peers = std::mem::take(&mut self.peers);
-        let running = self.start(runtime);
-        eventually("a peer calls", || peers.keys().any(|peer| running.peers.is_connected(*peer)));
-        running.peers.set(peers.iter().map(|(peer, addr)| (*peer, vec![addr.to_string().into()])).collect());
-        running
-    }
-
     pub(crate) fn start(self, runtime: &Runtime) -> Running {
         let (events_in, events) = channel();
         let (dead_in, dead) = channel();
@@ -272,13 +262,12 @@ pub(crate) fn client(authority: &Authority, name: &str) -> Identity {
 pub(crate) fn pair(runtime: &Runtime, change: impl Fn(u64, &mut Plan)) -> (Running, Running) {
     let authority = Authority::new().unwrap();
     let (one, two) = (free_addr(), free_addr());
-    let plan = |id, addr, other| {
+    let start = |id, addr, other| {
         let mut plan = Plan::new(node(&authority, id), addr, &[other]);
         change(id, &mut plan);
-        plan
+        plan.start(runtime)
     };
-    let (one, two) =
-        (plan(1, one, (2, two)).start(runtime), plan(2, two, (1, one)).start_when_called(runtime));
+    let (one, two) = (start(1, one, (2, two)), start(2, two, (1, one)));
     assert_eq!(one.connected(), (2, "hello from node/2".into()));
     assert_eq!(two.connected(), (1, "hello from node/1".into()));
     (one, two)
