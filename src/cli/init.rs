@@ -52,7 +52,7 @@ pub(crate) async fn run(Args { peers, identity, timeout }: Args, style: Style) -
     let (id, created) = (cluster.cluster_id, cluster.created);
     let words = || match created {
         true => format!("cluster {id} is bootstrapped, and serves"),
-        false => format!("cluster {id} exists, and serves; nothing was changed"),
+        false => format!("cluster {id} exists, and serves"),
     };
     style.print(words, || json!({ "cluster_id": id.to_string(), "created": created }))?;
     Ok(Exit::Done)

@@ -45,8 +45,8 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         self.admission().hello(NodeId(peer)).encode().unwrap_or_default()
     }
 
-    fn extended_hello(&self, peer: u64) -> Bytes {
-        self.admission().handshake(NodeId(peer)).encode().unwrap_or_default()
+    fn extended_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
+        self.admission().handshake(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
     fn seeks_peers(&self) -> bool {
@@ -65,8 +65,9 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
     fn check_peer(&self, peer: u64, who: &Rival, dialled: Dialled) -> Result<(), String> {
         let contact = self.contact(peer, who, dialled)?;
         self.admission().judge(&contact).map_err(|refusal| {
-            self.report(PeerEvent::Refused(contact));
-            refusal.words
+            let words = refusal.words.clone();
+            self.report(PeerEvent::Refused(contact, refusal));
+            words
         })
     }
 

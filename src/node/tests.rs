@@ -164,7 +164,8 @@ impl World {
     /// What the network reports at `to` when `from` has connected.
     fn handshake(&self, from: usize, to: usize) -> Input {
         let admission = |at: usize| self.nodes[at].0.membership().admission();
-        let (id, handshake) = (member(from).id, admission(from).handshake(member(to).id));
+        let (id, handshake) =
+            (member(from).id, admission(from).handshake(member(to).id, address(member(to).id)));
         Input::Link(PeerEvent::Connected(admission(to).contact(id, address(id), false, handshake)))
     }
 

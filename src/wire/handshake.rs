@@ -68,7 +68,7 @@ pub struct Receiver {
     pub disk: Option<DiskId>,
     /// Its address by that configuration.
     pub address: Option<Address>,
-    /// The process that is connected to the sender under this node id, and its data directory.
+    /// The process that is connected to the sender under this node id from another socket address, and its data directory.
     pub connected: Option<(Process, DiskId)>,
 }
 

@@ -20,7 +20,7 @@ fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {
     let id = before["cluster_id"].as_str().unwrap();
     assert_eq!(first.text(), format!("cluster {id} is bootstrapped, and serves\n"));
     assert_eq!(before["nodes"][0]["advises_join"], false);
-    assert_eq!(run(&init).code(0).text(), format!("cluster {id} exists, and serves; nothing was changed\n"));
+    assert_eq!(run(&init).code(0).text(), format!("cluster {id} exists, and serves\n"));
     let again = run(&[&init[..], &["--json"]].concat()).code(0).json();
     assert_eq!(again, serde_json::json!({ "cluster_id": id, "created": false }));
     assert_eq!(call(&["get", "color"]).text(), "green");

@@ -340,8 +340,8 @@ fn damage(dir: &Path) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_directory_of_another_cluster_is_not_touched() {
+/// Three members of which node 3 is down, and node 3's directory of an earlier cluster.
+async fn after_an_earlier_cluster() -> (Cluster, std::path::PathBuf) {
     let mut cluster = three().await;
     wait(&cluster, &cluster.clerk(), "a new cluster", settled(&[1, 2, 3])).await;
     let foreign = cluster.dir.path().join("foreign");
@@ -353,7 +353,26 @@ async fn a_damaged_directory_of_another_cluster_is_not_touched() {
     }
     (1..=3).for_each(|id| cluster.spawn(id));
     wait(&cluster, &cluster.clerk(), "a second cluster", settled(&[1, 2, 3])).await;
-    cluster.kill(3);
+    cluster.terminate(3).await;
+    (cluster, foreign)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_does_not_replace_the_quarantined_files_of_another_cluster() {
+    let (mut cluster, foreign) = after_an_earlier_cluster().await;
+    damage(&cluster.node_dir(3));
+    let (quarantine, identity) =
+        (cluster.node_dir(3).join("damaged"), fs::read(foreign.join("CLUSTER")).unwrap());
+    fs::rename(foreign, &quarantine).unwrap();
+    cluster.spawn(3);
+    assert!(!ended(&mut cluster, 3).await.success());
+    assert!(cluster.logs().contains("which a repair would replace"), "{}", cluster.logs());
+    assert_eq!(fs::read(quarantine.join("CLUSTER")).unwrap(), identity);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_directory_of_another_cluster_is_not_touched() {
+    let (mut cluster, foreign) = after_an_earlier_cluster().await;
     fs::remove_dir_all(cluster.node_dir(3)).unwrap();
     damage(&foreign);
     fs::rename(foreign, cluster.node_dir(3)).unwrap();
@@ -398,10 +417,9 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     // On another machine, while node 3 runs: that one goes on as if nothing had happened.
     let log = fs::File::create(cluster.dir.path().join("copy.log")).unwrap();
     let elsewhere = free_address();
-    let mut command = cluster.serve_from(3, &copy, elsewhere);
-    // Its entry in `--peers` has the original's address.
-    command.args(["--advertise", &elsewhere.to_string()]);
-    let mut double = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
+    // It advertises the address of its original, which is its entry in `--peers`.
+    let mut double =
+        cluster.serve_from(3, &copy, elsewhere).stdout(Stdio::null()).stderr(log).spawn().unwrap();
     let said = || fs::read_to_string(cluster.dir.path().join("copy.log")).unwrap();
     let begun = Instant::now();
     while !said().contains("node 3 runs twice") {

@@ -63,7 +63,8 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
     let address = ([127, 0, 0, 1], 7002).into();
     let mut seats = Vec::new();
     for disk in [DiskId([3; 16]), DiskId([4; 16])] {
-        let handshake = Plan::level_1(2).on(disk.0[0]).admission().handshake(NodeId(1));
+        let handshake =
+            Plan::level_1(2).on(disk.0[0]).admission().handshake(NodeId(1), ([127, 0, 0, 1], 7001).into());
         input.connected(2, address, handshake.encode().unwrap());
         let message = Message { term: Term(1), body: Body::Heartbeat { commit: Index(1), round: 1 } };
         let payload = peer::encode(&message).unwrap().unwrap();
@@ -106,7 +107,7 @@ fn the_replica_hears_of_a_handshake_that_the_network_refuses() {
     assert!(input.check_hello(3, &hello).is_err());
     let inputs = Vec::from(input.shared.inbox.drain().unwrap());
     assert!(
-        matches!(inputs[..], [Input::Link(PeerEvent::Refused(Contact { id: NodeId(3), .. }))]),
+        matches!(inputs[..], [Input::Link(PeerEvent::Refused(Contact { id: NodeId(3), .. }, _))]),
         "{inputs:?}"
     );
 }

@@ -139,8 +139,8 @@ impl Admission {
         hello.knowing(named.or_else(|| Some(self.peers.get(peer)?.incarnation?.disk)))
     }
 
-    /// The hello for `peer` with its extension, for a peer that can read one.
-    pub fn handshake(&self, peer: NodeId) -> Handshake {
+    /// The hello for `peer` with its extension, for a peer at `socket` that can read one.
+    pub fn handshake(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let (log, member) = (&self.log, self.log.newest.member(peer));
         let process = |contact: &Contact| Some((contact.extension()?.process.clone(), contact.hello().disk));
         let extension = self.speaks_extension().then(|| Extension {
@@ -154,7 +154,10 @@ impl Admission {
                 is_in_command_line: self.own.peers.contains_key(&peer),
                 disk: member.map(|member| member.disk),
                 address: member.and_then(|member| member.address.clone()),
-                connected: self.connected(peer).and_then(process),
+                connected: self
+                    .connected(peer)
+                    .filter(|standing| standing.socket != socket)
+                    .and_then(process),
             },
         });
         Handshake { hello: self.hello(peer), extension }
@@ -253,7 +256,7 @@ impl Admission {
     fn first_process<'a>(&self, contact: &'a Contact) -> Option<&'a Address> {
         let (own, receiver) = (&self.own.process, &contact.extension()?.receiver);
         let (first, disk) = receiver.connected.as_ref()?;
-        let is_other = *disk == self.own.hello.disk && first.id != own.id && first.address != own.address;
+        let is_other = *disk == self.own.hello.disk && first.id != own.id;
         let has_moved = receiver.address.as_ref().is_some_and(|listed| *listed != own.address);
         // The peer may itself be the second process of its data directory, and speak of this node's copy.
         let is_admissible =
@@ -328,9 +331,13 @@ impl Admission {
         &self.own.join
     }
 
-    /// The address that a member's connected process advertises, or else `listed`, the one in the configuration.
+    /// The address that a member's process advertises, or else `listed`, the one in the configuration. A node that has moved
+    /// does not pass `listed` on: it may be a copy, whose clients must not find the originals.
     pub fn address_for_clients<'a>(&'a self, member: Seat, listed: &'a Address) -> Option<&'a Address> {
-        self.advertised(member).or(Some(listed))
+        if !self.has_moved() {
+            return self.advertised(member).or(Some(listed));
+        }
+        if member == self.seat() { Some(&self.own.process.address) } else { self.advertised(member) }
     }
 
     /// The address that a connected peer advertises, if that can be dialled.

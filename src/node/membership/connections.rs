@@ -24,7 +24,7 @@ pub enum PeerEvent {
     /// Both sides have admitted each other. The peer's messages follow.
     Connected(Contact),
     /// The network has refused this handshake, by its copy of the admission.
-    Refused(Contact),
+    Refused(Contact, Refusal),
     /// The connection to this peer has ended.
     Disconnected(NodeId),
     /// A connected peer has sent a note.
@@ -42,11 +42,7 @@ impl Membership {
     ) {
         match event {
             PeerEvent::Connected(contact) => self.connected(contact, raft, host),
-            PeerEvent::Refused(contact) => {
-                if let Err(refusal) = self.admission.judge(&contact) {
-                    self.refused(&contact, refusal, host);
-                }
-            }
+            PeerEvent::Refused(contact, refusal) => self.refused(&contact, refusal, host),
             PeerEvent::Disconnected(id) if self.admission.connected(id).is_some() => {
                 self.row(id).connection = Connection::Down;
             }
@@ -79,8 +75,15 @@ impl Membership {
         raft.met(contact.seat(), speaks, contact.socket);
         if contact.extension().is_some() {
             // The handshake that the network sent may be from before this node's latest change.
-            host.note(id, Note::Handshake(Box::new(self.admission.handshake(id))));
+            self.renew_handshake(&contact, host);
             self.awaits_confirmation(id, host);
+        }
+    }
+
+    /// Tells a connected peer what this node's handshake is now, if the peer can read that.
+    pub(super) fn renew_handshake(&self, peer: &Contact, host: &mut impl Host) {
+        if peer.extension().is_some() {
+            host.note(peer.id, Note::Handshake(Box::new(self.admission.handshake(peer.id, peer.socket))));
         }
     }
 

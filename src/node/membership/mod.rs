@@ -52,7 +52,6 @@ use crate::raft::entry::Bootstrap;
 use crate::raft::roster::{Address, ClusterUuid};
 use crate::raft::wishes::Seeks;
 use crate::wire::cluster::{ClusterInfo, CommitMark};
-use crate::wire::handshake::Note;
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
 const RETRY_EVERY: u64 = 100;
@@ -319,15 +318,7 @@ impl Membership {
             self.admit_again(host);
         }
         if has_other_log {
-            for id in self
-                .admission
-                .peers
-                .connected()
-                .filter(|contact| contact.extension().is_some())
-                .map(|contact| contact.id)
-            {
-                host.note(id, Note::Handshake(Box::new(self.admission.handshake(id))));
-            }
+            self.admission.peers.connected().for_each(|contact| self.renew_handshake(contact, host));
         }
         if std::mem::take(&mut self.is_unpublished) {
             host.admission(&self.admission);

@@ -242,7 +242,7 @@ impl Plan {
 
     /// Its first handshake to node 1.
     fn handshake(&self) -> Handshake {
-        self.admission().handshake(NodeId(1))
+        self.admission().handshake(NodeId(1), address(1).socket().unwrap())
     }
 }
 
@@ -308,14 +308,23 @@ impl Node {
     /// Judges a handshake as the network does, and reports it.
     fn judge(&mut self, contact: Contact) -> Result<(), Refusal> {
         let verdict = self.admission().judge(&contact);
-        self.event(if verdict.is_ok() { PeerEvent::Connected(contact) } else { PeerEvent::Refused(contact) });
+        self.event(match verdict.clone() {
+            Ok(()) => PeerEvent::Connected(contact),
+            Err(refusal) => PeerEvent::Refused(contact, refusal),
+        });
         // A longer reason is cut off in the packet that closes the connection.
         verdict.inspect_err(|refusal| assert!(refusal.words.len() <= 300, "{refusal:?}"))
     }
 
     /// A peer calls. Returns why it is refused.
     fn meet(&mut self, peer: &Node) -> Option<Cause> {
-        let contact = self.contact(peer.admission().handshake(self.admission().seat().id));
+        self.meet_from(self.admission().own.process.address.clone(), peer)
+    }
+
+    /// The same, where the peer sees this node at `seen_at`.
+    fn meet_from(&mut self, seen_at: Address, peer: &Node) -> Option<Cause> {
+        let said = peer.admission().handshake(self.admission().seat().id, seen_at.socket().unwrap());
+        let contact = self.contact(said);
         self.judge(contact).err().map(|refusal| refusal.cause)
     }
 

@@ -40,7 +40,7 @@ fn a_connection_ends_when_a_note_shows_another_cluster_id() {
 #[test]
 fn a_node_held_at_protocol_1_sends_and_reads_no_extension() {
     let node = Plan::level_1(1).speaking(1).start();
-    assert_eq!(node.admission().handshake(NodeId(2)).extension, None);
+    assert_eq!(node.admission().handshake(NodeId(2), address(2).socket().unwrap()).extension, None);
     assert_eq!(node.contact(Plan::level_1(2).handshake()).extension(), None);
 }
 
@@ -103,6 +103,26 @@ fn a_second_process_stands_back_if_it_has_moved_or_has_only_just_started() {
     check(starting(Plan { process: 99, ..voter(1) }), voter(2), voter(1), false); // a restart at its address
     check(voter(1).copied(), voter(2), voter(1).on(7), false);
     check(voter(1).copied(), voter(4), voter(1), false); // only a voter's word counts
+}
+
+/// A cloned machine has the command line of its original.
+#[test]
+fn a_copy_that_advertises_the_address_of_its_original_stands_back() {
+    let mut copy = Plan { process: 99, is_in_startup_check: true, ..voter(1) }.start();
+    assert_eq!(copy.meet_from(elsewhere(1), &connected_to(voter(2), &voter(1))), Some(Cause::SecondProcess));
+    assert!(copy.membership.is_held(&copy.raft));
+}
+
+#[test]
+fn a_copy_never_sends_its_clients_to_the_originals() {
+    let listed = |node: &Node, id: u8| {
+        let seat = voter(id.into()).admission().seat();
+        node.admission().address_for_clients(seat, &address(id.into())).cloned()
+    };
+    let copy = connected_to(voter(1).copied(), &voter(2).copied());
+    assert_eq!([1, 2, 3].map(|id| listed(&copy, id)), [Some(elsewhere(1)), Some(elsewhere(2)), None]);
+    let original = connected_to(voter(1), &voter(2).copied());
+    assert_eq!([1, 2, 3].map(|id| listed(&original, id)), [address(1), elsewhere(2), address(3)].map(Some));
 }
 
 /// Or an original that is cut off from one voter and its copy could both have a quorum.
