@@ -93,6 +93,11 @@ impl World {
             .map(|_| link.other)
     }
 
+    /// The number of that connection: no other one has it.
+    pub fn connection_number(&self, at: usize, id: NodeId) -> Option<u64> {
+        self.connected_to(at, id).and(self.link(at, id)).map(|link| link.number)
+    }
+
     pub fn admission(&self, at: usize) -> Option<&Arc<Admission>> {
         self.nodes[at].life.as_ref().map(|life| life.replica.membership().admission())
     }
@@ -230,7 +235,11 @@ impl World {
     /// What the node at `of` says, in bytes, as the node at `at` takes it.
     fn contact(&mut self, at: usize, of: usize, dialled: bool, is_extended: bool) -> Contact {
         let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[at].id());
-        let bytes = if is_extended { speaker.handshake(id).encode() } else { speaker.hello(id).encode() };
+        let bytes = if is_extended {
+            speaker.handshake(id, address(at)).encode()
+        } else {
+            speaker.hello(id).encode()
+        };
         let bytes = bytes.expect("a handshake has bytes");
         self.trace.bytes(&bytes);
         let said = Handshake::decode(&bytes).expect("the simulated net harms nothing");
@@ -238,11 +247,11 @@ impl World {
     }
 
     fn admits(&mut self, at: usize, other: usize, contact: &Contact) -> bool {
-        self.saw_handshake(at, other, contact.dialled);
+        self.saw_handshake(at, other, contact);
         let admission = self.admission(at).expect("it runs");
-        if admission.judge(contact).is_err() {
+        if let Err(refusal) = admission.judge(contact) {
             self.trace.note(self.now, at, "refuses", other as u64, 0);
-            self.push(at, Input::Link(PeerEvent::Refused(contact.clone())));
+            self.push(at, Input::Link(PeerEvent::Refused(contact.clone(), refusal)));
             return false;
         }
         self.link(at, contact.id)

@@ -276,7 +276,7 @@ impl World {
         behind.truncate(tolerated);
         self.nodes[at].snapshot = Some((self.nodes[at].disk.kill(), self.nodes[at].volume.clone()));
         behind.iter().for_each(|other| self.stop(*other));
-        let time = self.nemesis.time(Duration::from_millis(500), Duration::from_secs(2));
+        let time = self.nemesis.time(Duration::from_secs(1), Duration::from_secs(3));
         self.after(time, Event::Operator(Step::EndOutage { at, behind }));
     }
 
@@ -288,9 +288,10 @@ impl World {
             let (disk, volume) = self.copy_of(at, true);
             self.mount(at, disk, volume);
         }
+        let late = Duration::from_secs(self.nemesis.pick(&[1, 5, 8]));
         for home in homes {
             let is_late = home != at && !behind.contains(&home);
-            self.start_in(home, Duration::from_millis(if is_late { 8_000 } else { 10 }));
+            self.after(if is_late { late } else { Duration::from_millis(10) }, Event::Start(home));
         }
     }
 
@@ -366,6 +367,10 @@ impl World {
             self.mount_empty(old);
             self.mount(new, disk, volume);
             self.nodes[old].is_out = true;
+            // Its log knows the others.
+            if moved.len() == 1 && self.nemesis.below(2) == 0 {
+                self.set_line(new, Line::Alone);
+            }
             self.ledger.ending.homes.iter_mut().filter(|home| **home == old).for_each(|home| *home = new);
         }
         self.homes().into_iter().for_each(|at| self.start_in(at, skew));

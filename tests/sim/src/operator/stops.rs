@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use raftmap::node::membership::Contact;
 use raftmap::raft::Body;
 use raftmap::raft::roster::{FIRST_LEVEL, GONE};
-use raftmap::storage::types::Index;
+use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
 
 use super::Volume;
@@ -29,17 +30,28 @@ pub struct Run {
     must_be_fenced: Option<(&'static str, Duration)>,
     /// It has met somebody for whom it may be.
     may_be_fenced: bool,
-    /// It has met its cluster's successor.
-    has_met_successor: bool,
+    /// The term in which it first met its cluster's successor.
+    met_successor_in: Option<Term>,
     /// It was connected to a member whose configuration names directories, and has not had its turn since.
     hears_of_log: bool,
-    /// A voter has refused it for its original: the voter's place, the original's, when, and whether it has had a turn since.
-    refused_by: Option<(usize, usize, Duration, bool)>,
+    refused_by: Option<RefusedCopy>,
+}
+
+/// A voter has refused a copy, because it is connected to the original.
+#[derive(Clone, Copy, Debug)]
+struct RefusedCopy {
+    /// The voter's place.
+    voter: usize,
+    /// The number of its connection to the original.
+    connection: u64,
+    when: Duration,
+    /// The copy has had a turn since.
+    knows: bool,
 }
 
 impl World {
     /// The node at `at` has read the handshake of the node at `other`.
-    pub fn saw_handshake(&mut self, at: usize, other: usize, dialled: bool) {
+    pub fn saw_handshake(&mut self, at: usize, other: usize, contact: &Contact) {
         if !self.has_operator() {
             return;
         }
@@ -82,10 +94,12 @@ impl World {
                 is_same && is_alone && is_here && has_grown && node.volume.is_copy,
                 "a member of its grown cluster",
             ),
-            (is_successor && dialled && raft.is_in_roll_call(), "its cluster's successor"),
+            (is_successor && contact.dialled && raft.is_in_roll_call(), "its cluster's successor"),
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
-        let may = !is_same && (lacks_founder || life.run.has_bootstrapped_alone && is_alone);
+        let state = raft.soft_state();
+        let may = !is_same && (lacks_founder || life.run.has_bootstrapped_alone && is_alone)
+            || is_successor && state.leader.is_none();
         let original = self
             .connected_to(other, node.id())
             .filter(|first| *first != at && self.nodes[*first].disk_id == node.disk_id);
@@ -93,13 +107,24 @@ impl World {
             listed.is_some_and(|member| member.address.is_some()) && !is_here && roster.has_vote(peer.seat());
         let is_heard = self.behind(at, peer.id()).is_none()
             && (is_same || self.cluster_of(at) == self.cluster_of(other));
-        let refused_by =
-            original.filter(|_| is_second && is_heard).map(|first| (other, first, self.now, false));
+        let refused_by = original
+            .and(self.connection_number(other, node.id()))
+            .filter(|_| is_second && is_heard)
+            .map(|connection| RefusedCopy { voter: other, connection, when: self.now, knows: false });
+        let whom = must.map(|(whom, _)| whom).or(refused_by.map(|_| "a voter that has its original"));
+        if let Some(whom) =
+            whom.filter(|_| life.run.must_be_fenced.is_none() && life.run.refused_by.is_none())
+        {
+            let verdict =
+                life.replica.membership().admission().judge(contact).map_err(|refusal| refusal.cause);
+            let (now, at, other) = (self.now, address(at), address(other));
+            self.wishes.story.push(format!("{now:.2?} {at} meets {other}, {whom}: {verdict:?}"));
+        }
 
         let Some(run) = self.nodes[at].life.as_mut().map(|life| &mut life.run) else { return };
         run.must_be_fenced = run.must_be_fenced.or(must);
         run.may_be_fenced |= may;
-        run.has_met_successor |= is_successor;
+        run.met_successor_in = run.met_successor_in.or(is_successor.then_some(state.term));
         if refused_by.is_some() {
             run.refused_by = refused_by;
             self.trace.sometimes("a copy was refused beside its original");
@@ -126,8 +151,11 @@ impl World {
             self.ledger.has_met.insert((disk, peer.id()));
         }
         let id = peer.id();
-        let refusing =
-            node.life.as_ref().and_then(|life| life.run.refused_by).map(|(voter, ..)| self.nodes[voter].id());
+        let refusing = node
+            .life
+            .as_ref()
+            .and_then(|life| life.run.refused_by)
+            .map(|refused| self.nodes[refused.voter].id());
         let Some(run) = self.nodes[at].life.as_mut().map(|life| &mut life.run) else { return };
         run.hears_of_log |= names_directories;
         run.refused_by.take_if(|_| refusing == Some(id));
@@ -142,7 +170,7 @@ impl World {
             && !node.volume.has_begun
             && !has_failed
             && !node.excuse.is_given();
-        life.run.refused_by.iter_mut().for_each(|(.., knows)| *knows = true);
+        life.run.refused_by.iter_mut().for_each(|refused| refused.knows = true);
         if let Some((whom, when)) = life.run.must_be_fenced.filter(|_| !has_failed) {
             assert!(self.now < when + FENCED_WITHIN, "node {} has met {whom}, and is not fenced", node.id());
         }
@@ -158,11 +186,14 @@ impl World {
     /// A copy that a voter refuses takes no part, for as long as that voter is connected to the original.
     pub(super) fn check_second_process(&self, at: usize, body: &Body) {
         let node = &self.nodes[at];
-        let Some((voter, first, when, true)) = node.life.as_ref().and_then(|life| life.run.refused_by) else {
+        let Some(RefusedCopy { voter, connection, when, knows: true }) =
+            node.life.as_ref().and_then(|life| life.run.refused_by)
+        else {
             return;
         };
         // What waited for the disk may still leave.
-        let stands = self.connected_to(voter, node.id()) == Some(first) && self.now < when + STANDS_BACK;
+        let stands =
+            self.connection_number(voter, node.id()) == Some(connection) && self.now < when + STANDS_BACK;
         let is_new = matches!(body, Body::HeartbeatReply { .. }) && self.now > when + FENCED_WITHIN;
         assert!(
             !(stands && is_new),
@@ -175,7 +206,8 @@ impl World {
     pub fn operator_sees_stop(&mut self, at: usize, why: &str) {
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return };
-        let (id, has_leader) = (node.id(), life.replica.raft().soft_state().leader.is_some());
+        let (id, state) = (node.id(), life.replica.raft().soft_state());
+        let has_leader = state.leader.is_some();
         let is_justified = if why.contains("This node is fenced") {
             let lacks_commit = why.contains("is committed, and node");
             let is_excused = self.is_excused(self.cluster_of(at))
@@ -189,7 +221,7 @@ impl World {
             let is_rolled_back = why.contains("is the only voter") && node.volume.is_copy;
             life.run.may_be_fenced
                 || is_rolled_back
-                || life.run.has_met_successor && !has_leader
+                || life.run.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
                 || lacks_commit && is_excused
         } else if why.contains("an older copy, or its disk has lost") {
             self.trace.sometimes("a node was told that its disk has forgotten something");
