@@ -13,7 +13,7 @@
 //!
 //! One cluster can show two ids. A leader may have died before its id was committed, and a leader of version 0.2.0 draws a new id
 //! when it raises a cluster to level 2. Logs at level 1 that released versions began have no id at all: where no source has one,
-//! all sources with a configuration count as linked.
+//! a damaged source counts as linked to every source with a configuration.
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
@@ -50,7 +50,7 @@ impl<'a> Lineage<'a> {
         lineage.check_ids()?;
         lineage.check_entries()?;
         lineage.check_maps(opened)?;
-        lineage.choose_anchor();
+        lineage.choose_anchor(opened);
         lineage.check_committed(opened)?;
         Ok(lineage)
     }
@@ -179,13 +179,18 @@ impl<'a> Lineage<'a> {
         Ok(())
     }
 
-    fn choose_anchor(&mut self) {
+    fn choose_anchor<F: Fs>(&mut self, opened: &[Opened<F>]) {
         let standing = |at: usize| {
             (self.claims[at].is_some(), self.claims[at].is_some() || self.sources[at].has_configuration)
         };
         let anchor =
             self.all().max_by_key(|at| (standing(*at), rank(self.sources[*at].last))).unwrap_or_default();
-        let peers: Vec<usize> = self.all().filter(|at| standing(*at) == standing(anchor)).collect();
+        // A sound source needs no other, so nothing is assumed of two such sources without an id.
+        let is_needed = |at: usize| {
+            self.claims[at].is_some() || [at, anchor].iter().any(|at| opened[*at].damage.is_some())
+        };
+        let peers: Vec<usize> =
+            self.all().filter(|at| standing(*at) == standing(anchor) && is_needed(*at)).collect();
         peers.into_iter().for_each(|peer| self.link(anchor, peer));
         self.anchor = anchor;
     }

@@ -337,6 +337,17 @@ fn an_equal_map_links_a_backup_of_level_1_to_its_cluster() {
 }
 
 #[test]
+fn backups_without_an_id_are_not_taken_for_one_cluster() {
+    let (sources, log) = (Sources::new(), Log::new(2).id_entry(X).puts("x", 5));
+    sources.backup("long", &log);
+    sources.backup("other", &Log::new(3).id_entry(Y).puts("y", 1));
+    sources.check(&["long", "other"], Unidentified);
+    sources.backup("earlier", &log.up_to(6));
+    sources.check(&["long", "earlier"], Restores(5, None));
+    assert!(sources.look(&["long", "earlier"]).unwrap().sources()[1].ignored);
+}
+
+#[test]
 fn the_newest_log_must_have_what_another_source_knew_to_be_committed() {
     let (sources, log) = (Sources::new(), Log::new(2).id(X).puts("x", 10));
     sources.backup("backup", &log);
