@@ -72,6 +72,20 @@ fn operator_worlds() {
     }
 }
 
+/// In the first world a member's id goes to another machine before that member hears of its removal. In the second an
+/// initial member bootstraps again at level 1.
+#[test]
+fn worlds_in_which_the_membership_once_stalled() {
+    let found = [
+        (1_000_445, "a member that was replaced or removed was told so"),
+        (1_000_282, "a node that had bootstrapped again was given a new directory"),
+    ];
+    for (seed, met) in found {
+        let report = World::new(Setup::draw(seed)).to_the_end();
+        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+    }
+}
+
 /// Seeds of long runs that found something, or a neighbour where the seed makes another world by now, and
 /// what of it they still meet: late refusals that named a sound follower as regressed (again when they came
 /// seconds late), or kept it waiting; a clerk that never left a silent server; leaders without room that did

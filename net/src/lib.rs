@@ -56,8 +56,8 @@ pub use identity::{
 };
 pub use limits::{Limits, LimitsError};
 pub use peers::{
-    Class, Dialled, Event, PeerConfig, PeerHandler, Peers, Port, RenewError, Rival, SnapshotAccept,
-    SnapshotBody, SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError,
+    Class, Event, PeerConfig, PeerHandler, Peers, Port, RenewError, Rival, SnapshotAccept, SnapshotBody,
+    SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError,
 };
 pub use server::{ClientService, ClientSession, ReplySender};
 pub use stats::Stats;

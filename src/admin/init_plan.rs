@@ -66,6 +66,11 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
             "node {id} bootstraps by its command line: start it with --join"
         )));
     }
+    if let Some((id, ..)) = answered().find(|(.., info)| info.is_learner) {
+        return Err(InitError::Refused(format!(
+            "node {id} was started with --learner, and init lists the voters: leave it out, it joins by itself"
+        )));
+    }
     if let Some(id) = in_state(BootstrapState::AwaitsLeader) {
         return Ok(Step::AwaitNodes(format!(
             "node {id} is empty, and has heard of a cluster: start that cluster's members; to begin a new one instead, stop all \
@@ -81,7 +86,10 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
         Err(why) => Err(format!("node {id} does not answer at {address}: {why}")),
     };
     let members = nodes.iter().map(member).collect::<Result<_, _>>();
-    Ok(members.map_or_else(Step::AwaitNodes, |members| Step::Bootstrap(Init { members })))
+    let wait = |why| {
+        Step::AwaitNodes(format!("{why}; it may hold the cluster, so start it rather than leave it out"))
+    };
+    Ok(members.map_or_else(wait, |members| Step::Bootstrap(Init { members })))
 }
 
 #[cfg(test)]
@@ -96,7 +104,14 @@ mod tests {
         let inspected = |(node, said): (u64, &Option<(BootstrapState, Option<u8>)>)| {
             let info = said.map(|(state, id)| {
                 let cluster_id = id.map(|byte| ClusterUuid::from_bytes([byte; 16]));
-                ClusterInfo { node, disk: DiskId([node as u8; 16]), cluster_id, state, advises_join: false }
+                ClusterInfo {
+                    node,
+                    disk: DiskId([node as u8; 16]),
+                    cluster_id,
+                    state,
+                    advises_join: false,
+                    is_learner: node == 4,
+                }
             });
             (node, (format!("n{node}:1").parse().unwrap(), info.ok_or_else(|| "silence".into())))
         };
@@ -115,6 +130,7 @@ mod tests {
         check(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
         check(&[empty, Some((AwaitsLeader, None))], "AwaitNodes(\"node 2 is empty, and has heard");
         check(&[empty, Some((AwaitsPeers, None))], "start it with --join");
+        check(&[empty, empty, empty, empty], "node 4 was started with --learner");
         check(&[empty, Some((HasLog, None))], "AwaitCluster(");
     }
 

@@ -536,7 +536,7 @@ mod tests {
 
     fn info(id: Option<u8>, state: &str, advises_join: bool) -> Option<ClusterInfo> {
         let (disk, id) = (DiskId([1; 16]), id.map(|byte| ClusterUuid::from_bytes([byte; 16])));
-        let info = json!({ "node": 1, "disk": disk, "cluster_id": id, "state": state, "advises_join": advises_join });
+        let info = json!({ "node": 1, "disk": disk, "cluster_id": id, "state": state, "advises_join": advises_join, "is_learner": false });
         Some(serde_json::from_value(info).unwrap())
     }
 

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_net::{Dialled, Event, PeerHandler, Rival, SnapshotAccept, SnapshotOffer, SnapshotWriter};
+use raftmap_net::{Event, PeerHandler, Rival, SnapshotAccept, SnapshotOffer, SnapshotWriter};
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
@@ -59,10 +59,10 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
 
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String> {
         let nowhere = SocketAddr::from(([0; 4], 0));
-        self.check_peer(peer, &Rival::new(nowhere, Bytes::copy_from_slice(hello)), Dialled::There)
+        self.check_peer(peer, &Rival::new(nowhere, Bytes::copy_from_slice(hello)), None)
     }
 
-    fn check_peer(&self, peer: u64, who: &Rival, dialled: Dialled) -> Result<(), String> {
+    fn check_peer(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<(), String> {
         let contact = self.contact(peer, who, dialled)?;
         self.admission().judge(&contact).map_err(|refusal| {
             let words = refusal.words.clone();
@@ -72,13 +72,13 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
     }
 
     fn is_another(&self, peer: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {
-        let contact = |who| self.contact(peer, who, Dialled::There);
+        let contact = |who| self.contact(peer, who, None);
         self.admission().displaces(&contact(standing)?, &contact(newer)?)
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
         // It was read when it was checked.
-        let Ok(contact) = self.contact(peer, &Rival::new(address, hello), Dialled::There) else { return };
+        let Ok(contact) = self.contact(peer, &Rival::new(address, hello), None) else { return };
         let theirs = contact.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
         lock(&self.shared.members)
@@ -147,9 +147,14 @@ impl<F: Fs> PeerInput<F> {
         self.shared.admission().unwrap_or_else(|| self.first.clone())
     }
 
-    fn contact(&self, peer: u64, who: &Rival, dialled: Dialled) -> Result<Contact, String> {
+    fn contact(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<Contact, String> {
         let handshake = Handshake::decode(&who.hello).map_err(|error| error.to_string())?;
-        Ok(self.admission().contact(NodeId(peer), who.addr, dialled == Dialled::Here, handshake))
+        Ok(self.admission().contact(
+            NodeId(peer),
+            who.addr,
+            dialled.and_then(|address| address.parse().ok()),
+            handshake,
+        ))
     }
 
     fn report(&self, event: PeerEvent) {

@@ -2,7 +2,7 @@
 //! fill one with an empty directory.
 //!
 //! Nothing is touched before the others have shown that they can: a leader that a majority has just confirmed,
-//! without this node, members that may change, and a seat for this very disk.
+//! without this node, members that may change, and a seat for this very disk at this address.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 
 use super::StartError;
 use super::jobs;
-use super::membership::Quarantine;
+use super::membership::{Quarantine, Whereabouts, check_repair};
 use super::options::{NodeOptions, Repair};
 use super::state_files::cluster_id_of;
 use crate::clerk::Clerk;
@@ -60,20 +60,19 @@ pub(super) async fn who_fills<F: Fs>(
         );
         return None;
     };
-    let seat = members.get(node).and_then(|member| member.disk);
-    if disk_of(fs, &options.config.dir).is_some_and(|disk| Some(disk) != seat) {
-        tracing::warn!(
-            node, %dir, %damage,
-            "this directory is another cluster's, or was replaced; nothing was touched: keep it, and start this node with its own, or with a new one"
-        );
-        return None;
-    }
-    let quarantined = quarantine(fs, &options.config.dir).ok().flatten().and_then(|files| files.cluster_id);
-    if let Some((earlier, _)) = quarantined.zip(cluster_id).filter(|(earlier, now)| earlier != now) {
-        tracing::warn!(
-            node, %dir, %damage,
-            "`damaged` holds the files of cluster {earlier}, which a repair would replace; nothing was touched: move them elsewhere"
-        );
+    let (member, address) = (members.get(node), options.address());
+    let found = Whereabouts {
+        disk: disk_of(fs, &options.config.dir),
+        address: Some(&address),
+        cluster_id: quarantine(fs, &options.config.dir).ok().flatten().and_then(|files| files.cluster_id),
+    };
+    let listed = Whereabouts {
+        disk: member.and_then(|member| member.disk),
+        address: member.and_then(|member| member.address.as_ref()),
+        cluster_id,
+    };
+    if let Err(why) = check_repair(found, listed) {
+        tracing::warn!(node, %dir, %damage, "{why}");
         return None;
     }
     tracing::warn!(node, %dir, %damage, "the others fill this node anew; its files go to `damaged` until it votes again");

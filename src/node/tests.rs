@@ -166,7 +166,7 @@ impl World {
         let admission = |at: usize| self.nodes[at].0.membership().admission();
         let (id, handshake) =
             (member(from).id, admission(from).handshake(member(to).id, address(member(to).id)));
-        Input::Link(PeerEvent::Connected(admission(to).contact(id, address(id), false, handshake)))
+        Input::Link(PeerEvent::Connected(admission(to).contact(id, address(id), None, handshake)))
     }
 
     #[track_caller]

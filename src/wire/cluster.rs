@@ -24,6 +24,8 @@ pub struct ClusterInfo {
     /// The node has members on other hosts, and its command line would bootstrap a second cluster if the data
     /// directories were lost. `--join` rules that out.
     pub advises_join: bool,
+    /// The node was started with `--learner`, and asks for no vote.
+    pub is_learner: bool,
 }
 
 /// How far a node is on its way into a cluster.

@@ -258,18 +258,26 @@ fn cluster_info_and_init() {
         let bytes = encode_request(&Request { id: 5, body: init(count) }).expect("encodes");
         assert_eq!(decode_request(&bytes).is_ok(), is_read, "{count} members");
     }
-    let info = |state| ClusterInfo { node: 3, disk, cluster_id: None, state, advises_join: false };
+    let info = |state| ClusterInfo {
+        node: 3,
+        disk,
+        cluster_id: None,
+        state,
+        advises_join: false,
+        is_learner: false,
+    };
     for (state, code) in [
         (BootstrapState::AwaitsInit, 0),
         (BootstrapState::AwaitsPeers, 1),
         (BootstrapState::AwaitsLeader, 2),
         (BootstrapState::Initializing, 3),
     ] {
-        check_response(Ok(Answer::ClusterInfo(info(state))), &format!("05001103{on}000{code}00"));
+        check_response(Ok(Answer::ClusterInfo(info(state))), &format!("05001103{on}000{code}0000"));
     }
     let cluster_id = Some(ClusterUuid::from_bytes([0xab; 16]));
-    let member = ClusterInfo { cluster_id, advises_join: true, ..info(BootstrapState::HasLog) };
-    check_response(Ok(Answer::ClusterInfo(member)), &format!("05001103{on}01{}0401", "ab".repeat(16)));
+    let member =
+        ClusterInfo { cluster_id, advises_join: true, is_learner: true, ..info(BootstrapState::HasLog) };
+    check_response(Ok(Answer::ClusterInfo(member)), &format!("05001103{on}01{}040101", "ab".repeat(16)));
 }
 
 #[test]

@@ -38,6 +38,28 @@ async fn copies_of_all_members_at_other_addresses_and_the_originals_leave_each_o
     assert_eq!(live, format!("before;{}", "during;".repeat(30)));
 }
 
+/// The copy finds the originals by its log, and they tell it that it is outdated.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outdated_copy_is_not_repaired_in_place_of_an_original_that_is_down() {
+    let (mut cluster, mut drill) = (Cluster::by_peers().await, Cluster::prepare(3, &QUICK));
+    cluster.stop_each(&ALL).await;
+    for name in ["identity-3", "node-3"] {
+        copy_dir(&cluster.dir.path().join(name), &drill.dir.path().join(name));
+    }
+    cluster.spawn_each(&ALL);
+    cluster.put(&ALL, "later");
+    let before = cluster.wait_whole(3).await;
+    cluster.stop_each(&[3]).await;
+
+    drill.spawn(3);
+    drill.wait_exit(3).await;
+    assert!(drill.log(3).contains("may be a copy"), "{}", drill.logs());
+    assert!(!drill.node_dir(3).join("damaged").exists());
+    cluster.spawn(3);
+    assert_eq!(cluster.wait_whole(3).await.index, before.index, "the configuration has changed");
+    cluster.is_unharmed(3);
+}
+
 /// Two machines are believed gone, and boot after the third was restored at its address.
 #[tokio::test(flavor = "multi_thread")]
 async fn old_members_that_come_back_after_a_restore_are_fenced() {

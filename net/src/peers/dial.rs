@@ -132,7 +132,7 @@ async fn dial_any(
                 continue;
             }
             tried.push(addr);
-            match dial(shared, peer, addr).await {
+            match dial(shared, peer, address, addr).await {
                 Ok(established) => return Ok(established),
                 Err(error) => troubles.push((address, error.to_string())),
             }
@@ -147,7 +147,13 @@ async fn dial_any(
     })
 }
 
-async fn dial(shared: &Shared, peer: Option<u64>, addr: SocketAddr) -> Result<(u64, Established), DialError> {
+/// Dials `addr`, one of the socket addresses that `address` resolves to.
+async fn dial(
+    shared: &Shared,
+    peer: Option<u64>,
+    address: &str,
+    addr: SocketAddr,
+) -> Result<(u64, Established), DialError> {
     shared.identity.check_reach(addr)?;
     let limit = shared.limits.handshake;
     let shown = shared.trust.shown();
@@ -169,7 +175,8 @@ async fn dial(shared: &Shared, peer: Option<u64>, addr: SocketAddr) -> Result<(u
     if let Err(refusal) = tls::require_node(&certified, peer) {
         // The handler still sees which node has taken that peer's address: it may be of a restored cluster.
         if remote.is_extended() && node != shared.node && shared.trust.check(&connection).is_ok() {
-            let _no_link = tokio::time::timeout(limit, greet::introduce(shared, remote, &connection)).await;
+            let _no_link =
+                tokio::time::timeout(limit, greet::introduce(shared, remote, address, &connection)).await;
         }
         return Err(refuse(refusal));
     }
@@ -186,7 +193,7 @@ async fn dial(shared: &Shared, peer: Option<u64>, addr: SocketAddr) -> Result<(u
         return Err(DialError::Connected);
     }
     tls::widen_for_peer(&connection);
-    let greeting = greet::first(shared, remote, connection.clone(), shown);
+    let greeting = greet::first(shared, remote, address, connection.clone(), shown);
     Ok((node, greet::within(limit, connection, greeting).await?))
 }
 

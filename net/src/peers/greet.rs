@@ -16,7 +16,7 @@ use bytes::Bytes;
 use quinn::{Connection, SendStream};
 use rustls::pki_types::CertificateDer;
 
-use super::{Dialled, Rival, Shared};
+use super::{Rival, Shared};
 use crate::frame::{self, FIRST_USER_KIND, Frame, HELLO};
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
 use crate::tls::Alpn;
@@ -84,10 +84,11 @@ impl Remote {
 pub(super) async fn first(
     shared: &Shared,
     remote: Remote,
+    address: &str,
     connection: Connection,
     shown: CertificateDer<'static>,
 ) -> Result<Established, GreetError> {
-    let (mut send, mut frames, hello) = introduce(shared, remote, &connection).await?;
+    let (mut send, mut frames, hello) = introduce(shared, remote, address, &connection).await?;
     if remote.is_extended() {
         let Frame { payload: refusal, .. } = frames.next().await?;
         if !refusal.is_empty() {
@@ -103,13 +104,14 @@ pub(super) async fn first(
 pub(super) async fn introduce(
     shared: &Shared,
     remote: Remote,
+    address: &str,
     connection: &Connection,
 ) -> Result<(SendStream, FrameReader, Bytes), GreetError> {
     let (mut send, recv) = connection.open_bi().await?;
     write_frame(&mut send, HELLO, remote.hello(shared, connection)).await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
-    check_hello(shared, remote.node, &hello, connection, Dialled::Here)
+    check_hello(shared, remote.node, &hello, connection, Some(address))
         .map_err(|why| refuse(connection, why))?;
     Ok((send, frames, hello))
 }
@@ -126,7 +128,7 @@ pub(super) async fn second(
     let Frame { payload: hello, .. } = frames.next().await?;
     // Before the check: what the handler concludes from their hello must not change the one that they judge.
     let ours = remote.hello(shared, &connection);
-    let refusal = check_hello(shared, remote.node, &hello, &connection, Dialled::There).err();
+    let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
     if let Some(why) = refusal.clone().filter(|_| !remote.is_extended()) {
         return Err(refuse(&connection, why));
     }
@@ -151,7 +153,7 @@ fn check_hello(
     peer: u64,
     hello: &Bytes,
     connection: &Connection,
-    dialled: Dialled,
+    dialled: Option<&str>,
 ) -> Result<(), String> {
     let standing = shared.links.get(peer).and_then(|link| link.standing());
     let newer = Rival { addr: connection.remote_address(), hello: hello.clone() };

@@ -76,11 +76,12 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Why there can be no connection, in words for both sides' logs. It is tried again later, with back-off.
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String>;
 
-    /// As [`check_hello`](Self::check_hello), for a handler that also looks at where the peer is and at which side dialled.
+    /// As [`check_hello`](Self::check_hello), for a handler that also looks at where the peer is. `dialled` is the
+    /// address that this node has dialled, as it was given; `None` where the peer has called.
     ///
     /// # Errors
     /// As there.
-    fn check_peer(&self, peer: u64, who: &Rival, _dialled: Dialled) -> Result<(), String> {
+    fn check_peer(&self, peer: u64, who: &Rival, _dialled: Option<&str>) -> Result<(), String> {
         self.check_hello(peer, &who.hello)
     }
 
@@ -118,16 +119,6 @@ pub trait PeerHandler: Send + Sync + 'static {
         let [one, other] = rivals.map(|rival| rival.addr);
         tracing::error!(peer, %one, %other, "two processes run as one node: stop one of them");
     }
-}
-
-/// Which side dialled a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Dialled {
-    /// This node did.
-    Here,
-    /// The peer did.
-    There,
 }
 
 /// One of several processes with the certificate of one node.

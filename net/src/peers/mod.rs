@@ -61,7 +61,7 @@ use crate::{frame, is_loopback};
 use link::Link;
 use links::Links;
 
-pub use handler::{Class, Dialled, Event, PeerHandler, Rival};
+pub use handler::{Class, Event, PeerHandler, Rival};
 pub use snapshot::{
     SnapshotAccept, SnapshotBody, SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter,
 };

@@ -150,8 +150,11 @@ fn both_sides_see_the_others_hello_before_either_refuses() {
         let one = start(1, &[(2, other.addr)]);
         eventually("the dial ends", || one.peers.stats().dials_failed > 0);
         let first = |side: &Running| side.node.checked.lock().unwrap().first().cloned();
-        assert_eq!(first(&one), Some((called, format!("more from {called}").into(), Dialled::Here)));
-        assert_eq!(first(&other), Some((1, "more from 1".into(), Dialled::There)));
+        assert_eq!(
+            first(&one),
+            Some((called, format!("more from {called}").into(), Some(other.addr.to_string())))
+        );
+        assert_eq!(first(&other), Some((1, "more from 1".into(), None)));
         one.nothing_for(Duration::from_millis(20));
         other.nothing_for(Duration::from_millis(1));
     }

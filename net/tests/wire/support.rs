@@ -23,7 +23,7 @@ pub(crate) struct Node {
     hello: Bytes,
     extended_hello: Option<Bytes>,
     /// Every hello that it was asked to check.
-    pub(crate) checked: Mutex<Vec<(u64, Bytes, Dialled)>>,
+    pub(crate) checked: Mutex<Vec<(u64, Bytes, Option<String>)>>,
     pub(crate) seeks_peers: AtomicBool,
     events: Mutex<Sender<Event>>,
     refuse_hello: Mutex<Option<String>>,
@@ -45,8 +45,8 @@ impl PeerHandler for Node {
         self.seeks_peers.load(Ordering::Relaxed)
     }
 
-    fn check_peer(&self, peer: u64, who: &Rival, dialled: Dialled) -> Result<(), String> {
-        self.checked.lock().unwrap().push((peer, who.hello.clone(), dialled));
+    fn check_peer(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<(), String> {
+        self.checked.lock().unwrap().push((peer, who.hello.clone(), dialled.map(str::to_owned)));
         self.check_hello(peer, &who.hello)
     }
 

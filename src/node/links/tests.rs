@@ -72,7 +72,7 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
         let frame = Event::Frame { peer: 2, class: Class::Urgent, kind: KIND_RAFT, payload, credit };
         input.event(frame).unwrap();
         input.event(Event::Disconnected { peer: 2 }).unwrap();
-        let contact = Contact { id: NodeId(2), socket: address, dialled: false, handshake: handshake.into() };
+        let contact = Contact { id: NodeId(2), socket: address, dialled: None, handshake: handshake.into() };
         let expected = [
             Input::Link(PeerEvent::Connected(contact)),
             Input::Peer { from: Seat { id: NodeId(2), disk }, message },

@@ -178,7 +178,7 @@ impl Admission {
         &self,
         id: NodeId,
         socket: SocketAddr,
-        dialled: bool,
+        dialled: Option<Address>,
         mut handshake: Handshake,
     ) -> Contact {
         handshake.extension.take_if(|_| !self.speaks_extension());
@@ -378,6 +378,6 @@ impl Admission {
     }
 }
 
-fn can_be_dialled(address: &Address) -> bool {
+pub(super) fn can_be_dialled(address: &Address) -> bool {
     address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
 }

@@ -15,7 +15,7 @@ impl Admission {
         if self.is_successor(contact) {
             return Err(Cause::Successor.because(format!(
                 "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to \
-                 join that cluster, start node {own} with an empty data directory and --join"
+                 join that cluster, start node {own} with a new data directory and --join; if it is only a trial, stop it"
             )));
         }
         let why = if self.is_rolled_back_to_alone(contact) {
@@ -96,12 +96,16 @@ impl Admission {
         self.is_only_voter() && self.log.likely_id() == Some(id) && is_later && is_here
     }
 
-    /// Whether the peer's cluster was restored from this one, and the peer is where this node looks for a voter.
+    /// Whether the peer's cluster was restored from this one, and the peer is at a voter's address.
     fn is_successor(&self, contact: &Contact) -> bool {
         let Some(said) = contact.extension() else { return false };
-        let voters = self.log.newest.voting();
-        let mut addresses = voters.values().filter_map(|voter| voter.address.as_ref());
-        let is_there = contact.dialled || addresses.any(|address| *address == said.process.address);
+        // Not the addresses after `--join`: those outlast their members. At level 1 only `--peers` has any.
+        let is_there = self.log.newest.voting().iter().any(|(id, voter)| {
+            let address = voter.address.as_ref().or(self.own.peers.get(id));
+            address.is_some_and(|address| {
+                *address == said.process.address || contact.dialled.as_ref() == Some(address)
+            })
+        });
         said.parent_id.is_some() && said.parent_id == self.log.likely_id() && is_there
     }
 

@@ -15,6 +15,7 @@
 //! | `bootstrap`   | how an empty log begins: by `init`, or by the command line           |
 //! | `id_entry`    | the log entry that carries the cluster id at level 1                 |
 //! | `join`        | how a node comes into a cluster, and notices that it is out          |
+//! | `repair`      | whether a damaged data directory may be quarantined and filled again |
 //! | `commit_mark` | a committed entry is not cut after a restart                         |
 //! | `files`       | what a node records beside its log                                   |
 
@@ -28,6 +29,7 @@ pub mod id_entry;
 mod join;
 mod legacy;
 mod peers;
+mod repair;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -44,6 +46,7 @@ use self::join::Join;
 pub use self::join::{LeaderAnswer, Question};
 pub use self::peers::Contact;
 use self::peers::{Peer, Peers};
+pub use self::repair::{Whereabouts, check_repair};
 use super::fault::Fault;
 use super::host::Host;
 use crate::kv::StateMachine;
@@ -231,7 +234,8 @@ impl Membership {
     pub fn info(&self, raft: &Raft) -> ClusterInfo {
         let seat = self.admission.seat();
         let (cluster_id, state) = (self.cluster_id(), self.state(raft));
-        ClusterInfo { node: seat.id.0, disk: seat.disk, cluster_id, state, advises_join: self.advises_join() }
+        let (advises_join, is_learner) = (self.advises_join(), self.join.asked == Seeks::Copy);
+        ClusterInfo { node: seat.id.0, disk: seat.disk, cluster_id, state, advises_join, is_learner }
     }
 
     /// One tick has passed.
@@ -299,6 +303,7 @@ impl Membership {
         let (before, view) = (&self.admission.log, self.view(raft));
         let has_other_log = (before.cluster_id, before.has_begun(), before.awaits_leader)
             != (view.cluster_id, view.has_begun(), view.awaits_leader);
+        let has_other_members = !Arc::ptr_eq(&before.newest, &view.newest);
         let has_lost_leader = before.has_leader && !view.has_leader;
         if !before.is_like(&view) {
             self.admission_mut().log = view;
@@ -317,8 +322,13 @@ impl Membership {
         if has_other_log || self.stands_back && !stood_back {
             self.admit_again(host);
         }
-        if has_other_log {
-            self.admission.peers.connected().for_each(|contact| self.renew_handshake(contact, host));
+        if has_other_log || has_other_members {
+            let is_news = |peer: &&Contact| has_other_log || !self.admission.log.newest.names(peer.seat());
+            self.admission
+                .peers
+                .connected()
+                .filter(is_news)
+                .for_each(|peer| self.renew_handshake(peer, host));
         }
         if std::mem::take(&mut self.is_unpublished) {
             host.admission(&self.admission);

@@ -9,7 +9,7 @@ use raftmap_storage::types::NodeId;
 use super::admission::Cause;
 use super::files::{Incarnation, Incarnations};
 use crate::raft::Seat;
-use crate::raft::roster::{Roster, SEATS_MAX};
+use crate::raft::roster::{Address, Roster, SEATS_MAX};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::{Extension, Handshake};
 use crate::wire::hello::Hello;
@@ -24,8 +24,8 @@ pub struct Contact {
     pub id: NodeId,
     /// The socket address at the other end of the connection.
     pub socket: SocketAddr,
-    /// This node dialled the peer.
-    pub dialled: bool,
+    /// The address that this node dialled. `None`: the peer called.
+    pub dialled: Option<Address>,
     /// What the peer said.
     pub handshake: Arc<Handshake>,
 }

@@ -17,7 +17,7 @@ use crate::raft::entry::no_op;
 use crate::raft::roster::{FIRST_LEVEL, GONE, LEVEL, Member, Role, Roster};
 use crate::raft::{BatchNumber, Body, Config, Greeting, Message, Outbound, Restored, Seat, SoftState, Start};
 use crate::wire::client::Response;
-use crate::wire::handshake::{Handshake, Process};
+use crate::wire::handshake::{Handshake, Note, Process};
 use crate::wire::hello::{DiskMark, Hello};
 
 mod admission;
@@ -298,7 +298,7 @@ impl Node {
     fn contact(&self, handshake: Handshake) -> Contact {
         let id = handshake.hello.node;
         let from = handshake.extension.as_ref().map_or(address(id.0), |said| said.process.address.clone());
-        self.admission().contact(id, from.socket().unwrap(), false, handshake)
+        self.admission().contact(id, from.socket().unwrap(), None, handshake)
     }
 
     fn event(&mut self, event: PeerEvent) {

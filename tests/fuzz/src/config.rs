@@ -208,7 +208,7 @@ fn hellos(mut input: Input<'_>) {
     let welcome = theirs.node == authenticated && differs & 5 == 0 && same_log && speak;
     let handshake = Handshake { hello: theirs.clone(), extension: None };
     let refused =
-        admission.judge(&admission.contact(authenticated, ([127, 0, 0, 1], 1).into(), false, handshake));
+        admission.judge(&admission.contact(authenticated, ([127, 0, 0, 1], 1).into(), None, handshake));
     assert_eq!(refused.is_ok(), welcome, "{refused:?}: {ours:?} meets {theirs:?}");
 }
 

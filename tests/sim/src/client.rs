@@ -197,7 +197,7 @@ impl World {
     }
 
     /// What a node says about its cluster.
-    fn server_info(&self, node: usize) -> ServerInfo {
+    pub fn server_info(&self, node: usize) -> ServerInfo {
         let admission = self.admission(node);
         let era = admission.and_then(|admission| admission.era());
         ServerInfo { era, cluster: admission.and_then(|admission| admission.cluster_id()).into() }
@@ -237,14 +237,11 @@ impl World {
         request
     }
 
-    pub fn responded(&mut self, number: u64, response: Response) {
+    pub fn responded(&mut self, number: u64, response: Response, info: ServerInfo) {
         let Some(connection) = self.connections.open.get(&number).copied() else { return };
         // The notice that precedes a response where the node has got its id since the welcome.
-        let (info, client) = (self.server_info(connection.node), &mut self.clients[connection.client]);
-        if info.cluster.id().is_some()
-            && self.nodes[connection.node].lives == connection.life
-            && client.told.insert(connection.server, info) != Some(info)
-        {
+        let client = &mut self.clients[connection.client];
+        if info.cluster.id().is_some() && client.told.insert(connection.server, info) != Some(info) {
             client.machine.identify(self.now, connection.server, info);
         }
         client.machine.response(self.now, connection.server, response);

@@ -212,11 +212,11 @@ impl World {
             return;
         }
         let done = self.put_in_place(at, what);
-        if !done && tries < PATIENCE && self.calm.is_none() {
+        if !done && tries < PATIENCE && (self.calm.is_none() || self.nodes[at].has_begun_anew) {
             // Until the others hold what would be lost.
             return self.after(Duration::from_millis(100), Event::Directory(at, what, tries + 1));
         }
-        self.nodes[at].locked_out = false;
+        (self.nodes[at].locked_out, self.nodes[at].has_begun_anew) = (false, false);
         self.after(Duration::from_millis(10), Event::Start(at));
     }
 
@@ -237,7 +237,11 @@ impl World {
         if matches!(found, Verdict::Refused(_)) || !self.permits(at, &found) {
             return false;
         }
-        self.nodes[at].backups.clear();
+        let node = &mut self.nodes[at];
+        node.backups.clear();
+        if what == Directory::Emptied {
+            (node.was_emptied, node.has_begun_anew) = (true, false);
+        }
         self.trace.note(self.now, at, "directory", what as u64, 0);
         self.trace.sometimes(match what {
             Directory::Older => "a directory was rolled back",

@@ -10,6 +10,7 @@ use raftmap::storage::model::{Cut, Effect, ModelFs, Op, Step};
 
 use crate::atlas::Harm;
 use crate::damage::files;
+use crate::meetings::BEGAN_ANEW;
 use crate::node::CLUSTER;
 use crate::world::{Event, World};
 
@@ -257,7 +258,9 @@ impl World {
         if node.life.as_ref().is_some_and(|life| life.is_dismissed) || is_fenced && is_out {
             return self.retire(at);
         }
-        assert!(self.nodes[at].excuse.covers(why), "node {} stops by itself: {why}", at + 1);
+        // Without a cluster id a node cannot tell who else has that second log.
+        let is_in_doubt = why.contains(BEGAN_ANEW) && self.nodes.iter().any(|node| node.was_emptied);
+        assert!(is_in_doubt || self.nodes[at].excuse.covers(why), "node {} stops by itself: {why}", at + 1);
         self.trace.sometimes("a node stopped by itself");
         self.die(at);
     }

@@ -138,6 +138,7 @@ pub const RARE: &[&str] = &[
     "a member's disk was emptied",
     "a node bootstrapped",
     "a node could not start for its disk",
+    "a node that had bootstrapped again was given a new directory",
     "a node was fenced by a handshake",
     "a node was fenced for its commit mark",
     "a node was told that its disk has forgotten something",

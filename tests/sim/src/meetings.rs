@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use raftmap::node::membership::{Admission, Contact, PeerEvent};
 use raftmap::node::replica::Input;
+use raftmap::raft::roster::Address;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::handshake::{Handshake, Note};
 
+use crate::damage::Directory;
 use crate::net::End;
 use crate::setup::{address, place};
 use crate::world::{Event, Inner, World};
@@ -24,6 +26,9 @@ const IDLE: Duration = Duration::from_millis(1_500);
 const HANDSHAKE: Duration = Duration::from_millis(500);
 /// The pause before the larger id of two dials again, and between two dials of an address after `--join`.
 const SECOND: Duration = Duration::from_secs(1);
+
+/// In the refusal of an initial member that has bootstrapped a second time at level 1.
+pub const BEGAN_ANEW: &str = "began another one";
 
 /// The connections of one life of a node.
 #[derive(Debug, Default)]
@@ -114,6 +119,10 @@ impl World {
 
     /// Ends connections that have been silent for too long, dials whom that is due for, and will again.
     pub fn call_others(&mut self, at: usize) {
+        if self.nodes[at].has_begun_anew && self.now > self.nodes[at].life.as_ref().expect("it runs").born {
+            self.trace.sometimes("a node that had bootstrapped again was given a new directory");
+            return self.swap(at, Directory::Emptied);
+        }
         let ids: Vec<NodeId> = self.meetings(at).links.keys().copied().collect();
         for id in ids {
             let is_alive =
@@ -211,8 +220,10 @@ impl World {
         if is_fixed && ours > theirs || !is_wanted && !is_extended {
             return false;
         }
-        let (at_acceptor, at_dialler) =
-            (self.contact(to, from, false, is_extended), self.contact(from, to, true, is_extended));
+        let (at_acceptor, at_dialler) = (
+            self.contact(to, from, None, is_extended),
+            self.contact(from, to, Some(address(to).into()), is_extended),
+        );
         let accepts = self.admits(to, from, &at_acceptor);
         // The older protocol refuses without a hello.
         let takes = (accepts || is_extended) && self.admits(from, to, &at_dialler);
@@ -226,14 +237,14 @@ impl World {
             let (number, life, heard) = (self.connections_made, self.nodes[other].lives, self.now);
             let link = Link { number, other, life, contact: contact.clone(), heard, notes: VecDeque::new() };
             self.meetings(at).links.insert(contact.id, link);
-            self.push(at, Input::Link(PeerEvent::Connected(Contact { dialled: false, ..contact })));
+            self.push(at, Input::Link(PeerEvent::Connected(Contact { dialled: None, ..contact })));
         }
         self.trace.note(self.now, from, "meets", to as u64, self.nodes[from].lives);
         true
     }
 
     /// What the node at `of` says, in bytes, as the node at `at` takes it.
-    fn contact(&mut self, at: usize, of: usize, dialled: bool, is_extended: bool) -> Contact {
+    fn contact(&mut self, at: usize, of: usize, dialled: Option<Address>, is_extended: bool) -> Contact {
         let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[at].id());
         let bytes = if is_extended {
             speaker.handshake(id, address(at)).encode()
@@ -250,6 +261,8 @@ impl World {
         self.saw_handshake(at, other, contact);
         let admission = self.admission(at).expect("it runs");
         if let Err(refusal) = admission.judge(contact) {
+            let peer = &mut self.nodes[other];
+            peer.has_begun_anew |= peer.was_emptied && refusal.words.contains(BEGAN_ANEW);
             self.trace.note(self.now, at, "refuses", other as u64, 0);
             self.push(at, Input::Link(PeerEvent::Refused(contact.clone(), refusal)));
             return false;

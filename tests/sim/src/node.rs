@@ -103,6 +103,10 @@ pub struct Node {
     pub was_full: bool,
     /// It was started under a living member's id.
     pub is_double: bool,
+    /// Its directory was emptied at level 1, where it may bootstrap again.
+    pub was_emptied: bool,
+    /// A peer has refused it for that, and advises a new directory.
+    pub has_begun_anew: bool,
     /// What has happened to its directory, where members come and go.
     pub mishaps: Mishaps,
     /// Its log's bound grows with the map.
@@ -300,6 +304,8 @@ impl Node {
             is_out: false,
             was_full: false,
             is_double: false,
+            was_emptied: false,
+            has_begun_anew: false,
             mishaps: Mishaps::default(),
             log_follows_map: false,
             backups: Vec::new(),

@@ -424,8 +424,8 @@ impl World {
                 self.after(time, Event::Disconnect { connection: client.0 });
             }
             Some(time) => {
-                let response = Box::new(response);
-                self.after(time, Event::Response { connection: client.0, response });
+                let (response, info) = (Box::new(response), self.server_info(at));
+                self.after(time, Event::Response { connection: client.0, response, info });
             }
             None => self.after(Duration::from_millis(1_500), Event::Disconnect { connection: client.0 }),
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::clerk::machine::ServerId;
+use raftmap::clerk::machine::ServerInfo;
 use raftmap::storage::marks::take as take_marks;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap::storage::types::{DiskId, NodeId};
@@ -78,6 +79,8 @@ pub enum Event {
     Response {
         connection: u64,
         response: Box<Response>,
+        /// What the node said of its cluster when it sent this.
+        info: ServerInfo,
     },
     Connected {
         client: usize,
@@ -128,7 +131,7 @@ impl Event {
             Self::Operator(_) => [47, 0, 0],
             Self::Wish(number) => [44, *number, 0],
             Self::Request { connection, .. } => [21, *connection, 0],
-            Self::Response { connection, response } => [22, *connection, response.id],
+            Self::Response { connection, response, .. } => [22, *connection, response.id],
             Self::Connected { client, node, ok, .. } => pair(23 + u64::from(*ok), *client, *node),
             Self::Disconnect { connection } => [25, *connection, 0],
             Self::Transfer(number) => [26, *number, 0],
@@ -532,9 +535,9 @@ impl World {
                     self.in_node(found.node, event, |world| world.asked(connection, found.node, &bytes));
                 }
             }
-            Event::Response { connection, response } => {
+            Event::Response { connection, response, info } => {
                 self.note_reading(connection, &response);
-                self.responded(connection, *response);
+                self.responded(connection, *response, info);
             }
             Event::Connected { client, life, server, node, ok } => {
                 self.connected(client, life, server, node, ok);

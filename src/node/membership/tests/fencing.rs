@@ -78,8 +78,13 @@ fn a_member_without_a_leader_is_fenced_by_its_clusters_successor_at_a_voters_add
     check(&ours, &trial, REFUSED);
     // The voter's address may be a name, which the successor does not advertise.
     let mut node = ours.start();
-    let dialled = Contact { dialled: true, ..node.contact(trial.handshake()) };
-    assert!(node.judge(dialled).is_err() && node.is_fenced());
+    let dialled =
+        |node: &Node, address| Contact { dialled: Some(address), ..node.contact(trial.handshake()) };
+    assert!(
+        node.judge(dialled(&node, address(4))).is_err() && !node.is_fenced(),
+        "--join names a former member"
+    );
+    assert!(node.judge(dialled(&node, address(3))).is_err() && node.is_fenced());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::membership::Contact;
+use raftmap::node::membership::{Contact, Whereabouts, check_repair};
 use raftmap::raft::Body;
 use raftmap::raft::roster::{FIRST_LEVEL, GONE};
 use raftmap::storage::types::{Index, Term};
@@ -78,8 +78,12 @@ impl World {
         let has_grown = their_raft.settled_roster().voters().count() > 1
             && end(their_raft.roster_positions()[1]) > end(raft.roster_positions()[0]);
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
-        let is_successor =
-            parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
+        let is_at_a_voters = roster.voting().iter().any(|(id, voter)| {
+            let logged = voter.address.as_ref().and_then(|address| address.socket());
+            logged.or(life.line.0.get(&id.0).copied()) == Some(address(other))
+        });
+        let is_successor = is_at_a_voters
+            && parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
 
         let reasons = [
             (
@@ -94,7 +98,7 @@ impl World {
                 is_same && is_alone && is_here && has_grown && node.volume.is_copy,
                 "a member of its grown cluster",
             ),
-            (is_successor && contact.dialled && raft.is_in_roll_call(), "its cluster's successor"),
+            (is_successor && raft.is_in_roll_call(), "its cluster's successor"),
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
@@ -281,12 +285,15 @@ impl World {
         self.heal_disk(at);
         let node = &self.nodes[at];
         let (disk, own) = (node.disk.kill(), disk_of(&node.disk, node.dir()));
+        let here = address(at).into();
+        let found = Whereabouts { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
         let confirms = |leader: &usize| {
-            let roster = self.nodes[*leader].life.as_ref().map(|life| life.replica.raft().roster());
-            let names = roster.is_some_and(|roster| {
-                roster.level > FIRST_LEVEL && own.is_none_or(|own| roster.disk_of(node.id()) == Some(own))
-            });
-            self.leads(*leader) && self.answers(*leader) && names
+            let Some(life) = &self.nodes[*leader].life else { return false };
+            let (roster, cluster_id) = (life.replica.raft().roster(), life.replica.membership().cluster_id());
+            let address = roster.member(node.id()).and_then(|member| member.address.as_ref());
+            let listed = Whereabouts { disk: roster.disk_of(node.id()), address, cluster_id };
+            let agrees = roster.level > FIRST_LEVEL && check_repair(found, listed).is_ok();
+            self.leads(*leader) && self.answers(*leader) && agrees
         };
         let Some(leader) = (0..self.nodes.len()).find(confirms) else {
             return self.start_in(at, Duration::from_secs(1));

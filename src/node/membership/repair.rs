@@ -1,0 +1,45 @@
+//! Whether a damaged or rolled-back data directory may be quarantined, so that the leader fills this node again.
+
+use raftmap_storage::types::DiskId;
+
+use super::admission::can_be_dialled;
+use crate::raft::roster::{Address, ClusterUuid};
+
+/// A member's data directory and its place.
+#[derive(Clone, Copy, Debug)]
+pub struct Whereabouts<'a> {
+    /// The id of the data directory, if it is known.
+    pub disk: Option<DiskId>,
+    /// The member's address, if it is known.
+    pub address: Option<&'a Address>,
+    /// On the node's side the cluster of the files that are in `damaged/` already, on the leader's side its own.
+    pub cluster_id: Option<ClusterUuid>,
+}
+
+/// Compares what the node finds with what a leader says of that member.
+///
+/// # Errors
+/// Why the files must stay as they are.
+pub fn check_repair(found: Whereabouts<'_>, listed: Whereabouts<'_>) -> Result<(), String> {
+    if found.disk.is_some() && found.disk != listed.disk {
+        return Err(
+            "this directory is another cluster's, or was replaced; nothing was touched: keep it, and start this node with its own, \
+             or with a new one"
+                .into(),
+        );
+    }
+    // A repair would take the member's vote from the original, which may only be down.
+    let addresses = found.address.filter(|address| can_be_dialled(address)).zip(listed.address);
+    if let Some((here, there)) = addresses.filter(|(here, there)| here != there) {
+        return Err(format!(
+            "this directory may be a copy: the member is at {there}, and this node at {here}; nothing was touched: to replace that \
+             member, keep this directory and start this node with a new one"
+        ));
+    }
+    match found.cluster_id.zip(listed.cluster_id) {
+        Some((earlier, now)) if earlier != now => Err(format!(
+            "`damaged` holds the files of cluster {earlier}, which a repair would replace; nothing was touched: move them elsewhere"
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
