@@ -66,8 +66,7 @@ fn a_certificate_is_renewed_under_a_running_node() {
     cluster.call(&["put", "color", "green"]).code(0);
 }
 
-/// Of two members the one with the smaller id dials, and learns why it is not taken in. So must the other
-/// one, which may have the wrong certificate.
+/// The member that dials learns why it is not taken in. So must the other one, which may have the wrong certificate.
 #[test]
 fn a_member_that_is_dialled_hears_that_the_certificates_do_not_fit() {
     let mut cluster = Cluster::prepare(2, &[]);
@@ -75,9 +74,11 @@ fn a_member_that_is_dialled_hears_that_the_certificates_do_not_fit() {
     fs::remove_dir_all(path("identity-2")).unwrap();
     run(&["cert", "new-cluster", "--out", &path("another")]).code(0);
     run(&["cert", "node", "--cluster", &path("another"), "--id", "2", "--out", &path("identity-2")]).code(0);
-    let (one, two) = (cluster.addresses[&1], cluster.addresses[&2]);
+    let one = cluster.addresses[&1];
     cluster.spawn(1);
     cluster.spawn(2);
-    let said = line(&cluster, "does not take the other's certificate");
-    assert!(said.contains(&one.to_string()) && !said.contains(&two.to_string()), "{said}");
+    line(
+        &cluster,
+        &format!("addr={one} trouble=\"it calls, and one of the two does not take the other's certificate"),
+    );
 }
