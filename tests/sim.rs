@@ -73,11 +73,12 @@ fn operator_worlds() {
 }
 
 /// In the first world a member's id goes to another machine before that member hears of its removal. In the second an
-/// initial member bootstraps again at level 1.
+/// empty node has met a member's earlier directory. In the third an initial member bootstraps again at level 1.
 #[test]
 fn worlds_in_which_the_membership_once_stalled() {
     let found = [
         (1_000_445, "a member that was replaced or removed was told so"),
+        (2_000_962, "a second machine was started under a member's id"),
         (1_000_282, "a node that had bootstrapped again was given a new directory"),
     ];
     for (seed, met) in found {

@@ -78,7 +78,8 @@ fn began_elsewhere(admission: &Admission, theirs: &Hello) -> bool {
 fn two_histories(before: Option<Incarnation>, ours: &Hello, theirs: &Hello) -> Option<String> {
     let (before, knows) = (before?.disk, theirs.knows().filter(|disk| *disk != DiskMark::of(GONE))?);
     let (here, there) = (DiskMark::of(ours.disk), DiskMark::of(theirs.disk));
-    (before != theirs.disk && knows != here).then(|| {
+    // An empty log has no history, whomever its node has met.
+    (ours.has_begun() && theirs.has_begun() && before != theirs.disk && knows != here).then(|| {
         format!(
             "node {} on disk {here} is known to node {} by disk {knows}, which is on disk {there} and known there by {}: two \
              histories; one of the two was started with another cluster's directory: give it its own, this one is unchanged",

@@ -150,6 +150,7 @@ fn the_latest_data_directory_of_a_peer_is_remembered_by_the_next_run() {
     assert_eq!(again.start().knows(3), Some(DiskMark::of(disk(4))));
     refuse(&again, &old(3).on(7).knowing(1, 8), Cause::OtherCluster, &["two histories"]);
     admit(&again, &old(3).on(7));
+    admit(&again, &Plan::empty(3).on(7).knowing(1, 8));
 }
 
 #[test]
