@@ -133,6 +133,13 @@ impl Follower {
         roster: Arc<Roster>,
     ) {
         self.restart_timer(core);
+        // A snapshot is committed, and terms never go back within one history.
+        let (committed, shown) = (core.committed_position(), snapshot.position);
+        if shown.index > committed.index && shown.term < committed.term {
+            core.dropped += 1;
+            core.ready.contradiction = Some(Contradiction { leader: from, committed, shown });
+            return;
+        }
         if snapshot.position.index > core.committed {
             core.install(snapshot, roster);
             self.verified = self.verified.max(snapshot.position.index);
