@@ -72,12 +72,15 @@ fn operator_worlds() {
     }
 }
 
-/// In the first world a member's id goes to another machine before that member hears of its removal. In the second an
-/// empty node has met a member's earlier directory. In the third an initial member bootstraps again at level 1.
+/// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version
+/// 0.2.0; a copy's branch sends a snapshot of an earlier term; an empty node has met a member's earlier directory; an initial
+/// member bootstraps again at level 1.
 #[test]
-fn worlds_in_which_the_membership_once_stalled() {
+fn worlds_in_which_the_membership_once_failed() {
     let found = [
         (1_000_445, "a member that was replaced or removed was told so"),
+        (2_001_518, "a member that was replaced or removed was told so"),
+        (2_001_800, "a node was fenced for its commit mark"),
         (2_000_962, "a second machine was started under a member's id"),
         (1_000_282, "a node that had bootstrapped again was given a new directory"),
     ];

@@ -252,7 +252,12 @@ impl Replica {
                 "it is {why}; start the node again, and the others fill it anew"
             )));
         }
-        ready.messages.into_iter().for_each(|outbound| host.send(outbound));
+        let is_withheld = |to| self.soft.role == RoleKind::Leader && self.membership.reaches_replaced(to);
+        ready
+            .messages
+            .into_iter()
+            .filter(|outbound| !is_withheld(outbound.to))
+            .for_each(|outbound| host.send(outbound));
         if let Some((number, batch)) = ready.batch {
             let last = batch.entries.last().map(|entry| entry.position.index);
             match self.may_wait_for(&batch) {

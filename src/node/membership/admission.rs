@@ -297,6 +297,15 @@ impl Admission {
         ))
     }
 
+    /// The connected peers that have a log, in another data directory than the one that the configuration names for their id.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = NodeId> {
+        let newest = &self.log.newest;
+        let is_replaced = |peer: &&Contact| {
+            peer.hello().has_begun() && newest.member(peer.id).is_some() && !newest.names(peer.seat())
+        };
+        self.peers.connected().filter(is_replaced).map(|peer| peer.id)
+    }
+
     /// Whether a voter refuses this node as the second process of its data directory.
     pub fn stands_back(&self) -> bool {
         self.peers.iter().any(|(_, peer)| peer.is_refused_for(Cause::SecondProcess))

@@ -113,12 +113,18 @@ impl Membership {
             return self.begin([self.admission.seat().id].into(), raft, host);
         }
         let Some(deadline) = self.bootstraps_at else {
-            if self.admission.peers.connected().any(|contact| contact.hello().has_begun()) {
+            // Version 0.1.0 has a log from its first start on, whether or not a cluster has come of that.
+            if self
+                .admission
+                .peers
+                .connected()
+                .any(|peer| peer.hello().has_begun() && peer.hello().remembers())
+            {
                 self.update_record(host, |_| {});
             }
             return;
         };
-        let older = match verdict(&self.admission, &self.bootstrap, self.now >= deadline) {
+        match verdict(&self.admission, &self.bootstrap, self.now >= deadline) {
             Verdict::Wait => return,
             Verdict::Bootstrap { without } => {
                 if !without.is_empty() {
@@ -128,19 +134,15 @@ impl Membership {
             }
             Verdict::Join => {
                 self.update_record(host, |_| {});
-                older(&self.admission)
+                tracing::info!("the log is empty, and the cluster has one: this node waits to be filled");
             }
-            Verdict::AwaitUpgrade { older } => older,
-        };
-        self.bootstraps_at = None;
-        match older.is_empty() {
-            true => tracing::info!("the log is empty, and the cluster has one: this node waits to be filled"),
-            false => tracing::warn!(
+            Verdict::AwaitUpgrade { older } => tracing::warn!(
                 "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; to begin a new cluster \
                  beside version 0.1.0, start it with --speak 1",
                 listed(&older)
             ),
         }
+        self.bootstraps_at = None;
     }
 
     fn begin(&mut self, voters: BTreeSet<NodeId>, raft: &mut Raft, host: &mut impl Host) {

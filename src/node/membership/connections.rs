@@ -12,6 +12,7 @@ use crate::node::fault::Fault;
 use crate::node::host::Host;
 use crate::raft::{Message, OlderEntries, Raft, Seat};
 use crate::wire::handshake::Note;
+use crate::wire::hello::PROTOCOL;
 
 /// Ticks for which a refusal counts without another handshake. The longest pause between two dials is 16 s.
 const REFUSAL_LASTS: u64 = 2_000;
@@ -62,6 +63,12 @@ impl Membership {
     pub fn hears(&self, peer: NodeId) -> bool {
         !self.stands_back
             && self.admission.peers.get(peer).is_none_or(|peer| peer.connection != Connection::Expelled)
+    }
+
+    /// Whether a leader's messages for this member would reach a data directory that was replaced. That node would follow for
+    /// ever and hold the connection, where silence makes it ask and learn that it is out.
+    pub fn reaches_replaced(&self, member: NodeId) -> bool {
+        self.replaced.contains(&member)
     }
 
     fn connected(&mut self, contact: Contact, raft: &mut Raft, host: &mut impl Host) {
@@ -168,6 +175,15 @@ impl Membership {
             self.row(contact.id).refused = Some((cause, self.now));
         }
         match cause {
+            Cause::Incompatible
+                if self.admission.log.awaits_leader && contact.hello().protocol_max == PROTOCOL =>
+            {
+                let words = format!(
+                    "the log is empty, and the cluster has one: this node is filled once node {} is upgraded",
+                    contact.id
+                );
+                self.log_error(contact, words);
+            }
             Cause::Incompatible | Cause::StandsBack => {}
             Cause::Fenced => self.fence(&words, host),
             Cause::Successor if !self.admission.log.has_leader => self.fence(&words, host),

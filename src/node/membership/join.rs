@@ -1,9 +1,8 @@
 //! How a node comes into a cluster, and how it notices that it is out.
 //!
 //! A node whose data directory its newest configuration does not name asks the leader to add it, once a second. So does one
-//! that has heard no leader for a while, because a removed member never sees the configuration that removes it, one whose
-//! leader has given its id to another directory, and one that has moved, so that the configuration gets its new address.
-//! An answer that waiting does not change stops the node.
+//! that has heard no leader for a while, because a removed member never sees the configuration that removes it, and one that
+//! has moved, so that the configuration gets its new address. An answer that waiting does not change stops the node.
 
 use std::net::SocketAddr;
 
@@ -13,7 +12,7 @@ use super::Membership;
 use super::admission::Cause;
 use crate::node::fault::Fault;
 use crate::node::host::Host;
-use crate::raft::roster::{ANY_DISK, FIRST_LEVEL, GONE, Role};
+use crate::raft::roster::{FIRST_LEVEL, GONE, Role};
 use crate::raft::{Raft, RoleKind};
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskMark;
@@ -161,7 +160,7 @@ impl Membership {
             && self.join.looks.is_multiple_of(SELDOM);
         // A node in its startup check may yet turn out to be a copy.
         let has_moved = self.admission.has_moved() && !raft.is_in_roll_call();
-        if standing == Standing::Outside || is_leaderless || has_moved || is_due || self.is_replaced(raft) {
+        if standing == Standing::Outside || is_leaderless || has_moved || is_due {
             self.ask_leader(Some(self.joiner(raft)), host);
         } else if standing == Standing::Voter && self.join.is_joining {
             self.ask_leader(None, host);
@@ -177,13 +176,6 @@ impl Membership {
         {
             self.release_quarantine(host);
         }
-    }
-
-    /// Whether the leader has another data directory under this node's id. The leader's heartbeats still come here.
-    fn is_replaced(&self, raft: &Raft) -> bool {
-        let leader = raft.soft_state().leader.and_then(|leader| self.admission.connected(leader));
-        let listed = leader.and_then(|leader| leader.extension()?.receiver.disk);
-        listed.is_some_and(|disk| ![ANY_DISK, self.admission.seat().disk].contains(&disk))
     }
 
     fn standing(&self, raft: &Raft) -> Standing {

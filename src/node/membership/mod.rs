@@ -117,6 +117,8 @@ pub struct Membership {
     is_unpublished: bool,
     /// [`Admission::stands_back`], which every message asks for.
     stands_back: bool,
+    /// [`Admission::replaced`], which every message of a leader asks for.
+    replaced: Vec<NodeId>,
     dir: String,
     /// Ticks since the start.
     now: u64,
@@ -162,6 +164,7 @@ impl Membership {
         let mut membership = Self {
             is_unpublished: true,
             stands_back: false,
+            replaced: Vec::new(),
             dir,
             now: 0,
             record,
@@ -303,7 +306,6 @@ impl Membership {
         let (before, view) = (&self.admission.log, self.view(raft));
         let has_other_log = (before.cluster_id, before.has_begun(), before.awaits_leader)
             != (view.cluster_id, view.has_begun(), view.awaits_leader);
-        let has_other_members = !Arc::ptr_eq(&before.newest, &view.newest);
         let has_lost_leader = before.has_leader && !view.has_leader;
         if !before.is_like(&view) {
             self.admission_mut().log = view;
@@ -322,15 +324,11 @@ impl Membership {
         if has_other_log || self.stands_back && !stood_back {
             self.admit_again(host);
         }
-        if has_other_log || has_other_members {
-            let is_news = |peer: &&Contact| has_other_log || !self.admission.log.newest.names(peer.seat());
-            self.admission
-                .peers
-                .connected()
-                .filter(is_news)
-                .for_each(|peer| self.renew_handshake(peer, host));
+        if has_other_log {
+            self.admission.peers.connected().for_each(|peer| self.renew_handshake(peer, host));
         }
         if std::mem::take(&mut self.is_unpublished) {
+            self.replaced = self.admission.replaced().collect();
             host.admission(&self.admission);
         }
     }
