@@ -146,6 +146,10 @@ impl World {
         if has_begun && !self.nodes[at].volume.has_begun {
             self.note_beginning(at);
         }
+        // A copy that was taken between a write and its sync lacks what is committed now.
+        if committed > from && self.leads(at) {
+            self.takes_part(at);
+        }
         self.note_run(at);
         let node = &mut self.nodes[at];
         node.roster = node.life.as_ref().map(|life| life.replica.raft().roster().clone());

@@ -222,7 +222,8 @@ impl World {
             } else {
                 "a node was fenced by a handshake"
             });
-            let is_rolled_back = why.contains("is the only voter") && node.volume.is_copy;
+            let is_rolled_back =
+                why.contains("is the only voter") && (node.volume.is_copy || self.is_stale(at));
             life.run.may_be_fenced
                 || is_rolled_back
                 || life.run.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
