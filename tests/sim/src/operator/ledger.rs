@@ -123,6 +123,10 @@ impl World {
     pub fn note_start(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.volume.disk = node.disk_id;
+        // Its first snapshot was applied, and the power failed before the log had recorded it.
+        if node.life.as_ref().is_some_and(|life| !life.replica.raft().has_begun()) {
+            node.volume.cluster = None;
+        }
         self.ledger.forked.extend(node.disk_id.filter(|_| node.volume.is_copy));
         let marked = node.disk.peek(&node.dir().join("COMMIT")).and_then(|bytes| decode_commit(&bytes));
         let marked = marked.filter(|(disk, _)| Some(*disk) == node.disk_id).map(|(_, mark)| mark);
@@ -247,8 +251,15 @@ impl World {
                 marked.filter(|(index, mark)| index <= matched && mark.0 <= outbound.message.term)
             {
                 let has_it = other.shadow.log.holds(index, mark);
+                // A copy and its original may have elected two leaders for one term. No message tells their entries apart.
+                let is_excused = ours.is_some_and(|id| self.ledger.clusters[&id].is_excused);
+                let has_twin = |(index, ours): (Index, Mark)| {
+                    let theirs = other.shadow.log.entries.get(index);
+                    theirs.is_some_and(|theirs| theirs.0 == ours.0 && theirs != ours)
+                };
+                let has_reused_term = || node.shadow.log.entries.from(index.next()).any(has_twin);
                 assert!(
-                    has_it,
+                    has_it || is_excused && has_reused_term(),
                     "node {id} follows a leader that lacks entry {index}, which it knew to be committed"
                 );
             }
