@@ -194,10 +194,10 @@ fn what_is_kept_for_those_behind_is_bounded_by_the_logs_bound() {
     );
 }
 
-/// A leader's snapshot of everything up to `index`, read into a map.
+/// A leader's snapshot of everything up to `index`, which is of its own term, read into a map.
 fn arrived(from: usize, term: Term, index: u64, limits: Limits) -> Input {
     let mut map = StateMachine::new(limits);
-    (1..=index).for_each(|at| map.skip(Position::new(at, 1)));
+    (1..=index).for_each(|at| map.skip(Position::new(at, term.0)));
     Input::SnapshotArrived(Box::new(Arrived {
         from: NodeId(from as u64 + 1),
         term,
@@ -226,6 +226,19 @@ fn of_two_snapshots_that_arrive_together_the_newer_counts() {
 /// What it holds is committed: no election takes that back, and a large one would have to be sent anew.
 #[test]
 fn a_snapshot_that_was_under_way_during_an_election_counts() {
+    let (mut replica, mut tray, says) = restarted();
+    for input in
+        [says(Body::Heartbeat { commit: Index(0), round: 0 }), arrived(2, Term(1), 120, Limits::default())]
+    {
+        replica.step(Duration::ZERO, input, &mut tray);
+        let _wholly = replica.advance(Duration::ZERO, &mut tray).expect("no disk");
+    }
+    assert_eq!((replica.soft_state().term, replica.map().applied().index), (Term(2), Index(120)));
+}
+
+/// Terms never decrease along one log, so such a snapshot is of another history.
+#[test]
+fn a_snapshot_beyond_the_commit_index_and_of_an_earlier_term_stops_the_node() {
     let mut world = World::three();
     let before = world.leader();
     let term = world.nodes[before].0.soft_state().term;
@@ -233,9 +246,12 @@ fn a_snapshot_that_was_under_way_during_an_election_counts() {
     world.run(200);
     let after = (0..3).find(|at| *at != before && world.nodes[*at].0.soft_state().role == RoleKind::Leader);
     let follower = 3 - before - after.expect("another leader");
-    assert!(world.nodes[follower].0.soft_state().term > term);
-    world.step(follower, arrived(before, term, 120, Limits::default()));
-    assert_eq!(world.nodes[follower].0.map().applied().index, Index(120));
+    let now = world.now;
+    let (replica, tray) = &mut world.nodes[follower];
+    replica.step(now, arrived(before, term, 120, Limits::default()), tray);
+    let fault = replica.advance(now, tray).expect_err("two histories");
+    assert!(fault.to_string().contains("which is committed"), "{fault}");
+    assert!(replica.map().applied().index < Index(120));
 }
 
 #[test]
