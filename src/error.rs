@@ -108,6 +108,18 @@ pub enum Error {
         "the cluster id has changed: the servers were restored or bootstrapped again, and earlier writes may be missing"
     )]
     ClusterChanged,
+    /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, deletes and writes that grow nothing go on.
+    #[error(
+        "the write would grow the map beyond its quota, {used} of {quota} bytes are used: delete keys, give the members more \
+         memory, or set a larger quota with `raftmap quota`"
+    )]
+    #[non_exhaustive]
+    QuotaExceeded {
+        /// The map's size in bytes.
+        used: u64,
+        /// Its quota in bytes.
+        quota: u64,
+    },
 }
 
 /// Which limit a call met, for whoever reacts to each in a way of its own.
@@ -201,6 +213,7 @@ impl From<Refusal> for Error {
             }
             Refusal::Wish(error) => Self::Protocol(error.to_string()),
             Refusal::NotAllowed => Self::NotAllowed,
+            Refusal::QuotaExceeded { used, quota } => Self::QuotaExceeded { used, quota },
         }
     }
 }

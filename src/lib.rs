@@ -190,6 +190,7 @@ pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedFollo
 pub use crate::wire::client::{Figures, NodeStatus};
 pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
 pub use crate::wire::members::{About, MemberRole, MemberStatus, Members};
+pub use crate::wire::quota::Quota;
 
 /// The manual's examples, compiled and run.
 #[cfg(doctest)]

@@ -16,6 +16,7 @@
 //! | `writes`       | calls that write one key, and what comes of them                            |
 //! | `pending`      | writes whose outcome is unknown                                             |
 //! | `members`      | who the members are, and who shall be                                       |
+//! | `quota`        | how large the map is, and how large it may become                           |
 //! | `reads`        | calls that read, and how new what they find must be                         |
 //! | `within`       | several maps in one, by prefixes                                            |
 //! | `transactions` | several keys at once, and numbers that are added to                         |
@@ -50,6 +51,7 @@ pub mod machine;
 mod members;
 pub mod numbers;
 mod pending;
+mod quota;
 mod reads;
 mod register;
 pub mod servers;

@@ -345,7 +345,11 @@ impl World {
         } else if self.dice.percent(3) {
             Refusal::Busy
         } else if self.dice.percent(2) {
-            Refusal::NoSpace
+            if self.dice.percent(50) {
+                Refusal::NoSpace
+            } else {
+                Refusal::QuotaExceeded { used: 1, quota: 1 }
+            }
         } else if self.dice.percent(8) {
             if self.dice.percent(50) {
                 let delay = self.dice.below(2_500);
@@ -380,6 +384,7 @@ impl World {
             | Ask::Figures
             | Ask::About
             | Ask::ClusterInfo
+            | Ask::Quota
             | Ask::Init(_)
             | Ask::Image { .. }
             | Ask::Part { .. }

@@ -16,6 +16,7 @@
 //! | `versions`                                                        | a log advanced past the versions of an import   |
 //! | `restore`                                                         | a cluster begun anew from what is left          |
 //! | `member`                                                          | who belongs to the cluster, and who shall       |
+//! | `quota`                                                           | how large the map may become                    |
 //! | `torture`                                                         | a cluster under every fault, checked            |
 //! | `demo`                                                            | the same with kills alone                       |
 //! | `mapreduce`                                                       | MapReduce over files                            |
@@ -47,6 +48,7 @@ mod member;
 mod members;
 mod output;
 mod progress;
+mod quota;
 mod random;
 mod restore;
 mod serve;
@@ -154,6 +156,8 @@ enum Command {
     /// Show and change who belongs to the cluster
     #[command(subcommand)]
     Member(member::Command),
+    /// Show or set the quota of the map
+    Quota(quota::Args),
     /// Check or print the log of a stopped node
     #[command(subcommand)]
     Log(log::Command),
@@ -240,6 +244,7 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
         Command::Restore(args) => restore::run(args, style).await,
         Command::Status(args) => status::run(args, style).await,
         Command::Member(command) => member::run(command, style).await,
+        Command::Quota(args) => quota::run(args, style).await,
         Command::Log(command) => log::run(command, style),
         Command::Cert(command) => cert::run(command, style).await,
         Command::Bench(args) => bench::run(args, style).await,

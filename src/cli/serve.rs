@@ -121,6 +121,10 @@ pub(crate) struct Args {
     /// Largest size of the directory, whatever is in it; at it the node behaves as on a full disk
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     disk_quota: Option<u64>,
+    /// Memory that this node may use, where it shares its machine: the quota of the map follows from it. Otherwise the
+    /// smallest of RAM, the cgroup's limit and ulimit
+    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    memory: Option<u64>,
     /// Speak the Redis protocol here (TCP): strings only. Beyond loopback it needs --redis-tls, and a password or
     /// client certificates
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
@@ -188,6 +192,9 @@ impl Args {
         }
         if let Some(wait) = self.roll_call {
             options = options.roll_call(wait);
+        }
+        if let Some(bytes) = self.memory {
+            options = options.memory(bytes);
         }
         if let Some(protocol) = self.speak {
             options = options.speak(protocol);

@@ -14,7 +14,7 @@ use super::calls::{Cluster, not_pinned, resolve};
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::member::{role, tolerance};
 use super::output::{self, Style};
-use super::size;
+use super::{quota, size};
 
 const HELP: &str = "\
 One row a server; a server that does not answer has a row that says so. `lag` is how many entries are on the
@@ -279,6 +279,7 @@ fn table(rows: &[Row]) -> String {
         level => lines.push(format!("level {level}; {}", tolerance(members))),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
+    lines.extend(usage(rows).map(|(used, quota)| quota::usage(used, quota)));
     lines.extend(cluster_lines(rows));
     for Row { address, about, .. } in rows {
         let Some(about) = about else { continue };
@@ -291,6 +292,13 @@ fn table(rows: &[Row]) -> String {
         lines.extend(about.waits_for.iter().map(|what| format!("{address}: {what}")));
     }
     lines.join("\n")
+}
+
+/// The map's size and its quota, as the leader counts them. Versions before 0.3.0 do not.
+fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
+    let leader = leader(answered(rows))?;
+    let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters;
+    Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
 }
 
 fn why_level_1(rows: &[Row]) -> String {
@@ -363,6 +371,8 @@ fn object(rows: &[Row]) -> Value {
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,
         "change": change(members),
+        "used_bytes": usage(rows).map(|(used, _)| used),
+        "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
     })
 }
 

@@ -26,6 +26,8 @@ pub(super) fn ended_by(request: &Request) -> usize {
 pub(super) struct Lives {
     pub(super) ends: OrdMap<Key, LogTime>,
     queue: OrdSet<(LogTime, Key)>,
+    /// Bytes of the keys in `ends`.
+    pub(super) key_bytes: u64,
 }
 
 impl Lives {
@@ -43,10 +45,12 @@ impl Lives {
     pub(super) fn set(&mut self, key: &[u8], end: Option<LogTime>) {
         if let Some(before) = self.ends.remove(key) {
             self.queue.remove(&(before, Key::copy(key)));
+            self.key_bytes -= key.len() as u64;
         }
         if let Some(end) = end {
             self.ends.insert(Key::copy(key), end);
             self.queue.insert((end, Key::copy(key)));
+            self.key_bytes += key.len() as u64;
         }
     }
 }

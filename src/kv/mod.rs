@@ -20,6 +20,7 @@
 //! | `page`        | some pairs in one piece of memory                      |
 //! | `key`         | a key in a branch of the tree                          |
 //! | `lives`       | keys that go by themselves                             |
+//! | `footprint`   | the map's size as the quota counts it                  |
 //! | `scan`        | reading it in pages                                    |
 //! | `history`     | its latest changes                                     |
 //! | `follow`      | what has changed in some keys since an index           |
@@ -33,6 +34,7 @@
 mod command;
 mod content;
 mod follow;
+mod footprint;
 mod history;
 mod image;
 mod kept;
@@ -58,6 +60,7 @@ pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, SessionError, SessionId, Write,
 };
 pub use self::follow::{Changed, Follow, Followed, Through};
+pub use self::footprint::Growth;
 pub use self::history::{Effect, History, Observer};
 pub use self::image::{Chunks, Image};
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};

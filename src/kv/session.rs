@@ -87,6 +87,12 @@ impl Sessions {
         self.replies
     }
 
+    /// Whether a write under this number would be answered from its session, and not executed.
+    pub(super) fn has_executed(&self, id: SessionId, sequence: u64) -> bool {
+        let session = self.table.get(&id);
+        session.is_some_and(|session| session.look_up(sequence, u32::MAX).is_ok_and(|found| found.is_some()))
+    }
+
     /// The earliest log time at which an entry may find a session to expire.
     pub(super) fn next_expiry(&self, limits: &Limits) -> Option<LogTime> {
         let (queued, _) = self.queue.get_min()?;

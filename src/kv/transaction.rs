@@ -324,7 +324,7 @@ impl Step {
     }
 
     /// Bytes of its keys and its value.
-    fn length(&self) -> usize {
+    pub(super) fn length(&self) -> usize {
         match self {
             Self::Put { key, value, .. }
             | Self::Append { key, value }

@@ -159,6 +159,7 @@ fn passes(error: &crate::Error) -> bool {
         crate::Error::Unknown(_)
         | crate::Error::SessionExpired
         | crate::Error::TooLarge(_)
+        | crate::Error::QuotaExceeded { .. }
         | crate::Error::Unsupported(_)
         | crate::Error::Undone(_)
         | crate::Error::Contended

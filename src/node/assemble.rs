@@ -14,10 +14,12 @@ use super::arrivals::Arrivals;
 use super::ends::{Threads, outlive, watch_over};
 use super::error::StartError;
 use super::fault::Fault;
+use super::inbox::Bounds;
 use super::jobs::Jobs;
 use super::links::{PeerInput, PeerOutput};
 use super::live::{self, LiveHost};
 use super::local::LocalClients;
+use super::memory;
 use super::open::Opened;
 use super::options::NodeOptions;
 use super::renewal::Renewal;
@@ -43,7 +45,10 @@ pub(super) fn run<F: Fs>(
     network: Network,
     opened: Opened<F>,
 ) -> Result<Node, StartError> {
-    let shared = Arc::new(Shared::default());
+    let (usual, usable) = (Bounds::default(), memory::usable(options.memory));
+    let [peer_bytes, client_bytes] =
+        [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes(usual, usable));
+    let shared = Arc::new(Shared::new(Bounds { peer_bytes, client_bytes, ..usual }));
     // Closing the inbox ends whatever ran before an error.
     assemble(fs, options, network, opened, &shared).inspect_err(|_| shared.inbox.close())
 }
@@ -110,6 +115,7 @@ fn assemble<F: Fs>(
         started: Instant::now(),
         hello,
         progress,
+        memory: options.memory,
     };
     let replica = start_replica(replica, host, runtime.handle());
     let threads = Threads { replica, writer: writer_threads, jobs: jobs_thread };

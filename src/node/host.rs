@@ -228,6 +228,10 @@ pub trait Host {
     fn may_revoke(&self, _key: [u8; 32], _roster: &Roster) -> Result<(), String> {
         Ok(())
     }
+    /// Bytes of memory that this node may use now, if there is a limit. Asked every few seconds.
+    fn memory(&self) -> Option<u64> {
+        None
+    }
     /// Where a member is connected at the moment.
     fn address_of(&self, _member: NodeId) -> Option<SocketAddr> {
         None

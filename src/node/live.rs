@@ -41,6 +41,8 @@ pub(super) struct LiveHost<F: Fs> {
     pub(super) hello: Hello,
     /// How much of a snapshot has come.
     pub(super) progress: Gauge,
+    /// See [`NodeOptions::memory`](super::NodeOptions::memory).
+    pub(super) memory: Option<u64>,
 }
 
 impl<F: Fs> Host for LiveHost<F> {
@@ -119,6 +121,10 @@ impl<F: Fs> Host for LiveHost<F> {
     fn changed(&mut self, state: SoftState) {
         tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
         self.soft.send_replace(state);
+    }
+
+    fn memory(&self) -> Option<u64> {
+        super::memory::usable(self.memory)
     }
 
     fn address_of(&self, member: NodeId) -> Option<SocketAddr> {

@@ -13,6 +13,7 @@
 //! | `options`     | what a node is told besides its `NodeConfig`                         |
 //! | `repair`      | what becomes of a damaged directory                                  |
 //! | `start`       | what a node needs before its directory is touched                    |
+//! | `memory`      | how much memory this process may use                                 |
 //! | `open`        | from a directory to a replica                                        |
 //! | `assemble`    | from a replica to a running node                                     |
 //! | `live`        | the host of a running node                                           |
@@ -65,6 +66,7 @@ pub mod log_threads;
 pub mod log_time;
 pub mod log_writer;
 pub mod membership;
+mod memory;
 pub mod older;
 pub mod open;
 mod options;

@@ -19,7 +19,7 @@ use super::membership::{Found, Membership, Own, Settings};
 use super::options::NodeOptions;
 use super::replica::{BOOTSTRAP_HARD_STATE, Replica, ReplicaConfig};
 use super::state_files::{self, StateFiles};
-use super::{StartError, jobs, repair};
+use super::{StartError, jobs, memory, repair};
 use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{Limits, StateMachine};
 use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
@@ -72,6 +72,16 @@ impl Sizes {
             history_bytes: 16 << 20,
         }
     }
+
+    /// The same, with shorter queues where memory is short.
+    fn within(self, memory: Option<u64>) -> Self {
+        let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
+        Self {
+            uncommitted_bytes: memory::queue_bytes(uncommitted, memory) as u64,
+            history_bytes: memory::queue_bytes(self.history_bytes, memory),
+            ..self
+        }
+    }
 }
 
 /// The most of [`Sizes::tail_bytes`].
@@ -107,7 +117,7 @@ pub struct Opened<F: Fs> {
 pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<Opened<F>, StartError> {
     let config = &options.config;
     let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
-    let sizes = Sizes::new(config.max_raft_state, payload_max);
+    let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));
     let opened = open_sized(fs, options, cluster, &sizes);
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;

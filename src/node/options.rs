@@ -41,6 +41,7 @@ pub struct NodeOptions {
     pub(crate) roll_call: Duration,
     pub(crate) speaks: u32,
     pub(crate) log_follows_map: bool,
+    pub(crate) memory: Option<u64>,
 }
 
 /// What a member does whose directory is damaged.
@@ -105,6 +106,7 @@ impl NodeOptions {
             roll_call: Duration::ZERO,
             speaks: SPOKEN,
             log_follows_map: false,
+            memory: None,
         }
     }
 
@@ -168,6 +170,14 @@ impl NodeOptions {
     #[must_use]
     pub fn roll_call(self, wait: Duration) -> Self {
         Self { roll_call: wait, ..self }
+    }
+
+    /// The bytes of memory that this node may use, where it shares its process or its machine with others. The
+    /// [quota](crate::Clerk::quota) and the bounds of its queues follow from that. Otherwise, and at most, it is the smallest of the
+    /// machine's RAM, the cgroup's limit and the process's resource limits.
+    #[must_use]
+    pub fn memory(self, bytes: u64) -> Self {
+        Self { memory: Some(bytes), ..self }
     }
 
     /// The newest protocol that this node speaks. While one member of a cluster speaks 1 alone, all may go back

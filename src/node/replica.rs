@@ -6,6 +6,7 @@
 mod followers;
 mod following;
 mod members;
+mod quota;
 mod reads;
 mod requests;
 mod snapshots;
@@ -23,6 +24,8 @@ use raftmap_storage::{Counters, SealedSegment};
 
 use self::followers::Followers;
 use self::members::MemberRequests;
+use self::quota::Accounting;
+pub use self::quota::automatic_quota;
 use self::snapshots::SnapshotState;
 use self::stages::Stages;
 use super::fault::{Fault, chain};
@@ -66,6 +69,7 @@ pub struct Replica {
     history: History,
     followers: Followers,
     member_requests: MemberRequests,
+    accounting: Accounting,
     snapshot: SnapshotState,
     /// Snapshots that arrived since the last `advance`, or while nobody leads. The core takes one at most.
     arrived: Vec<Arrived>,
@@ -141,6 +145,7 @@ impl Replica {
             history,
             followers: Followers::default(),
             member_requests: MemberRequests::default(),
+            accounting: Accounting::default(),
             older: Older::new(sealed),
             waiting: Waiting::new(config.waiting_max),
             config,
@@ -364,6 +369,7 @@ impl Replica {
         self.followers.tick(self.map.applied().index.0);
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
+        self.tend_quota();
         self.snapshot.tick();
         self.expiring = self.expiring.saturating_sub(1);
         self.leaving = self.leaving.map(|ticks| ticks.saturating_sub(1));
@@ -392,6 +398,7 @@ impl Replica {
         let was_leader = self.soft.role == RoleKind::Leader;
         self.soft = state;
         self.stages.break_off();
+        self.accounting.release(Index(u64::MAX));
         self.leader_at = state.leader.and_then(|id| self.address_of(id, host));
         if state.role == RoleKind::Leader {
             self.clock.lead_from(now, self.map.log_time());

@@ -34,7 +34,9 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
         Ask::Image { .. }
         | Ask::Part { .. }
         | Ask::Init(_)
-        | Ask::Wish(Wish::Remove(_) | Wish::Allow(_) | Wish::Lead(_) | Wish::Revoke(_)) => is_operator(role),
+        | Ask::Wish(Wish::Remove(_) | Wish::Allow(_) | Wish::Lead(_) | Wish::Revoke(_) | Wish::Quota(_)) => {
+            is_operator(role)
+        }
         Ask::Wish(Wish::Join(joiner)) => *role == Role::Node(joiner.seat.id.0),
         Ask::Open
         | Ask::Close { .. }
@@ -48,6 +50,7 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
         | Ask::Figures
         | Ask::About
         | Ask::ClusterInfo
+        | Ask::Quota
         | Ask::Members => true,
     }
 }
@@ -133,9 +136,12 @@ impl Notices {
 }
 
 impl ReplyTo for Remote {
-    fn reply(&self, response: Response) {
-        if let Some(notices) = &self.notices {
-            notices.send_before(&response, &self.replies);
+    fn reply(&self, mut response: Response) {
+        match (&self.notices, &response.body) {
+            (Some(notices), _) => notices.send_before(&response, &self.replies),
+            // The one refusal that such a client knows which is final, and leaves a write in doubt if it was.
+            (None, Err(Refusal::QuotaExceeded { .. })) => response.body = Err(Refusal::NoSpace),
+            (None, _) => {}
         }
         let id = response.id;
         let bytes = encode_response(&response).or_else(|error| {
@@ -177,6 +183,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::Members(_)
             | Answer::About(_)
             | Answer::ClusterInfo(_)
+            | Answer::Quota(_)
             | Answer::Granted,
         )
         | Err(_) => false,

@@ -8,7 +8,7 @@ use raftmap_storage::types::{DiskId, NodeId};
 
 use super::clients::Clients;
 use super::fault::Fault;
-use super::inbox::Inbox;
+use super::inbox::{Bounds, Inbox};
 use super::membership::Admission;
 use crate::raft::roster::ClusterUuid;
 use crate::wire::members::About;
@@ -40,6 +40,11 @@ pub struct Connected {
 }
 
 impl Shared {
+    /// With an inbox of these bounds.
+    pub fn new(bounds: Bounds) -> Self {
+        Self { inbox: Inbox::new(bounds), ..Self::default() }
+    }
+
     /// The member that is connected under this id.
     pub fn connected(&self, member: NodeId) -> Option<Connected> {
         lock(&self.members).get(&member).copied()

@@ -21,6 +21,7 @@ use crate::raft::{
     BatchNumber, Body, Config, Message, Outbound, Raft, Restored, RoleKind, Seat, SoftState, Start,
 };
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
+use crate::wire::handshake::Note;
 
 mod calls;
 mod disks;
@@ -28,6 +29,7 @@ mod ends;
 mod following;
 mod found;
 mod members;
+mod quota;
 mod snapshots;
 mod tolerance;
 
@@ -49,6 +51,9 @@ struct Tray {
     written: Option<(Image, Arc<Roster>)>,
     /// How often it has asked for new handshakes.
     reconnects: u32,
+    memory: Option<u64>,
+    /// Notes that have not arrived yet.
+    notes: Vec<(NodeId, Note)>,
 }
 
 impl Host for Tray {
@@ -69,6 +74,14 @@ impl Host for Tray {
     }
 
     fn changed(&mut self, _state: SoftState) {}
+
+    fn memory(&self) -> Option<u64> {
+        self.memory
+    }
+
+    fn note(&mut self, to: NodeId, note: Note) {
+        self.notes.push((to, note));
+    }
 
     fn reconnect(&mut self) {
         self.reconnects += 1;

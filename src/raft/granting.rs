@@ -34,6 +34,8 @@ impl Leader {
             Wish::Allow(id) => differing(core.roster(), |next| _ = next.closed.remove(id)),
             Wish::Lead(to) => return self.let_lead(core, *to),
             Wish::Revoke(key) => self.with_revoked(core, *key)?,
+            Wish::Quota(Some(_)) if core.roster().level == FIRST_LEVEL => Some(self.with_disks(core, &[])?),
+            Wish::Quota(bytes) => differing(core.roster(), |next| next.quota = *bytes),
         };
         match wanted {
             Some(next) => self.grant(core, next),

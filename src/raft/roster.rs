@@ -61,6 +61,8 @@ pub struct Roster {
     pub closed: BTreeSet<NodeId>,
     /// Keys of certificates that are no longer believed.
     pub revoked: BTreeSet<[u8; 32]>,
+    /// The quota of the map in bytes, if an operator has set one. Version 0.2.0 cannot read a roster that has it.
+    pub quota: Option<u64>,
 }
 
 /// One node of a roster.
@@ -112,6 +114,7 @@ impl Roster {
             outgoing: BTreeMap::new(),
             closed: BTreeSet::new(),
             revoked: BTreeSet::new(),
+            quota: None,
         }
     }
 

@@ -21,6 +21,8 @@ pub enum Wish {
     Lead(Option<NodeId>),
     /// The key of a certificate is believed no more.
     Revoke([u8; 32]),
+    /// The map has this quota in bytes; `None`: the one that follows from the voters' memory.
+    Quota(Option<u64>),
 }
 
 /// Who wants a seat.

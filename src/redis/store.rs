@@ -124,6 +124,7 @@ impl From<Error> for Refusal {
             }
             Error::Undone(Undone { why: Obstacle::NoNumber, .. }) => no_number(),
             Error::Undone(Undone { why: Obstacle::Overflow, .. }) => overflow(),
+            Error::QuotaExceeded { .. } => Self(format!("OOM {error}")),
             Error::Undone(_)
             | Error::TooLarge(_)
             | Error::Unsupported(_)

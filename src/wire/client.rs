@@ -14,6 +14,7 @@ use super::WireError;
 use super::cluster::{ClusterInfo, ClusterUuid, Init};
 use super::hello::PROTOCOL;
 use super::members::{About, Members};
+use super::quota::Quota;
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Undone;
 use crate::kv::{
@@ -202,6 +203,7 @@ impl Request {
             | Ask::Figures
             | Ask::About
             | Ask::ClusterInfo
+            | Ask::Quota
             | Ask::Init(_)
             | Ask::Image { .. }
             | Ask::Part { .. }
@@ -264,6 +266,8 @@ pub enum Ask {
     ClusterInfo,
     /// Bootstrap a cluster on this node.
     Init(Init),
+    /// The quota of the map, and its use.
+    Quota,
 }
 
 /// A question to the map.
@@ -432,6 +436,8 @@ pub enum Answer {
     About(Box<About>),
     /// Which cluster the node belongs to.
     ClusterInfo(ClusterInfo),
+    /// The quota of the map, and its use.
+    Quota(Quota),
 }
 
 impl Answer {
@@ -455,6 +461,7 @@ impl Answer {
             | Self::Members(_)
             | Self::About(_)
             | Self::ClusterInfo(_)
+            | Self::Quota(_)
             | Self::Granted => None,
         }
     }
@@ -497,6 +504,13 @@ pub enum Refusal {
     Wish(WishError),
     /// Not everybody may ask this: it takes a member's identity, or that of a client named `operator`.
     NotAllowed,
+    /// The write would grow the map beyond its quota. Clients of 0.2.0 and earlier are told `NoSpace`.
+    QuotaExceeded {
+        /// The map's size in bytes.
+        used: u64,
+        /// Its quota.
+        quota: u64,
+    },
 }
 
 /// How a node is.

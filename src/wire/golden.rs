@@ -191,7 +191,7 @@ fn handshakes() {
         assert!(Handshake::decode(&[&bytes[..], &[0]].concat()).is_err(), "a byte too many");
     };
     check(None, "");
-    check(Some(extension()), "0703613a31000000010000000000");
+    check(Some(extension()), "0703613a3100000001000000000000");
     let (id, parent, disk) = ("ab".repeat(16), "cd".repeat(16), "d3".repeat(16));
     for (source, code) in [(IdSource::Entry, 0), (IdSource::Configuration, 1), (IdSource::Replacement, 2)] {
         let connected = Process { id: 8, address: "c:3".parse().expect("an address") };
@@ -207,10 +207,11 @@ fn handshakes() {
                 address: Some("b:2".parse().expect("an address")),
                 connected: Some((connected, DiskId([0xd3; 16]))),
             },
+            memory: Some(300),
             ..extension()
         };
         let receiver = format!("0101{disk}0103623a32010803633a33{disk}");
-        check(Some(full), &format!("0703613a3101{id}0{code}01{parent}0100010902{receiver}"));
+        check(Some(full), &format!("0703613a3101{id}0{code}01{parent}0100010902{receiver}01fb2c01"));
     }
 }
 
@@ -224,7 +225,18 @@ fn extension() -> Extension {
         awaits_leader: true,
         configuration_of_several: None,
         receiver: Receiver::default(),
+        memory: None,
     }
+}
+
+#[test]
+fn quotas() {
+    check_request(Ask::Quota, "0511");
+    check_request(Ask::Wish(Wish::Quota(Some(9))), "050b050109");
+    check_request(Ask::Wish(Wish::Quota(None)), "050b0500");
+    let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8) };
+    check_response(Ok(Answer::Quota(quota)), "050012070108000108");
+    check_response(Err(Refusal::QuotaExceeded { used: 7, quota: 8 }), "05010b0708");
 }
 
 #[test]
@@ -239,7 +251,7 @@ fn notes() {
     let plain = hex(&hello().encode().expect("encodes"));
     let handshake = |extension| Note::Handshake(Box::new(Handshake { hello: hello(), extension }));
     check(handshake(None), &format!("00{plain}00"));
-    check(handshake(Some(extension())), &format!("00{plain}010703613a31000000010000000000"));
+    check(handshake(Some(extension())), &format!("00{plain}010703613a3100000001000000000000"));
     let mark = CommitMark { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
     check(Note::Compare(mark), "010902fc0d0c0b0a");
     check(Note::Compared { mark, is_absent: false, leads: None }, "020902fc0d0c0b0a0000");

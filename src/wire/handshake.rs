@@ -37,6 +37,8 @@ pub struct Extension {
     pub configuration_of_several: Option<Position>,
     /// What the sender knows of the receiver.
     pub receiver: Receiver,
+    /// Bytes of memory that the sender may use, if it knows of a limit.
+    pub memory: Option<u64>,
 }
 
 /// One run of a node.

@@ -21,6 +21,7 @@ pub mod handshake;
 pub mod hello;
 pub mod members;
 pub mod peer;
+pub mod quota;
 
 #[cfg(test)]
 mod golden;

@@ -125,7 +125,9 @@ impl Machine {
             Refusal::Busy | Refusal::SessionTableFull => self.pause_longer(id),
             Refusal::Wish(WishError::UnderWay { .. }) if call.is_new() => self.pause_longer(id),
             Refusal::Wish(error) if call.is_new() => self.not_supported(id, error),
-            Refusal::NoSpace if call.doubtful => self.pause(id, BUSY_PAUSES.1),
+            Refusal::NoSpace | Refusal::QuotaExceeded { .. } if call.doubtful => {
+                self.pause(id, BUSY_PAUSES.1)
+            }
             Refusal::SessionExpired => self.session_expired(id),
             // So nodes of 0.1.0 say that the session is another clerk's.
             Refusal::BadRequest { .. } if call.is_in_session() && (call.doubtful || !call.renumbered) => {
@@ -133,6 +135,7 @@ impl Machine {
                 self.session_expired(id);
             }
             Refusal::NoSpace
+            | Refusal::QuotaExceeded { .. }
             | Refusal::TooLarge { .. }
             | Refusal::BadRequest { .. }
             | Refusal::Wish(_)

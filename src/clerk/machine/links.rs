@@ -28,6 +28,7 @@ impl Machine {
             Refusal::NotLeader { leader } => leader.map(|(_, address)| address),
             Refusal::Busy
             | Refusal::NoSpace
+            | Refusal::QuotaExceeded { .. }
             | Refusal::TooLarge { .. }
             | Refusal::SessionExpired
             | Refusal::SessionTableFull

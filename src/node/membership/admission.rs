@@ -124,6 +124,8 @@ pub struct Admission {
     pub(super) own: Arc<Own>,
     pub(super) log: LogView,
     pub(super) peers: Peers,
+    /// Bytes of memory that this node may use, if it knows of a limit.
+    pub(super) memory: Option<u64>,
 }
 
 /// What this node says.
@@ -159,6 +161,7 @@ impl Admission {
                     .filter(|standing| standing.socket != socket)
                     .and_then(process),
             },
+            memory: self.memory,
         });
         Handshake { hello: self.hello(peer), extension }
     }
@@ -198,6 +201,12 @@ impl Admission {
             self.check_fencing(contact)?;
         }
         ours.check(theirs, contact.id).map_err(|words| Cause::Incompatible.because(words))?;
+        if self.log.newest.quota.is_some() && contact.extension().is_none() {
+            return Err(Cause::Incompatible.because(format!(
+                "this cluster has a quota, which node {} is too old to read: upgrade it",
+                contact.id
+            )));
+        }
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
             (Some(false), Some((our_id, their_id))) => {
                 return Err(Cause::OtherCluster.because(format!(

@@ -329,6 +329,16 @@ impl Membership {
         if self.awaits_initial_members(raft) {
             return Err(WishError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
+        if let Wish::Quota(Some(_)) = wish {
+            let is_older = |id: &NodeId| {
+                let contact = self.admission.peers.get(*id).and_then(|peer| peer.contact.as_ref());
+                contact.is_some_and(|contact| contact.extension().is_none())
+            };
+            let ids: Vec<NodeId> = raft.roster().named().map(|(id, _)| *id).filter(is_older).collect();
+            if !ids.is_empty() {
+                return Err(WishError::Older { ids });
+            }
+        }
         if let Wish::Join(joiner) = wish {
             let advertised =
                 self.admission.advertised(joiner.seat).filter(|_| raft.roster().names(joiner.seat));

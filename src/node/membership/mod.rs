@@ -50,14 +50,17 @@ pub use self::repair::{Whereabouts, check_repair};
 use super::fault::Fault;
 use super::host::Host;
 use crate::kv::StateMachine;
-use crate::raft::Raft;
 use crate::raft::entry::Bootstrap;
 use crate::raft::roster::{Address, ClusterUuid};
 use crate::raft::wishes::Seeks;
+use crate::raft::{Raft, Seat};
 use crate::wire::cluster::{ClusterInfo, CommitMark};
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
 const RETRY_EVERY: u64 = 100;
+
+/// Ticks between two looks at this node's memory limit, which may change while it runs.
+const MEMORY_EVERY: u64 = 300;
 
 /// What a node is told at its start.
 #[derive(Clone, Debug)]
@@ -160,7 +163,7 @@ impl Membership {
             has_leader: false,
             is_in_startup_check: false,
         };
-        let admission = Admission { own: Arc::new(own), log, peers };
+        let admission = Admission { own: Arc::new(own), log, peers, memory: None };
         let mut membership = Self {
             is_unpublished: true,
             stands_back: false,
@@ -233,6 +236,23 @@ impl Membership {
         self.proposed_id.filter(|_| self.cluster_id().is_none())
     }
 
+    /// The smallest memory of a voter, as far as the voters have told it in this run.
+    pub fn smallest_memory(&self) -> Option<u64> {
+        let admission = &self.admission;
+        let of = |voter: Seat| match voter.id == admission.own.hello.node {
+            true => admission.memory,
+            false => admission.peers.get(voter.id)?.contact.as_ref()?.extension()?.memory,
+        };
+        admission.log.newest.voters().filter_map(of).min()
+    }
+
+    fn set_memory(&mut self, memory: Option<u64>, host: &mut impl Host) {
+        if self.admission.memory != memory {
+            self.admission_mut().memory = memory;
+            self.admission.peers.connected().for_each(|peer| self.renew_handshake(peer, host));
+        }
+    }
+
     /// Which cluster this node belongs to.
     pub fn info(&self, raft: &Raft) -> ClusterInfo {
         let seat = self.admission.seat();
@@ -243,6 +263,9 @@ impl Membership {
 
     /// One tick has passed.
     pub fn tick(&mut self, raft: &mut Raft, host: &mut impl Host) {
+        if self.now.is_multiple_of(MEMORY_EVERY) {
+            self.set_memory(host.memory(), host);
+        }
         self.now += 1;
         if self.now.is_multiple_of(RETRY_EVERY) {
             self.forget_refusals();

@@ -89,6 +89,7 @@ impl Replica {
                 let body = Ok(Answer::ClusterInfo(self.membership.info(&self.raft)));
                 return host.reply(client, Response { id, body });
             }
+            Ask::Quota => return host.reply(client, Response { id, body: Ok(Answer::Quota(self.quota())) }),
             Ask::Init(init) => {
                 let begun = self.membership.request_init(init, &mut self.raft, host);
                 let body =

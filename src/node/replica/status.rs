@@ -54,13 +54,18 @@ impl Replica {
 
     /// What this node has counted. A new counter of the replica's is a line here; others have their lists.
     pub(super) fn figures(&self, host: &impl Host) -> Figures {
+        let quota = self.quota();
         let own = [
+            ("map_used_bytes_now", quota.used),
             ("raft_regressions", self.regressions.0),
             ("map_followers_now", self.followers.len() as u64),
             ("map_lives_now", self.map.lives_len() as u64),
             ("map_history_since", self.history.since()),
         ];
-        let own = own.into_iter().chain(self.stages.named());
+        let own = own
+            .into_iter()
+            .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
+            .chain(self.stages.named());
         own.chain(self.log_counters.named()).chain(host.counters()).collect()
     }
 }

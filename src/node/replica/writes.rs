@@ -65,7 +65,10 @@ impl Replica {
             sometimes!("a write was refused for those that wait");
             return Err(Refusal::Busy);
         }
+        let growth = request.growth_bound();
+        self.check_quota(&request, growth)?;
         let position = self.append(now, request)?;
+        self.accounting.reserve(position.index, growth);
         self.waiting.write(position, write, client, id);
         self.stages.proposed(now);
         Ok(())
@@ -164,6 +167,7 @@ impl Replica {
         self.stages.answered(answered, done.saturating_sub(begun), host.time().saturating_sub(done));
         applied?;
         self.raft.applied(last);
+        self.accounting.release(last);
         committed.last().into_iter().for_each(|entry| self.membership.applied(entry, self.soft.term));
         Ok(())
     }

@@ -62,7 +62,7 @@ fn map_of(image: &Image) -> StateMachine {
     restore.finish().expect("whole")
 }
 
-fn founded() -> World {
+pub(super) fn founded() -> World {
     let nodes = (1..=3).map(|id| empty(id, id as u8)).collect();
     let mut world = World::still(nodes);
     world.run(100);

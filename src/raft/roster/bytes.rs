@@ -2,7 +2,7 @@
 //!
 //! | part               | bytes                                                     |
 //! |--------------------|-----------------------------------------------------------|
-//! | kind, version      | 3, 1                                                      |
+//! | kind, version      | 3; 1, or 2 where there is a quota                         |
 //! | level, era, origin | 2, 4, 32                                                  |
 //! | members            | how many (2); the fields below for each                   |
 //! | … id, role         | 8, 1 (1 voter, 2 learner, 3 joining)                      |
@@ -12,6 +12,7 @@
 //! | … disk, address    | 16; its length (1), its text                              |
 //! | closed ids         | how many (2); 8 each                                      |
 //! | revoked keys       | how many (2); 32 each                                     |
+//! | quota              | 8, in version 2 alone                                     |
 //!
 //! Nothing follows. Equal rosters have equal bytes.
 
@@ -23,7 +24,8 @@ use raftmap_storage::types::{DiskId, NodeId};
 use super::super::entry::ROSTER;
 use super::{ANY_DISK, Address, BARRED_MAX, FIRST_LEVEL, Member, Role, Roster, SEATS_MAX};
 
-const VERSION: u8 = 1;
+const WITHOUT_QUOTA: u8 = 1;
+const VERSION: u8 = 2;
 /// Bytes of the largest roster, with room to spare.
 pub const ROSTER_BYTES_MAX: usize = 32 * 1024;
 
@@ -52,7 +54,7 @@ impl Roster {
     pub fn encode(&self) -> Result<Bytes, RosterError> {
         self.check()?;
         let mut bytes = BytesMut::new();
-        bytes.put_slice(&[ROSTER, VERSION]);
+        bytes.put_slice(&[ROSTER, if self.quota.is_some() { VERSION } else { WITHOUT_QUOTA }]);
         bytes.put_u16_le(self.level);
         bytes.put_u32_le(self.era);
         bytes.put_slice(&self.origin);
@@ -79,6 +81,7 @@ impl Roster {
         self.closed.iter().for_each(|id| bytes.put_u64_le(id.0));
         put_count(&mut bytes, self.revoked.len());
         self.revoked.iter().for_each(|key| bytes.put_slice(key));
+        self.quota.iter().for_each(|quota| bytes.put_u64_le(*quota));
         Ok(bytes.freeze())
     }
 
@@ -92,7 +95,7 @@ impl Roster {
             return Err(Malformed("another kind of entry"));
         }
         let [version] = input.array()?;
-        if version != VERSION {
+        if !(WITHOUT_QUOTA..=VERSION).contains(&version) {
             return Err(RosterError::Version(version));
         }
         let (level, era) = (u16::from_le_bytes(input.array()?), u32::from_le_bytes(input.array()?));
@@ -106,6 +109,7 @@ impl Roster {
             members,
             closed: input.rising(BARRED_MAX, |input| Ok((input.id()?, ())))?.into_keys().collect(),
             revoked: input.rising(BARRED_MAX, |input| Ok((input.array()?, ())))?.into_keys().collect(),
+            quota: (version == VERSION).then(|| input.array().map(u64::from_le_bytes)).transpose()?,
         };
         if !input.0.is_empty() {
             return Err(Malformed("bytes behind its end"));
@@ -238,6 +242,7 @@ mod tests {
             outgoing: BTreeMap::new(),
             closed: BTreeSet::new(),
             revoked: BTreeSet::new(),
+            quota: None,
         }
     }
 
@@ -268,6 +273,9 @@ mod tests {
         let one_voter: &[&[u8]] = &[&id(1), &[1], &id(0), &[0xd1; 16], &[3], b"a:1"];
         let begins: &[&[u8]] = &[&[3, 1, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
         check(&one(), &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0]]].concat());
+        let begins: &[&[u8]] = &[&[3, 2, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
+        let with_quota = Roster { quota: Some(0x0908), ..one() };
+        check(&with_quota, &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0], &id(0x0908)]].concat());
         let begins: &[&[u8]] = &[&[3, 1, 3, 0, 1, 0, 0, 0], &[7; 32], &[3, 0]];
         let learner: &[&[u8]] = &[&id(2), &[2], &id(0), &[0xd2; 16], &[3], b"b:2"];
         let joining: &[&[u8]] = &[&id(0x0303), &[3], &id(1), &[0xd3; 16], &[3], b"c:3"];

@@ -21,6 +21,7 @@ fn roster(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Roster {
         outgoing: outgoing.iter().map(|voter| member(*voter, Role::Voter)).collect(),
         closed: BTreeSet::new(),
         revoked: BTreeSet::new(),
+        quota: None,
     }
 }
 

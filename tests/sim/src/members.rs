@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use raftmap::node::membership::Question;
-use raftmap::node::replica::ClientId;
+use raftmap::node::replica::{ClientId, automatic_quota};
 use raftmap::node::serve::submit;
 use raftmap::raft::Seat;
 use raftmap::raft::roster::{Address, FIRST_LEVEL, Role, Roster};
@@ -158,7 +158,13 @@ impl World {
         }
     }
 
+    /// Revokes a key, or changes the quota in a world that has one.
     fn revoke(&mut self) {
+        if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| self.setup.short_hellos == 0) {
+            let bytes = self.nemesis.pick(&[None, Some(quota / 4), Some(quota)]);
+            self.want(Wish::Quota(bytes));
+            return self.trace.sometimes("a quota was to be set");
+        }
         let key = [self.nemesis.below(4) as u8; 32];
         self.want(Wish::Revoke(key));
         self.trace.sometimes("a key was to be revoked");
@@ -316,8 +322,12 @@ impl World {
     /// At the end nobody starts a second machine under an id any more, and those that did not come in go.
     pub fn end_changes(&mut self) {
         // Of several who are to lead one does.
-        self.wishes.wanted.retain(|_, (wish, _)| !matches!(wish, Wish::Lead(_)));
+        self.wishes.wanted.retain(|_, (wish, _)| !matches!(wish, Wish::Lead(_) | Wish::Quota(Some(_))));
         let Some(roster) = self.watch.roster().cloned() else { return };
+        if roster.quota.is_some() && !self.wishes.wanted.values().any(|(wish, _)| *wish == Wish::Quota(None))
+        {
+            self.want(Wish::Quota(None));
+        }
         let seated = || self.machines().map(|at| self.nodes[at].seat()).filter(|seat| roster.names(*seat));
         // One that has come in, and was emptied since, is all that is left of its id.
         let is_taken = |own: Seat| !roster.names(own) && seated().any(|seat| seat.id == own.id);

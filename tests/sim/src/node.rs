@@ -211,9 +211,15 @@ pub struct Tray {
     pub at_once: Option<BatchNumber>,
     /// The files of the node whose turn it is.
     pub files: Option<Arc<StateFiles<ModelFs>>>,
+    /// The memory of that node.
+    pub memory: Option<u64>,
 }
 
 impl Host for Tray {
+    fn memory(&self) -> Option<u64> {
+        self.memory
+    }
+
     fn send(&mut self, outbound: Outbound) {
         self.others.push(Effect::Send(outbound));
     }

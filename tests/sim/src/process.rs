@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use raftmap::node::inbox::Lane;
-use raftmap::node::replica::{Advanced, ClientId, Durable, Input};
+use raftmap::node::replica::{Advanced, ClientId, Durable, Input, automatic_quota};
 use raftmap::node::serve::submit;
 use raftmap::node::state_files::StateFiles;
 use raftmap::raft::{BatchNumber, Body, Message, Outbound, Regression, RoleKind, Seat, SoftState};
@@ -104,6 +104,8 @@ impl World {
         }
         let mut tray = std::mem::take(&mut self.tray);
         tray.files = Some(life.files.clone());
+        // When the faults are over, the members get more memory.
+        tray.memory = self.setup.memory.filter(|_| self.calm.is_none());
         let ticks =
             life.ticker.step(clock, life.inbox.drain().unwrap_or_default(), &mut life.replica, &mut tray);
         let advanced = life.replica.advance(clock, &mut tray);
@@ -172,6 +174,10 @@ impl World {
         }
         if applied > life.applied {
             life.applied = applied;
+            if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| self.calm.is_none()) {
+                let used = life.replica.map().footprint();
+                assert!(used <= quota + quota / 8, "the map has outgrown its quota: {used} of {quota} bytes");
+            }
             self.trace.note(self.now, at, "applied", applied.0, committed.0);
             // A digest takes in the whole map, which grows: the same on all nodes at this index.
             let size = life.replica.map().len() as u64;

@@ -42,6 +42,8 @@ pub struct Setup {
     pub operator: Option<Operator>,
     /// Bits of the places whose nodes say the hello of version 0.2.0, without its extension.
     pub short_hellos: u64,
+    /// The memory of every node while there are faults. The quota follows from it, unless an operator sets a smaller one.
+    pub memory: Option<u64>,
     pub limits: Limits,
     pub sizes: Sizes,
     /// What may wait for a replica.
@@ -251,6 +253,11 @@ impl Setup {
             // A lost disk is given ten seconds to come back.
             setup.safety = setup.safety.max(millis(Dice::new(seed, "members").between(6_000, 16_000)));
         }
+        let mut quota = Dice::new(seed, "quota");
+        // Recipes count on their writes.
+        if quota.below(4) == 0 && !setup.recipes {
+            setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
+        }
         setup
     }
 
@@ -334,6 +341,7 @@ impl Setup {
             restores: false,
             operator: None,
             short_hellos: 0,
+            memory: None,
             timing,
             max_raft_state,
             rebound: Dice::new(seed, "bounds").below(6) == 0,

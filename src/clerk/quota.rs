@@ -1,0 +1,48 @@
+//! Calls that show and set the quota of the map.
+
+use tokio::time::Instant;
+
+use super::{Clerk, MemberError, unexpected};
+use crate::error::Result;
+use crate::wire::client::{Answer, Ask};
+use crate::wire::members::Wish;
+use crate::wire::quota::Quota;
+
+impl Clerk {
+    /// How large the map is, and the size at which writes that grow it fail with
+    /// [`Error::QuotaExceeded`](crate::Error::QuotaExceeded).
+    ///
+    /// # Errors
+    /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota: [`Error::Unsupported`](crate::Error::Unsupported).
+    pub async fn quota(&self) -> Result<Quota> {
+        let end = Instant::now() + self.deadline;
+        // Only a leader answers this: from then on the clerk asks that one.
+        self.read_index().await?;
+        let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
+        match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Quota)).await? {
+            Answer::Quota(quota) => Ok(quota),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Sets the quota in bytes, and returns once that is committed. `None` lets it follow the voters' memory again.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.set_quota(Some(10_000)).await?;
+    /// let refused = map.put("large", vec![0; 20_000]).await;
+    /// assert!(matches!(refused, Err(raftmap::Error::QuotaExceeded { quota: 10_000, .. })));
+    /// assert_eq!(map.quota().await?.used, 0);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`MemberError`]. It takes a member's or an operator's identity, and no member may run version 0.2.0 or earlier.
+    pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
+        let end = Instant::now() + self.deadline;
+        // An older leader would not understand the wish, and not say so.
+        self.quota().await?;
+        self.with_deadline(end.saturating_duration_since(Instant::now())).wish(Wish::Quota(bytes)).await
+    }
+}

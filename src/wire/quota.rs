@@ -1,0 +1,18 @@
+//! The quota of the map, as a node tells it.
+
+use serde::{Deserialize, Serialize};
+
+/// How large the map is, and how large it may become. All sizes are bytes of keys and values, and of what each pair and each TTL
+/// takes beside them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Quota {
+    /// The map's size.
+    pub used: u64,
+    /// The quota in force: the one that is set, or else the automatic one. `None`: there is neither.
+    pub limit: Option<u64>,
+    /// The quota that an operator has set.
+    pub set: Option<u64>,
+    /// The quota that follows from the smallest memory of a voter. `None`: no voter's memory is known.
+    pub automatic: Option<u64>,
+}
