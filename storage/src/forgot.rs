@@ -63,6 +63,7 @@ mod tests {
         drop(wal);
         let refusal = open().map(|_| ()).unwrap_err().to_string();
         assert!(refusal.contains("/data/FORGOT: offset 0: it had acknowledged entry 9;"), "{refusal}");
+        assert_eq!(crate::verify(fs.clone(), dir, drop).unwrap_err().to_string(), refusal);
         crate::set_aside(&fs, dir).unwrap();
         assert_eq!(words(&fs, dir).unwrap(), None);
         assert_ne!(open().unwrap().1.disk_id, before.disk_id);

@@ -76,6 +76,7 @@ pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
 /// [`OpenError::Empty`] when there is no log in it.
 pub fn verify<F: Fs>(fs: F, dir: &Path, mut report: impl FnMut(Finding)) -> Result<Summary, OpenError> {
     let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
+    crate::forgot::check(&fs, dir)?;
     let survey = recover::survey(&fs, dir)?;
     let walked = recover::walk(&fs, &survey, None)?;
     recover::check(&walked)?;

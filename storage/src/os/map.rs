@@ -1,8 +1,8 @@
 //! The one place with `unsafe`: a read-only map of a file that nobody writes to any more.
 //!
 //! Whoever touches a map where the disk does not give the bytes back, or where somebody has cut the file off,
-//! gets SIGBUS, and with it the whole application ends. So each range is populated before it is given out:
-//! that answers with an error.
+//! gets SIGBUS, and with it the whole application ends. So each range is populated, which answers with an
+//! error, and copied at once: no slice of the map is given out, for its holder might touch it much later.
 #![allow(unsafe_code)] // mmap cannot be had without it; the argument stands beside the call
 
 use std::fs::File;
@@ -22,40 +22,25 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     // do not change.
     match unsafe { Mmap::map(&file) } {
         // Populating nothing tells whether it can be done: since Linux 5.14.
-        Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => {
-            let map = Shared(Arc::new(map));
-            Ok(Arc::new(Populated { bytes: Bytes::from_owner(map.clone()), map }))
-        }
+        Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => Ok(Arc::new(Populated(map))),
         // Nor may there be room for another map.
         Ok(_) | Err(_) => Ok(Arc::new(Positioned::new(file)?)),
     }
 }
 
-#[derive(Clone)]
-struct Shared(Arc<Mmap>);
-
-impl AsRef<[u8]> for Shared {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-struct Populated {
-    map: Shared,
-    /// All of the map. Only what was populated may be touched.
-    bytes: Bytes,
-}
+/// Only what was populated a moment ago may be touched.
+struct Populated(Mmap);
 
 impl Mapped for Populated {
     fn len(&self) -> usize {
-        self.bytes.len()
+        self.0.len()
     }
 
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         let end = offset.saturating_add(length).min(self.len());
         let offset = offset.min(end);
-        match self.map.0.advise_range(Advice::PopulateRead, offset, end - offset) {
-            Ok(()) => Ok(self.bytes.slice(offset..end)),
+        match self.0.advise_range(Advice::PopulateRead, offset, end - offset) {
+            Ok(()) => Ok(Bytes::copy_from_slice(&self.0[offset..end])),
             // EFAULT, in the words of whoever would have been hit.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
                 Err(io::Error::other("the disk does not give it back, or the file was cut short"))
@@ -128,7 +113,9 @@ mod tests {
     #[test]
     fn a_file_that_was_cut_short_is_an_error_and_no_signal() {
         let (file, maps) = both(20_000);
+        let earlier: Vec<Bytes> = maps.iter().map(|map| map.read(16_384, 2).unwrap()).collect();
         file.set_len(5_000).unwrap();
+        assert_eq!(earlier, [[0, 1].as_slice(); 2], "what was read before stays readable");
         for map in maps {
             assert_eq!(map.read(0, 100).unwrap().len(), 100);
             assert!(map.read(10_000, 100).is_err());

@@ -16,8 +16,7 @@ use super::{Header, OPEN, SnapshotError, file_name, parse_file_name};
 use crate::fs::{File, Fs, Mapped, read_exact_at};
 use crate::types::SnapshotId;
 
-/// A checked snapshot, mapped: its content and its bytes are slices of the file, never copied. The file may
-/// be unlinked while slices of it live.
+/// A checked snapshot, mapped. The file may be unlinked while this lives.
 #[derive(Clone, Debug)]
 pub struct Reader {
     path: PathBuf,
