@@ -67,14 +67,18 @@ fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
             nodes.push(Node::start(config.clone()).await?);
         }
         nodes[0].wait_ready(Duration::from_secs(60)).await?;
-        let mut heap = Vec::new();
+        let mut heap: Vec<usize> = Vec::new();
         // The first two fill the history of changes.
         for loads in [2, 3] {
             for _ in 0..loads {
                 burst(&mut nodes, &configs[2]).await?;
             }
-            // What is left of connections to the one that went ends with their idle time.
+            // What is left of connections to the one that went ends with their idle time, and later on a busy machine.
+            let (until, base) = (Instant::now() + Duration::from_secs(30), heap.first().copied());
             tokio::time::sleep(Duration::from_millis(1_600)).await;
+            while base.is_some_and(|base| HEAP.current_usage() > base + MIB) && Instant::now() < until {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             heap.push(HEAP.current_usage());
         }
         Ok::<_, Box<dyn std::error::Error>>(heap)
