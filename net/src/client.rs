@@ -33,7 +33,9 @@ pub trait ReplyHandler: Send + 'static {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// No answer in time. Try another node, or again.
-    #[error("no answer from {addr} within {timeout:?}: is a node up there, and does UDP pass?")]
+    #[error(
+        "no answer from {addr} within {timeout:?}: is a node up there, and does UDP pass, in packets of 1,200 bytes?"
+    )]
     Timeout {
         /// Who was asked.
         addr: SocketAddr,

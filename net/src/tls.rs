@@ -184,16 +184,21 @@ pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
     };
     let (dialling, dialled) = verifiers().map_err(|why| why.to_string())?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
-    let (certificate, moment) = (identity.certificate(), moment_of(identity.certificate()));
+    let (certificate, moment, chain) =
+        (identity.certificate(), moment_of(identity.certificate()), identity.chain());
+    let intermediates = chain.get(1..).unwrap_or_default();
     dialling
-        .verify_server_cert(certificate, &[], &name, &[], moment)
-        .and_then(|_| dialled.verify_client_cert(certificate, &[], moment))
+        .verify_server_cert(certificate, intermediates, &name, &[], moment)
+        .and_then(|_| dialled.verify_client_cert(certificate, intermediates, moment))
         .map(|_| ())
         .map_err(|why| match why {
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-                "no authority in ca.pem has signed it".into()
+                "no authority in ca.pem has signed it; add any intermediate authority to this file".into()
             }
-            why => format!("{why} (it must not end before 15 January 2027)"),
+            why => format!(
+                "{why}; it needs the DNS name {SERVER_NAME} and the usages serverAuth and clientAuth, and must not end before \
+                 15 January 2027"
+            ),
         })
 }
 
@@ -203,8 +208,7 @@ pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> b
     let verifier = roots(identity)
         .and_then(|roots| Ok(WebPkiClientVerifier::builder_with_provider(roots, provider()).build()?));
     verifier.is_ok_and(|verifier| {
-        let verified = verifier.verify_client_cert(certificate, vouching, moment_of(certificate));
-        !matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+        verifier.verify_client_cert(certificate, vouching, moment_of(certificate)).is_ok()
     })
 }
 

@@ -10,7 +10,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::files::{self, PRIVATE, PUBLIC};
 use super::name::{self, ClusterId, Name, Role, Signer};
-use super::{CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed};
+use super::{
+    CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed, unfit,
+};
 
 /// Makes a new cluster authority in `dir`: `ca.pem`, which every member gets, and `ca-key.pem`, which stays
 /// here.
@@ -95,8 +97,14 @@ impl Authority {
     /// another's.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
         let (cert_path, key_path) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
-        let key = KeyPair::from_pem(&files::read_private(&key_path)?)
-            .map_err(|why| malformed(&key_path, "private key", why.to_string()))?;
+        let key = files::read_private(&key_path)?;
+        let key = KeyPair::from_pem(&key).map_err(|why| {
+            if ["BEGIN EC PRIVATE KEY", "BEGIN RSA PRIVATE KEY"].iter().any(|label| key.contains(label)) {
+                let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
+                return unfit(&key_path, "private key", why.into());
+            }
+            malformed(&key_path, "private key", why.to_string())
+        })?;
         let (trusted, trusted_pem) = (files::authorities(&cert_path)?, files::text(&cert_path)?);
         let public_key = key.subject_public_key_info();
         for certificate in &trusted {
@@ -193,7 +201,7 @@ impl Authority {
         key: &KeyPair,
     ) -> Result<Identity, IdentityError> {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        Identity::from_der(self.trusted.clone(), certificate, key)
+        Identity::from_der(self.trusted.clone(), certificate, Vec::new(), key)
             .map_err(|why| malformed(Path::new("new certificate"), "certificate", why))
     }
 }

@@ -116,7 +116,10 @@ impl Identity {
                 .is_ok_and(|signer| signer.is_vouched_for() && signer.has_signed(self.certificate()))
         };
         let signer = self.authorities().iter().find(has_signed).cloned();
-        std::iter::once(self.certificate().clone()).chain(signer).collect()
+        std::iter::once(self.certificate().clone())
+            .chain(self.0.intermediates.clone())
+            .chain(signer)
+            .collect()
     }
 }
 

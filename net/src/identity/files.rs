@@ -3,18 +3,20 @@
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::{IdentityError, malformed};
+use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed, name, unfit};
 
-/// Bytes read of a file at most: certificates and keys have far fewer.
-const FILE_MAX: u64 = 64 * 1024;
+/// Bytes read of a file at most: a bundle of all public authorities has fewer.
+const FILE_MAX: u64 = 1 << 20;
 /// Authorities that are trusted at once: two while one takes over from another, and room for a change of
 /// mind.
 pub(super) const AUTHORITIES_MAX: usize = 4;
+/// Certificates read of `cert.pem`: a longer chain would not be verified.
+const CHAIN_MAX: usize = 8;
 
 pub(super) const PRIVATE: u32 = 0o600;
 pub(super) const PUBLIC: u32 = 0o644;
@@ -71,20 +73,36 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|source| io("make", dir, source))
 }
 
-pub(super) fn certificate(path: &Path) -> Result<CertificateDer<'static>, IdentityError> {
-    CertificateDer::from_pem_slice(text(path)?.as_bytes())
-        .map_err(|why| malformed(path, "certificate", why.to_string()))
+/// The authorities, the certificate and the key of the identity in `dir`.
+pub(super) fn paths(dir: &Path) -> [PathBuf; 3] {
+    let (own, secret) = ([CA_FILE, CERT_FILE, KEY_FILE], ["ca.crt", "tls.crt", "tls.key"]);
+    let is_secret = !dir.join(own[1]).exists() && dir.join(secret[1]).exists();
+    if is_secret { secret } else { own }.map(|name| dir.join(name))
+}
+
+/// The certificates in a file, at least one and at most `most`.
+pub(super) fn certificates(path: &Path, most: usize) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    let text = text(path)?;
+    match CertificateDer::pem_slice_iter(text.as_bytes()).take(most).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => Err(malformed(path, "certificate", "there is none in it".into())),
+        found => found.map_err(|why| malformed(path, "certificate", why.to_string())),
+    }
+}
+
+/// The certificate in a file that names a node or a client, wherever it stands, and the others.
+pub(super) fn chain(
+    path: &Path,
+) -> Result<(CertificateDer<'static>, Vec<CertificateDer<'static>>), IdentityError> {
+    let mut others = certificates(path, CHAIN_MAX)?;
+    let certificate = others.remove(others.iter().position(|found| name::read(found).is_ok()).unwrap_or(0));
+    let needed = "it needs exactly one URI among its alternative names: raftmap://CLUSTER/node/ID or raftmap://CLUSTER/client/NAME";
+    name::read(&certificate).map_err(|why| unfit(path, "certificate", format!("{why}; {needed}")))?;
+    Ok((certificate, others))
 }
 
 /// The authorities in a file, at least one; those after the fourth do not count.
 pub(super) fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let text = text(path)?;
-    let found =
-        CertificateDer::pem_slice_iter(text.as_bytes()).take(AUTHORITIES_MAX).collect::<Result<Vec<_>, _>>();
-    match found {
-        Ok(found) if found.is_empty() => Err(malformed(path, "certificate", "there is none in it".into())),
-        found => found.map_err(|why| malformed(path, "certificate", why.to_string())),
-    }
+    certificates(path, AUTHORITIES_MAX)
 }
 
 /// The text of `ca.pem` without one of its authorities.
@@ -98,7 +116,12 @@ pub(super) fn without(text: &str, unwanted: &CertificateDer<'_>) -> String {
 /// Reads a private key, unless anybody but its owner may read it.
 pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
     refuse_open(path, PRIVATE)?;
-    text(path)
+    let key = text(path)?;
+    if key.contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("Proc-Type: 4,ENCRYPTED") {
+        let why = "it is encrypted; remove its passphrase with: openssl pkey";
+        return Err(unfit(path, "private key", why.into()));
+    }
+    Ok(key)
 }
 
 /// Refuses a file or directory that gives anything to group or others.
@@ -137,11 +160,16 @@ pub(super) fn io(action: &'static str, path: &Path, source: std::io::Error) -> I
     IdentityError::Io { action, path: path.into(), source }
 }
 
+/// The text of a PEM file, without the byte order mark that editors add.
 pub(super) fn text(path: &Path) -> Result<String, IdentityError> {
-    let mut content = String::new();
+    let mut content = Vec::new();
     let file = fs::File::open(path).map_err(|source| io("open", path, source))?;
-    file.take(FILE_MAX).read_to_string(&mut content).map_err(|source| io("read", path, source))?;
-    Ok(content)
+    file.take(FILE_MAX).read_to_end(&mut content).map_err(|source| io("read", path, source))?;
+    if content.contains(&0) {
+        let why = "it is DER, PKCS #12 or UTF-16; convert it with openssl, or save it as UTF-8";
+        return Err(unfit(path, "PEM text", why.into()));
+    }
+    Ok(String::from_utf8_lossy(&content).replace('\u{feff}', ""))
 }
 
 #[cfg(test)]

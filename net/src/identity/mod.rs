@@ -7,7 +7,8 @@
 //!
 //! An identity is a directory: `ca.pem` (whom to trust: up to four authorities, the oldest first, for version
 //! 0.1.0 reads no other), `cert.pem`, `key.pem` (readable by its owner only). A running node takes others in
-//! their place. The directory of the authority itself holds `ca.pem` and `ca-key.pem`.
+//! their place. `cert.pem` may also hold intermediate authorities, in any order. Without a `cert.pem` the names are
+//! those of a TLS secret of Kubernetes: `ca.crt`, `tls.crt`, `tls.key`. The directory of the authority itself holds `ca.pem` and `ca-key.pem`.
 //!
 //! Certificates have no end date that a clock could reach: wall clocks never matter to a cluster, and one
 //! must not stop because a date went by.
@@ -98,13 +99,13 @@ pub enum IdentityError {
         user: u32,
     },
     /// A file does not hold what it should. Make the identity again.
-    #[error("{} holds no usable {what}: {why}; restore it from a copy, or, unless it is the authority's, make it again with: raftmap cert", path.display())]
+    #[error("{} holds no usable {what}: {why}", path.display())]
     Malformed {
         /// The file, or where the bytes came from.
         path: PathBuf,
         /// What was looked for.
         what: &'static str,
-        /// What is wrong with it.
+        /// What is wrong with it, and what to do.
         why: String,
     },
     /// A client's name that cannot stand in a certificate. Choose another.
@@ -160,6 +161,8 @@ struct Inner {
     fingerprint: [u8; 32],
     authorities: Vec<CertificateDer<'static>>,
     certificate: CertificateDer<'static>,
+    /// Between the certificate and an authority.
+    intermediates: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     /// Every process of this user can be anybody by this authority: it says nothing beyond this machine.
     loopback_only: bool,
@@ -181,11 +184,14 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`] when a file is missing, is malformed, or is a key that others may read.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
-        let (key_path, cert_path, ca_path) = (dir.join(KEY_FILE), dir.join(CERT_FILE), dir.join(CA_FILE));
+        let [ca_path, cert_path, key_path] = files::paths(dir);
         let key = files::read_private(&key_path)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|why| malformed(&key_path, "private key", why.to_string()))?;
-        let identity = Self::from_der(files::authorities(&ca_path)?, files::certificate(&cert_path)?, key)
+        let (authorities, (certificate, mut intermediates)) =
+            (files::authorities(&ca_path)?, files::chain(&cert_path)?);
+        intermediates.retain(|certificate| !authorities.contains(certificate));
+        let identity = Self::from_der(authorities, certificate, intermediates, key)
             .map_err(|why| malformed(&cert_path, "certificate", why))?;
         // Key and certificate belong together, and the authority signs: found at start, not at the first
         // handshake.
@@ -202,7 +208,9 @@ impl Identity {
     pub fn resolve(dir: Option<&Path>, addr: SocketAddr, role: &Role) -> Result<Self, IdentityError> {
         match dir {
             Some(dir) => match role {
-                Role::Node(_) => Self::load_as(dir, role),
+                Role::Node(_) => {
+                    Self::load_as(dir, role).and_then(|node| node.check_node(dir).map(|()| node))
+                }
                 Role::Client(_) => Self::load(dir),
             },
             None if is_loopback(addr) => dev_identity(role),
@@ -218,6 +226,12 @@ impl Identity {
             return Err(IdentityError::WrongRole { path: dir.into(), found, wanted });
         }
         Ok(identity)
+    }
+
+    /// Refuses a node's certificate that members or clients with the same authorities would refuse.
+    fn check_node(&self, dir: &Path) -> Result<(), IdentityError> {
+        let [_, path, _] = files::paths(dir);
+        crate::tls::check_node(self).map_err(|why| unfit(&path, "certificate", why))
     }
 
     /// Which node or client this is.
@@ -243,6 +257,7 @@ impl Identity {
     pub(crate) fn from_der(
         authorities: Vec<CertificateDer<'static>>,
         certificate: CertificateDer<'static>,
+        intermediates: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
     ) -> Result<Self, String> {
         let (name, fingerprint) = name::read(&certificate)?;
@@ -251,6 +266,7 @@ impl Identity {
             fingerprint,
             authorities,
             certificate,
+            intermediates,
             key,
             loopback_only: false,
         })))
@@ -258,12 +274,14 @@ impl Identity {
 
     /// The same, good on loopback addresses only.
     fn kept_to_loopback(self) -> Self {
-        let Inner { name, fingerprint, authorities, certificate, key, loopback_only: _ } = &*self.0;
+        let Inner { name, fingerprint, authorities, certificate, intermediates, key, loopback_only: _ } =
+            &*self.0;
         Identity(Arc::new(Inner {
             name: name.clone(),
             fingerprint: *fingerprint,
             authorities: authorities.clone(),
             certificate: certificate.clone(),
+            intermediates: intermediates.clone(),
             key: key.clone_key(),
             loopback_only: true,
         }))
@@ -330,6 +348,13 @@ fn command_for(role: &Role) -> String {
     }
 }
 
+/// A file that is damaged, or something else than its name says.
 fn malformed(path: &Path, what: &'static str, why: String) -> IdentityError {
+    let advice = "restore it from a copy, or, unless it is the authority's, make it again with: raftmap cert";
+    unfit(path, what, format!("{why}; {advice}"))
+}
+
+/// A sound file that cannot be used as it is. `why` says what to do.
+fn unfit(path: &Path, what: &'static str, why: String) -> IdentityError {
     IdentityError::Malformed { path: path.into(), what, why }
 }

@@ -3,8 +3,7 @@
 
 use std::path::Path;
 
-use super::{CERT_FILE, Identity, IdentityError, malformed};
-use crate::tls;
+use super::{Identity, IdentityError, files, malformed};
 
 impl Identity {
     /// What `dir` holds in the place of this identity of a node: `None` where that is this very one. Reads
@@ -18,12 +17,16 @@ impl Identity {
         if found.is_same(self) {
             return Ok(None);
         }
-        let unfit = |why| malformed(&dir.join(CERT_FILE), "certificate", why);
         let (theirs, ours) = (found.cluster(), self.cluster());
         if theirs != ours {
-            return Err(unfit(format!("it is of cluster {theirs}, this node of {ours}")));
+            let [_, path, _] = files::paths(dir);
+            return Err(malformed(
+                &path,
+                "certificate",
+                format!("it is of cluster {theirs}, this node of {ours}"),
+            ));
         }
-        tls::check_node(&found).map_err(unfit)?;
+        found.check_node(dir)?;
         Ok(Some(found))
     }
 
@@ -40,6 +43,7 @@ impl Identity {
     fn is_same(&self, other: &Self) -> bool {
         self.0.authorities == other.0.authorities
             && self.0.certificate == other.0.certificate
+            && self.0.intermediates == other.0.intermediates
             && self.0.key.secret_der() == other.0.key.secret_der()
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::name::{self, Signer};
-use super::{CA_FILE, CERT_FILE, Fingerprint, IdentityError, Name, files, malformed};
+use super::{Fingerprint, IdentityError, Name, files, malformed};
 
 /// Whose a certificate is, and whom its identity trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,12 +25,15 @@ pub struct Shown {
 /// [`IdentityError`] when a file is missing or malformed.
 pub fn show(path: &Path) -> Result<Shown, IdentityError> {
     let is_dir = path.is_dir();
-    let cert_path = if is_dir { path.join(CERT_FILE) } else { path.into() };
-    let certificate = files::certificate(&cert_path)?;
+    let [ca_path, cert_path, _] = files::paths(path);
+    let cert_path = if is_dir { cert_path } else { path.into() };
+    let (certificate, intermediates) = files::chain(&cert_path)?;
     let (name, fingerprint) =
         name::read(&certificate).map_err(|why| malformed(&cert_path, "certificate", why))?;
-    let trusted = if is_dir { files::authorities(&path.join(CA_FILE))? } else { Vec::new() };
-    let has_signed = |authority| Signer::read(authority).is_ok_and(|signer| signer.has_signed(&certificate));
+    let trusted = if is_dir { files::authorities(&ca_path)? } else { Vec::new() };
+    let chain = || std::iter::once(&certificate).chain(&intermediates);
+    let has_signed =
+        |authority| Signer::read(authority).is_ok_and(|signer| chain().any(|link| signer.has_signed(link)));
     let signed_by = trusted.iter().position(has_signed).map(|place| place + 1);
     Ok(Shown { name, fingerprint: Fingerprint(fingerprint), authorities: trusted.len(), signed_by })
 }

@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -38,7 +38,9 @@ impl TcpTls {
     /// See [`TcpTlsError`].
     pub fn load(dir: &Path) -> Result<Self, TcpTlsError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let clients = using(dir.join("ca.pem"), |path| {
+        let [ca_path, cert_path, key_path] = files::paths(dir);
+        let certificates = |path: &Path| Ok::<_, Cause>(files::certificates(path, usize::MAX)?);
+        let clients = using(ca_path, |path| {
             // A link that leads nowhere must not turn the check off.
             if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 return Ok(WebPkiClientVerifier::no_client_auth());
@@ -48,8 +50,8 @@ impl TcpTls {
             Ok(WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?)
         })?;
         let checks_clients = clients.client_auth_mandatory();
-        let chain = using(dir.join("cert.pem"), certificates)?;
-        using(dir.join("key.pem"), |path| {
+        let chain = using(cert_path, certificates)?;
+        using(key_path, |path| {
             let key = PrivateKeyDer::from_pem_slice(files::read_private(path)?.as_bytes())?;
             let config =
                 ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -83,9 +85,4 @@ pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
 
 fn using<T>(path: PathBuf, make: impl FnOnce(&Path) -> Result<T, Cause>) -> Result<T, TcpTlsError> {
     make(&path).map_err(|source| TcpTlsError { path, source })
-}
-
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Cause> {
-    let found: Vec<_> = CertificateDer::pem_file_iter(path)?.collect::<Result<_, _>>()?;
-    if found.is_empty() { Err("it has no certificate".into()) } else { Ok(found) }
 }

@@ -24,7 +24,9 @@ enum DialError {
     Connect(#[from] quinn::ConnectError),
     #[error("{}", stream::reason(.0))]
     Handshake(quinn::ConnectionError),
-    #[error("no answer within {0:?}: is it up, and does UDP pass between the two?")]
+    #[error(
+        "no answer within {0:?}: is it up, and does UDP pass between the two, in packets of 1,200 bytes?"
+    )]
     Timeout(Duration),
     #[error("who answers is not who should: {}{}", .0, advice(.0))]
     Refused(AdmitError),

@@ -280,9 +280,12 @@ impl Peers {
     pub fn renew(&self, identity: &Identity) -> Result<(), RenewError> {
         let Shared { limits, local, endpoint, dial_config, trust, links, .. } = &*self.shared;
         let links: Vec<_> = links.read().values().cloned().collect();
-        let connections = || links.iter().filter_map(|link| Some((link.peer, link.connection()?)));
-        let is_stranger = |(_, connection): &(u64, _)| trust::check(identity, connection).is_err();
-        let strangers: Vec<u64> = connections().filter(is_stranger).map(|(peer, _)| peer).collect();
+        let connections = || links.iter().filter_map(|link| link.connection());
+        // A node that is no member holds nothing up: its connection ends.
+        let members = links.iter().filter(|link| matches!(*link.aim.borrow(), link::Aim::Peer(_)));
+        let is_stranger = |connection| trust::check(identity, &connection).is_err();
+        let strangers: Vec<u64> =
+            members.filter(|link| link.connection().is_some_and(is_stranger)).map(|link| link.peer).collect();
         if !strangers.is_empty() {
             return Err(RenewError::Strangers(strangers));
         }
@@ -292,7 +295,7 @@ impl Peers {
         *lock(dial_config) = dialling;
         if trust.renew(identity) {
             let close = |connection| stream::close(&connection, CloseCode::Done, link::NEWLY_SHOWN);
-            connections().for_each(|(_, connection)| close(connection));
+            connections().for_each(close);
         }
         Ok(())
     }

@@ -281,3 +281,103 @@ fn strangers_are_no_clients() {
     assert!(matches!(refused, ConnectError::Stranger { .. }), "{refused}");
     assert!(connect(&runtime, client(&home, "alice"), server.addr).is_ok());
 }
+
+#[test]
+fn files_as_other_tools_save_them_are_read_or_refused_with_the_cause() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let read = |name: &str| fs::read_to_string(at(name)).unwrap();
+    new_cluster(&at("ca")).unwrap();
+    issue_node(&at("ca"), 1, &at("n")).unwrap();
+    let (certificate, key, first) =
+        (read("n/cert.pem"), read("n/key.pem"), Identity::load(&at("n")).unwrap());
+    let with = |file: &str, content: &[u8]| {
+        fs::write(at("n").join(file), content).unwrap();
+        Identity::load(&at("n")).map(|identity| identity.fingerprint()).map_err(|error| error.to_string())
+    };
+    let utf16: Vec<u8> = certificate.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert!(with("cert.pem", &utf16).unwrap_err().contains("UTF-16"));
+    assert!(
+        with("cert.pem", read("ca/ca.pem").as_bytes()).unwrap_err().contains("raftmap://CLUSTER/node/ID")
+    );
+    for content in
+        [format!("\u{feff}{}", certificate.replace('\n', "\r\n")), read("ca/ca.pem") + &certificate]
+    {
+        assert_eq!(with("cert.pem", content.as_bytes()), Ok(first.fingerprint()));
+    }
+    let locked = key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");
+    assert!(with("key.pem", locked.as_bytes()).unwrap_err().contains("passphrase"));
+    with("key.pem", key.as_bytes()).unwrap();
+    for (own, secret) in [("ca.pem", "ca.crt"), ("cert.pem", "tls.crt"), ("key.pem", "tls.key")] {
+        fs::rename(at("n").join(own), at("n").join(secret)).unwrap();
+    }
+    assert_eq!(Identity::load(&at("n")).unwrap().fingerprint(), first.fingerprint());
+
+    // SEC1: a sequence of the version 1 and 32 bytes of key.
+    let sec1 = "MCUCAQEEIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH";
+    fs::write(
+        at("ca/ca-key.pem"),
+        format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n"),
+    )
+    .unwrap();
+    assert!(Authority::load(&at("ca")).unwrap_err().to_string().contains("openssl pkcs8"));
+}
+
+#[test]
+fn a_node_starts_only_with_a_chain_that_others_accept() {
+    let dir = tempfile::tempdir().unwrap();
+    let new_key = || rcgen::KeyPair::generate().unwrap();
+    let authority = |name: &str| {
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params
+    };
+    let root = rcgen::CertifiedIssuer::self_signed(authority("root"), new_key()).unwrap();
+    let middle = rcgen::CertifiedIssuer::signed_by(authority("middle"), new_key(), &root).unwrap();
+    let start = |id: u64, dns_name: &str, chain: &str| {
+        let mut params = rcgen::CertificateParams::new([dns_name.into()]).unwrap();
+        let name = format!("raftmap://{}/node/{id}", "ab".repeat(16));
+        params.subject_alt_names.push(rcgen::SanType::URI(name.try_into().unwrap()));
+        let key = new_key();
+        let certificate = params.signed_by(&key, &middle).unwrap().pem() + chain;
+        for (file, text) in
+            [("ca.pem", root.pem()), ("cert.pem", certificate), ("key.pem", key.serialize_pem())]
+        {
+            fs::write(dir.path().join(file), text).unwrap();
+            fs::set_permissions(dir.path().join(file), fs::Permissions::from_mode(0o600)).unwrap();
+        }
+        Identity::resolve(Some(dir.path()), free_addr(), &Role::Node(id)).map_err(|error| error.to_string())
+    };
+    assert!(start(1, "node.raftmap", "").unwrap_err().contains("intermediate"));
+    assert!(start(1, "node-1.example", &middle.pem()).unwrap_err().contains("DNS name node.raftmap"));
+
+    let [one, two] = [1, 2].map(|id| start(id, "node.raftmap", &middle.pem()).unwrap());
+    let runtime = runtime();
+    let two = Plan::new(two, free_addr(), &[]).start(&runtime);
+    let one = Plan::new(one, free_addr(), &[(2, two.addr)]).start(&runtime);
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+}
+
+#[test]
+fn only_a_member_holds_up_the_end_of_an_authority() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let issue = |id: u64, name: &str| {
+        issue_node(&at("ca"), id, &at(name)).map(|()| Identity::load(&at(name)).unwrap())
+    };
+    new_cluster(&at("ca")).unwrap();
+    let old = issue(1, "old").unwrap();
+    identity::new_authority(&at("ca")).unwrap();
+    let both = issue(2, "both").unwrap();
+    identity::drop_authority(&at("ca")).unwrap();
+    let new = issue(2, "new").unwrap();
+
+    let runtime = runtime();
+    let two = Plan::new(both, free_addr(), &[(1, free_addr())]).start(&runtime);
+    let one = Plan::new(old, free_addr(), &[(2, two.addr)]).start(&runtime);
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    assert!(two.peers.renew(&new).unwrap_err().to_string().contains("node 1"));
+    two.peers.set([].into());
+    two.peers.renew(&new).unwrap();
+}
