@@ -438,6 +438,11 @@ impl Contents {
     pub fn scan(&self, scan: &Scan) -> Page {
         self.map.scan(scan)
     }
+
+    /// What was left of this key's TTL when the backup was taken. `None`: it has none, or is absent.
+    pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
+        self.map.ttl(key)
+    }
 }
 
 #[cfg(test)]

@@ -85,6 +85,17 @@ pub enum Error {
         "others changed what the transaction had read, each time until its deadline: try again, or read less"
     )]
     Contended,
+    /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
+    /// longer deadline.
+    #[error("the transaction took too long to be committed within {:?}: give it a longer deadline", rounded(*deadline))]
+    #[non_exhaustive]
+    DeadlineExceeded {
+        /// The call's deadline.
+        deadline: Duration,
+    },
+    /// [`Lease::release_all`](crate::Lease::release_all) was called while this call waited for a lock.
+    #[error("the lease has released its locks while this call waited for one")]
+    Released,
     /// One server could not be asked.
     #[error("{server}: {why}")]
     Unreachable {

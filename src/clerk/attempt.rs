@@ -11,12 +11,15 @@ use tokio::time::Instant;
 use super::{Clerk, Reads, copy, random};
 use crate::error::{Error, Result};
 use crate::kv::{
-    COUNTED_MAX, Condition, Keys, Pair, Scan, Select, Selected, Transacted, Transaction, Versioned, Wanted,
-    WantedKey,
+    COUNTED_MAX, Condition, Keys, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction, Versioned,
+    Wanted, WantedKey,
 };
 
 /// The longest pause between two attempts. The first ones are shorter.
 const PAUSE_MAX: Duration = Duration::from_millis(64);
+
+/// A commit is sent only while a fifth of the deadline is left, or this much.
+const COMMIT_MARGIN_MAX: Duration = Duration::from_secs(1);
 
 /// One run of what [`Clerk::transact`] was given: reads the map, and collects what is to be written.
 ///
@@ -24,10 +27,37 @@ const PAUSE_MAX: Duration = Duration::from_millis(64);
 /// are the same attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
+    /// Without a prefix, as the notes are: handles within several prefixes may share them.
     clerk: Clerk,
+    /// What the keys of this handle begin with.
+    prefix: Bytes,
+    budget: Budget,
     notes: Arc<Mutex<Notes>>,
     /// Held by whoever reads: each read names what all before it have found.
     reads: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The time that one call of [`Clerk::transact`] has for all its attempts.
+#[derive(Clone, Copy, Debug)]
+struct Budget {
+    begun: Instant,
+    deadline: Duration,
+    /// The longest that a commit of this call has taken.
+    slowest: Duration,
+    /// An earlier attempt came too late.
+    was_contended: bool,
+}
+
+impl Budget {
+    /// The deadline of the next request, unless that is too short for a commit: it would end as unknown for no other reason.
+    fn left(&self) -> Result<Duration> {
+        let least = (self.deadline / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
+        match self.deadline.saturating_sub(self.begun.elapsed()) {
+            left if left >= least => Ok(left),
+            _ if self.was_contended => Err(Error::Contended),
+            _ => Err(Error::DeadlineExceeded { deadline: self.deadline }),
+        }
+    }
 }
 
 /// What an attempt has read and wants to write.
@@ -68,7 +98,7 @@ impl Attempt {
     /// # Errors
     /// As [`Clerk::get`]. [`Error::Contended`]: what was read before has changed. Return it; the next attempt follows.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.read_keys(vec![copy(key)]).await?.pop().flatten())
+        Ok(self.read_keys(vec![self.key(key)]).await?.pop().flatten())
     }
 
     /// As [`get`](Self::get) for several keys, in one round trip.
@@ -79,7 +109,7 @@ impl Attempt {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Option<Versioned>>> {
-        self.read_keys(keys.into_iter().map(copy).collect()).await
+        self.read_keys(keys.into_iter().map(|key| self.key(key)).collect()).await
     }
 
     async fn read_keys(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Versioned>>> {
@@ -100,7 +130,8 @@ impl Attempt {
     ///
     /// # Errors
     /// As [`get`](Self::get). [`Error::TooLarge`]: there are more.
-    pub async fn scan(&self, keys: Keys) -> Result<Vec<Pair>> {
+    pub async fn scan(&self, mut keys: Keys) -> Result<Vec<Pair>> {
+        keys.put_behind(&self.prefix);
         let _in_turn = self.reads.lock().await;
         let scan = Scan { keys: keys.clone(), after: None, limit: COUNTED_MAX };
         let (index, page) = match self.select(Wanted::Page(scan)).await? {
@@ -126,23 +157,36 @@ impl Attempt {
                 None => _ = pairs.remove(key),
             }
         }
-        Ok(pairs.into_values().collect())
+        let strip =
+            |pair: Pair| Pair { key: pair.key.slice(self.prefix.len().min(pair.key.len())..), ..pair };
+        Ok(pairs.into_values().map(strip).collect())
     }
 
     /// Stores `value` under `key` if the attempt succeeds: for ever, also where the key would have gone by itself.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.notes().written.insert(copy(key), Some(copy(value)));
+        self.notes().written.insert(self.key(key), Some(copy(value)));
     }
 
     /// Removes `key` if the attempt succeeds.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
-        self.notes().written.insert(copy(key), None);
+        self.notes().written.insert(self.key(key), None);
+    }
+
+    /// The same attempt, with keys behind the prefix of `clerk`.
+    #[cfg(feature = "json")]
+    pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
+        Self { prefix: clerk.prefix.clone(), ..self.clone() }
+    }
+
+    fn key(&self, key: impl AsRef<[u8]>) -> Bytes {
+        [&self.prefix, key.as_ref()].concat().into()
     }
 
     /// Reads the state that all earlier reads belong to, as far as they can tell.
     async fn select(&self, wanted: Wanted) -> Result<(u64, Selected)> {
         let conditions = self.notes().conditions();
-        let (index, selected) = self.clerk.select(Select { conditions, wanted }).await?;
+        let (index, selected) =
+            self.clerk.with_deadline(self.budget.left()?).select(Select { conditions, wanted }).await?;
         if selected == Selected::Unmet {
             self.notes().is_stale = true;
             return Err(Error::Contended);
@@ -195,17 +239,23 @@ impl Clerk {
     /// # Errors
     /// What `body` returns, and what [`commit`](Self::commit) does. After [`Error::Unknown`] it is not run again, for
     /// its writes may have been done. [`Error::Contended`]: others came first each time until the deadline.
+    /// The deadline is that of the whole call, `body` included: [`Error::DeadlineExceeded`].
     pub async fn transact<T, E, F>(&self, mut body: impl FnMut(Attempt) -> F) -> Result<T, E>
     where
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
+        let mut budget = Budget {
+            begun: Instant::now(),
+            deadline: self.deadline,
+            slowest: Duration::ZERO,
+            was_contended: false,
+        };
+        let (clerk, mut pause) =
+            (Self { prefix: Bytes::new(), ..self.with_reads(Reads::Newest) }, Duration::from_millis(1));
         loop {
-            let clerk =
-                self.with_reads(Reads::Newest).with_deadline(self.deadline.saturating_sub(begun.elapsed()));
-            let attempt =
-                Attempt { clerk: clerk.with_one_cluster(), notes: Arc::default(), reads: Arc::default() };
+            let (clerk, prefix) = (clerk.with_one_cluster(), self.prefix.clone());
+            let attempt = Attempt { clerk, prefix, budget, notes: Arc::default(), reads: Arc::default() };
             let result = body(attempt.clone()).await;
             let transaction = attempt.notes().succeeds_by();
             if let Some(transaction) = transaction {
@@ -213,16 +263,17 @@ impl Clerk {
                 if transaction.changes_nothing() {
                     return Ok(value);
                 }
-                if let Transacted::Done { .. } = attempt.clerk.commit(transaction).await? {
+                let (clerk, sent) = (attempt.clerk.with_deadline(budget.left()?), Instant::now());
+                if let Transacted::Done { .. } = clerk.commit(transaction).await? {
                     return Ok(value);
                 }
+                budget.slowest = budget.slowest.max(sent.elapsed());
             }
+            budget.was_contended = true;
             // Not all of those who came too late come again at once.
             let wait = pause.mul_f64((random() % 1_000) as f64 / 1_000.0);
-            if begun.elapsed() + wait >= self.deadline {
-                return Err(Error::Contended.into());
-            }
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(wait.min(budget.left()?)).await;
+            budget.left()?;
             pause = PAUSE_MAX.min(pause * 2);
         }
     }

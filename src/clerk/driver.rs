@@ -134,6 +134,11 @@ impl Shared {
         self.lock().machine.has_nobody()
     }
 
+    /// Whether every server has refused this clerk's identity, or is of another cluster than the pinned one.
+    pub(super) fn is_refused_by_all(&self) -> bool {
+        self.lock().machine.is_refused_by_all()
+    }
+
     /// How often the client has changed its cluster.
     pub(super) fn cluster_changes(&self) -> u64 {
         self.lock().machine.cluster_changes()

@@ -67,9 +67,10 @@ impl State {
         if changes != copy.asks {
             return;
         }
+        let confirmed = if followed.may_be_cut_short() { copy.confirmed } else { awake::now() };
         copy.mirror.take(asked, followed);
         if !copy.mirror.is_loading() {
-            (copy.confirmed, copy.shows) = (awake::now(), changes);
+            (copy.confirmed, copy.shows) = (confirmed, changes);
         }
     }
 

@@ -3,13 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::{RwLock, oneshot};
+use tokio::sync::{RwLock, oneshot, watch};
 
+use super::following::Cursor;
 use super::leasing::{Line, Place, sure_until};
+use super::watch::{PAUSE, Task, WAIT_MS};
 use super::{Clerk, Reads, awake};
 use crate::error::{Error, Result};
 use crate::kv::{Condition, Transacted, Transaction};
@@ -46,16 +48,18 @@ pub(super) struct Keeper {
     pub(super) ttl: Duration,
     runtime: Handle,
     kept: Mutex<BTreeMap<Kept, Arc<Sure>>>,
-    /// Shared by inserts on their way: whoever has it alone has seen them end.
-    inserting: Arc<RwLock<()>>,
+    /// Shared by inserts and removals on their way: whoever has it alone has seen them end.
+    under_way: Arc<RwLock<()>>,
+    /// How often [`Lease::release_all`] was called.
+    releases: AtomicU64,
 }
 
 /// A place, after the client's count of cluster changes when it was taken: two clusters may give out the same place.
 type Kept = (u64, Place);
 
-/// Until when a key is surely there, in milliseconds of [`awake::now`]; 0: it is gone.
+/// Until when a key is surely there, by [`awake::now`]. `None`: it is gone or released, which is final.
 #[derive(Debug)]
-struct Sure(AtomicU64);
+struct Sure(watch::Sender<Option<Duration>>);
 
 /// A key that is kept. Dropping it removes the key.
 #[derive(Debug)]
@@ -65,6 +69,8 @@ pub(super) struct Held {
     pub(super) clerk: Clerk,
     pub(super) place: Place,
     sure: Arc<Sure>,
+    /// Watches the key, from the first call of [`Held::lost`] on.
+    watch: OnceLock<Task>,
 }
 
 impl Clerk {
@@ -78,8 +84,14 @@ impl Clerk {
         // Whoever cannot have locks learns it here.
         self.done(Transaction::new()).await?;
         let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
-        let keeper =
-            Arc::new(Keeper { clerk, ttl, runtime, kept: Mutex::default(), inserting: Arc::default() });
+        let keeper = Arc::new(Keeper {
+            clerk,
+            ttl,
+            runtime,
+            kept: Mutex::default(),
+            under_way: Arc::default(),
+            releases: AtomicU64::new(0),
+        });
         tokio::spawn(renew(Arc::downgrade(&keeper), ttl));
         Ok(Lease { keeper })
     }
@@ -98,20 +110,35 @@ async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
     loop {
         tokio::time::sleep(pause).await;
         let Some(keeper) = keeper.upgrade() else { return };
-        pause = if keeper.renew().await { ttl / 4 } else { ttl / 20 };
+        pause = match keeper.renew().await {
+            Ok(()) => ttl / 4,
+            Err(error) if keeper.clerk.outlives(&error) || !keeper.clerk.is_final(&error) => {
+                tracing::debug!(%error, "a lease was not renewed");
+                ttl / 20
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a lease cannot be renewed: its locks are lost");
+                keeper.in_present_cluster().1.iter().for_each(|(_, sure)| sure.end());
+                keeper.kept().clear();
+                ttl / 4
+            }
+        };
     }
 }
 
 impl Lease {
     /// Gives back every lock and every place in a line that this lease has, and waits for that. Dropping them does
-    /// the same in the background, which a process that ends cuts short.
+    /// the same in the background, which a process that ends cuts short. [`Lock::lost`](crate::Lock::lost) returns before
+    /// anybody else can have a lock, and calls that wait for one end with [`Error::Released`].
     ///
     /// # Errors
     /// As [`Lock::release`](crate::Lock::release); what is left goes after its time.
     pub async fn release_all(&self) -> Result<()> {
-        drop(self.keeper.inserting.write().await);
+        self.keeper.releases.fetch_add(1, Ordering::Relaxed);
+        drop(self.keeper.under_way.write().await);
         let (clerk, kept) = self.keeper.in_present_cluster();
-        let held = |(place, sure)| Held { keeper: self.keeper.clone(), clerk: clerk.clone(), place, sure };
+        kept.iter().for_each(|(_, sure)| sure.end());
+        let held = |(place, sure)| Held::new(self.keeper.clone(), clerk.clone(), place, sure);
         let all: Vec<Held> = kept.into_iter().map(held).collect();
         for held in &all {
             held.release().await?;
@@ -121,6 +148,11 @@ impl Lease {
 }
 
 impl Keeper {
+    /// How often the lease has released all its locks.
+    pub(super) fn releases(&self) -> u64 {
+        self.releases.load(Ordering::Relaxed)
+    }
+
     /// Takes the last place in a line, if the condition is met, and keeps it.
     pub(super) async fn insert(
         self: &Arc<Self>,
@@ -132,15 +164,15 @@ impl Keeper {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }
         let insert = condition.into_iter().fold(line.join(value, self.ttl), Transaction::when);
-        let (keeper, line, inserting) =
-            (self.clone(), line.clone(), self.inserting.clone().read_owned().await);
+        let (keeper, line, under_way) =
+            (self.clone(), line.clone(), self.under_way.clone().read_owned().await);
         // A task of its own: where the caller gives up, its key would stand in the line until its time is over.
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
             if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(&line, insert).await) {
                 let _goes_by_itself = unwanted.release().await;
             }
-            drop(inserting);
+            drop(under_way);
         });
         waiting.await.unwrap_or(Err(Error::RuntimeEnded))
     }
@@ -158,10 +190,9 @@ impl Keeper {
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
         let place = line.place(version);
-        let sure = Arc::new(Sure(AtomicU64::new(0)));
-        sure.renewed(sent, self.ttl);
+        let sure = Arc::new(Sure(watch::Sender::new(Some(sure_until(sent, self.ttl)))));
         self.kept().insert((clerk.cluster_changes(), place.clone()), sure.clone());
-        Ok(Some(Held { keeper: self.clone(), clerk, place, sure }))
+        Ok(Some(Held::new(self.clone(), clerk, place, sure)))
     }
 
     /// Forgets the keys of earlier clusters. Returns the others, and a handle for their cluster.
@@ -175,8 +206,8 @@ impl Keeper {
         )
     }
 
-    /// Whether all keys are renewed, or known to be gone.
-    async fn renew(&self) -> bool {
+    /// Renews all keys that are not known to be gone.
+    async fn renew(&self) -> Result<()> {
         let (clerk, mut left) = self.in_present_cluster();
         let mut at_once = AT_ONCE;
         while !left.is_empty() {
@@ -184,24 +215,24 @@ impl Keeper {
             let touch =
                 left[..at_once].iter().fold(Transaction::new(), |all, (place, _)| place.renew(all, self.ttl));
             let sent = awake::now();
-            match clerk.with_deadline(self.ttl / 4).commit(touch).await {
+            match clerk.with_deadline(self.ttl / 4).renew(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     left.drain(..at_once).for_each(|(_, sure)| sure.renewed(sent, self.ttl));
                 }
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
                     let (place, sure) = left.remove(condition);
-                    sure.0.store(0, Ordering::Relaxed);
+                    sure.end();
                     self.kept().remove(&(clerk.cluster_changes(), place));
                 }
                 // The cluster may allow short values alone, and so short transactions.
                 Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
-                refused => {
-                    tracing::debug!(?refused, "a lease was not renewed");
-                    return false;
+                Ok(unmet @ Transacted::Unmet { .. }) => {
+                    return Err(Error::Protocol(format!("no such condition: {unmet:?}")));
                 }
+                Err(error) => return Err(error),
             }
         }
-        true
+        Ok(())
     }
 
     fn kept(&self) -> MutexGuard<'_, BTreeMap<Kept, Arc<Sure>>> {
@@ -212,16 +243,54 @@ impl Keeper {
 impl Sure {
     /// Only one that is still there is renewed; and an answer that comes late takes nothing back.
     fn renewed(&self, sent: Duration, ttl: Duration) {
-        let until = sure_until(sent, ttl);
-        self.0.fetch_max(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        // Nobody is woken: whoever waits looks again when the earlier time has come.
+        self.0.send_if_modified(|until| {
+            *until = until.map(|until| until.max(sure_until(sent, ttl)));
+            false
+        });
+    }
+
+    fn end(&self) {
+        self.0.send_replace(None);
     }
 
     fn left(&self) -> Duration {
-        Duration::from_millis(self.0.load(Ordering::Relaxed)).saturating_sub(awake::now())
+        self.0.borrow().unwrap_or_default().saturating_sub(awake::now())
+    }
+
+    /// Ends as soon as somebody else removes or replaces the key.
+    async fn watch(self: Arc<Self>, clerk: Clerk, place: Place) {
+        let is_gone = async || {
+            let (after, found) = clerk.get_with_index(&place.key).await?;
+            if found.is_none_or(|found| found.version != place.version) {
+                return Ok(true);
+            }
+            clerk.changes_after(Cursor { keys: place.alone(), after }).await.map(|()| false)
+        };
+        loop {
+            match is_gone().await {
+                Ok(true) => return self.end(),
+                Ok(false) => {}
+                Err(error) if clerk.is_final(&error) => return,
+                Err(_) => tokio::time::sleep(PAUSE).await,
+            }
+        }
+    }
+}
+
+impl Clerk {
+    /// Returns when one of these keys may have changed.
+    pub(super) async fn changes_after(&self, mut cursor: Cursor) -> Result<()> {
+        while cursor.take(self.keep_asking(&cursor.question(WAIT_MS)).await?).is_empty() {}
+        Ok(())
     }
 }
 
 impl Held {
+    fn new(keeper: Arc<Keeper>, clerk: Clerk, place: Place, sure: Arc<Sure>) -> Self {
+        Self { keeper, clerk, place, sure, watch: OnceLock::new() }
+    }
+
     pub(super) fn is_sure(&self) -> bool {
         !self.left().is_zero()
     }
@@ -231,7 +300,8 @@ impl Held {
         self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
     }
 
-    fn left(&self) -> Duration {
+    /// For how much longer the key is surely there.
+    pub(super) fn left(&self) -> Duration {
         if self.is_left_behind() { Duration::ZERO } else { self.sure.left() }
     }
 
@@ -241,21 +311,30 @@ impl Held {
         self.keeper.kept().remove(&kept).is_some()
     }
 
-    /// Returns when the key may be gone. Timers stand still while the machine sleeps, so it looks often.
+    /// Returns when the key may be gone.
     pub(super) async fn lost(&self) {
+        let watch = || self.sure.clone().watch(self.clerk.clone(), self.place.clone());
+        self.watch.get_or_init(|| Task(self.keeper.runtime.spawn(watch())));
+        self.expired().await;
+    }
+
+    /// The same, for who watches the key already. Timers stand still while the machine sleeps, so it looks often.
+    pub(super) async fn expired(&self) {
+        let mut sure = self.sure.0.subscribe();
         loop {
             let left = self.left();
             if left.is_zero() {
                 return;
             }
-            tokio::time::sleep(left.min(self.keeper.ttl / 20).min(LOOK)).await;
+            let _or_ended =
+                tokio::time::timeout(left.min(self.keeper.ttl / 20).min(LOOK), sure.changed()).await;
         }
     }
 
     /// Removes the key, and returns once it is gone.
     pub(super) async fn release(&self) -> Result<()> {
         self.forget();
-        self.sure.0.store(0, Ordering::Relaxed);
+        self.sure.end();
         let remove = self.place.leave();
         match self.clerk.commit(remove).await {
             // Not met: it was gone.
@@ -272,11 +351,13 @@ impl Drop for Held {
         if !self.forget() {
             return;
         }
-        self.sure.0.store(0, Ordering::Relaxed);
+        self.sure.end();
         let remove = self.place.leave();
         let clerk = self.clerk.with_deadline(self.keeper.ttl);
+        let under_way = self.keeper.under_way.clone().try_read_owned();
         self.keeper.runtime.spawn(async move {
             let _goes_by_itself = clerk.commit(remove).await;
+            drop(under_way);
         });
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::kv::{Condition, Keys, PAGE_PAIRS, Page, Scan, Transaction};
+use crate::kv::{Condition, Keys, PAGE_PAIRS, Page, Pair, Scan, Transaction};
 
 /// Until when a key is surely there whose renewal was first sent at `sent`, and answered. The cluster counts from the
 /// entry, which is later; the last tenth is for clocks that run differently.
@@ -73,6 +73,12 @@ impl Line {
         Place { key: self.key(&format!("{version:016x}000")), version }
     }
 
+    /// Whether this pair has the key that [`join`](Self::join) would have given it. So has an item of a queue under the same name,
+    /// which differs only by having no TTL.
+    pub fn may_be_place(&self, pair: &Pair) -> bool {
+        self.place(pair.version).key == pair.key
+    }
+
     /// Reads everybody up to `place`.
     pub fn look(&self, place: &Place) -> Scan {
         Scan { keys: place.back_to(self.key("0000")), after: None, limit: PAGE_PAIRS }
@@ -104,6 +110,11 @@ impl Place {
             Some(first) if is_there || found.more => Turn::Waits(self.back_to(first.key.clone())),
             Some(_) | None => Turn::Gone,
         }
+    }
+
+    /// This key and no other.
+    pub fn alone(&self) -> Keys {
+        self.back_to(self.key.clone())
     }
 
     fn back_to(&self, start: Bytes) -> Keys {

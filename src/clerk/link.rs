@@ -17,6 +17,9 @@ use crate::wire::members::Address;
 /// Addresses of one name that are tried.
 const ADDRESSES_MAX: usize = 4;
 
+/// How long a name's lookup may take. The resolver waits 5 s for each name server that is down, and tries up to three twice.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// What became of a request that was handed to a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handed {
@@ -124,7 +127,7 @@ impl Connector {
         timeout: Duration,
         listener: impl Listener + Clone,
     ) -> Result<(Link, SocketAddr), Unreached> {
-        let found = tokio::time::timeout(timeout, tokio::net::lookup_host(name.as_str())).await;
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
         let unknown =
             |why: &str| Unreached { why: format!("{name} leads nowhere: {why}"), cause: Cause::Silence };
         let found = found.map_err(|_| unknown("no answer from the name service"))?;

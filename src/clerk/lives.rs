@@ -4,9 +4,29 @@ use std::time::Duration;
 
 use super::{Clerk, copy};
 use crate::error::{Error, Result};
-use crate::kv::{Living, Select, Selected, Transacted, Transaction, Wanted, WantedKey};
+use crate::kv::{Living, PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey};
 
 impl Clerk {
+    /// As [`lives`](Self::lives) for the keys of a whole page, in as many reads as that takes.
+    #[doc(hidden)]
+    pub async fn lives_of(&self, pairs: &[Pair]) -> Result<Vec<Option<Living>>> {
+        let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), PARTS_MAX);
+        while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
+            match self.lives(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
+                Ok(lives) if lives.len() == part.len() => found.extend(lives),
+                Ok(_) => {
+                    return Err(Error::Protocol(
+                        "the server answered for other keys than were asked for".into(),
+                    ));
+                }
+                // Values have grown since the page was read.
+                Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
     /// As [`put`](Self::put), for a time: then `key` goes by itself. Not before, and while the cluster has a leader
     /// some 0.2 s after. Time in which it has none does not count.
     ///

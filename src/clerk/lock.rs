@@ -4,15 +4,13 @@ use std::time::Duration;
 
 use super::following::Cursor;
 use super::lease::{Held, Lease};
-use super::leasing::{Line, Turn};
-use super::watch::WAIT_MS;
+use super::leasing::{Line, Place, Turn};
+use super::watch::PAUSE;
 use super::{Clerk, Reads, unexpected};
 use crate::error::{Error, Result};
-use crate::kv::{Condition, Scan, Versioned};
+use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Versioned};
 use crate::wire::client::{Answer, Query};
 
-/// Between a look that failed and the next one.
-const PAUSE: Duration = Duration::from_millis(100);
 /// Who may hold at the same time, at most.
 const PERMITS_MAX: u32 = 1_000;
 
@@ -52,7 +50,8 @@ impl Lease {
     /// keys begin with `name` and a slash.
     ///
     /// # Errors
-    /// As [`Clerk::commit`], where the cluster cannot be asked for a place.
+    /// As [`Clerk::commit`], where the cluster cannot be asked for a place. While it waits, an outage is no error, and a refusal
+    /// that cannot pass is. [`Error::Released`]: see [`release_all`](Self::release_all).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
         self.stand_in_line(name.as_ref(), b"", 1).await
     }
@@ -64,7 +63,18 @@ impl Lease {
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let line = Line::of(name.as_ref());
         let nobody = Condition::Count { keys: line.keys(), pairs: 0..=0, since: u64::MAX };
-        Ok(self.keeper.insert(&line, b"", Some(nobody)).await?.map(|held| Lock { held }))
+        if let Some(held) = self.keeper.insert(&line, b"", Some(nobody)).await? {
+            return Ok(Some(Lock { held }));
+        }
+        if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
+            return Ok(None);
+        }
+        // Other keys lie under its name.
+        let Some(held) = self.keeper.insert(&line, b"", None).await? else { return Ok(None) };
+        match held.turn(&line, 1).await?.1 {
+            Turn::Holds => Ok(Some(Lock { held })),
+            Turn::Waits(_) | Turn::Gone => held.release().await.map(|()| None),
+        }
     }
 
     /// One of `permits` places, 1 to 1,000, that as many may hold at the same time. All have to name the same number.
@@ -88,27 +98,38 @@ impl Lease {
     }
 
     async fn stand_in_line(&self, name: &[u8], value: &[u8], permits: u32) -> Result<Lock> {
-        let line = Line::of(name);
-        loop {
+        let (line, releases) = (Line::of(name), self.keeper.releases());
+        while self.keeper.releases() == releases {
             let Some(held) = self.keeper.insert(&line, value, None).await? else { continue };
-            if self.waits_its_turn(&line, &held, permits).await {
+            if self.keeper.releases() == releases && held.awaits_turn(&line, permits).await? {
                 return Ok(Lock { held });
             }
             // An outage was longer than the lease: whoever waits stands behind the others now.
         }
+        Err(Error::Released)
     }
+}
 
+impl Held {
     /// Whether its turn came while its place was surely there.
-    async fn waits_its_turn(&self, line: &Line, held: &Held, permits: u32) -> bool {
+    async fn awaits_turn(&self, line: &Line, permits: u32) -> Result<bool> {
+        let look = async || match self.turn(line, permits).await? {
+            (_, Turn::Holds) => Ok(Some(self.is_sure())),
+            (_, Turn::Gone) => Ok(Some(false)),
+            (after, Turn::Waits(keys)) => {
+                self.clerk.changes_after(Cursor { keys, after }).await.map(|()| None)
+            }
+        };
         loop {
             let looked = tokio::select! {
-                looked = self.look(line, held, permits) => looked,
-                () = held.lost() => return false,
+                looked = look() => looked,
+                () = self.expired() => return Ok(false),
             };
             match looked {
-                Ok(Turn::Holds) => return held.is_sure(),
-                Ok(Turn::Gone) => return false,
-                Ok(Turn::Waits(_)) => {}
+                Ok(Some(holds)) => return Ok(holds),
+                Ok(None) => {}
+                Err(Error::ClusterChanged) => return Ok(false),
+                Err(error) if self.clerk.is_final(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "nobody could say whose turn it is");
                     tokio::time::sleep(PAUSE).await;
@@ -117,18 +138,17 @@ impl Lease {
         }
     }
 
-    /// How it stands. Where it has to wait, this returns once that may have changed.
-    async fn look(&self, line: &Line, held: &Held, permits: u32) -> Result<Turn> {
-        let clerk = &held.clerk;
-        let (after, turn) = match clerk.read(Query::Scan(line.look(&held.place)), Reads::Newest).await? {
-            Answer::Page { index, page } => (index.0, held.place.turn(&page, permits)),
-            other => return Err(unexpected(&other)),
-        };
-        if let Turn::Waits(keys) = &turn {
-            let mut cursor = Cursor { keys: keys.clone(), after };
-            while cursor.take(clerk.keep_asking(&cursor.question(WAIT_MS)).await?).is_empty() {}
+    /// How it stands, and since which index changes matter. Nobody can come ahead of it between two pages.
+    async fn turn(&self, line: &Line, permits: u32) -> Result<(u64, Turn)> {
+        let (mut next, mut since, mut nearest) = (Some(line.look(&self.place)), None, Vec::new());
+        while let Some(scan) = next {
+            let (index, places);
+            (index, places, next) = self.clerk.places(line, scan, Some(&self.place)).await?;
+            since = since.or(Some(index));
+            nearest.extend(places);
+            nearest.drain(..nearest.len().saturating_sub(permits as usize + 1));
         }
-        Ok(turn)
+        Ok((since.unwrap_or(0), self.place.turn(&Page { pairs: nearest, more: false }, permits)))
     }
 }
 
@@ -148,9 +168,15 @@ impl Lock {
     }
 
     /// Returns when the lock can no longer be relied on: before anybody else can hold it, unless this process stood
-    /// still; then as soon as it goes on. A change of [cluster](Clerk::cluster_id) loses every lock.
+    /// still; then as soon as it goes on. Where somebody removes its key, this learns of it as a watch would. A change of [cluster](Clerk::cluster_id) loses every lock.
     pub async fn lost(&self) {
         self.held.lost().await;
+    }
+
+    /// For how much longer the lock is surely held, unless somebody removes its key. Each renewal sets it back to nine tenths of
+    /// the lease's TTL. Zero once it is [lost](Self::lost).
+    pub fn valid_for(&self) -> Duration {
+        self.held.left()
     }
 
     /// Gives the lock back, and returns once others can have it. Dropping it does the same in the background.
@@ -178,7 +204,37 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let page = self.scan(Scan { keys: Line::of(name.as_ref()).keys(), after: None, limit: 1 }).await?;
-        Ok(page.pairs.into_iter().next().map(|pair| Versioned { value: pair.value, version: pair.version }))
+        let (line, clerk) = (Line::of(name.as_ref()), self.with_one_cluster());
+        let mut next = Some(Scan { keys: line.keys(), after: None, limit: 1 });
+        while let Some(scan) = next {
+            let (_, places, rest) = clerk.places(&line, scan, None).await?;
+            if let Some(Pair { value, version, .. }) = places.into_iter().next() {
+                return Ok(Some(Versioned { value, version }));
+            }
+            next = rest.map(|scan| Scan { limit: PAGE_PAIRS, ..scan });
+        }
+        Ok(None)
+    }
+
+    /// One page of a line without the keys that are not the lock's own, its index, and the scan of the next page.
+    async fn places(
+        &self,
+        line: &Line,
+        scan: Scan,
+        own: Option<&Place>,
+    ) -> Result<(u64, Vec<Pair>, Option<Scan>)> {
+        let newest = self.with_reads(Reads::Newest);
+        let (index, page) = match newest.read(Query::Scan(scan.clone()), Reads::Newest).await? {
+            Answer::Page { index, page } => (index.0, page),
+            other => return Err(unexpected(&other)),
+        };
+        let (next, mut places) = (scan.next(&page), page.pairs);
+        places.retain(|pair| line.may_be_place(pair));
+        let own = places.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
+        // A key that has gone since counts as it did in the page.
+        let mut found = newest.lives_of(&places).await?.into_iter();
+        places.retain(|_| found.next().flatten().is_none_or(|found| found.left.is_some()));
+        places.extend(own);
+        Ok((index, places, next))
     }
 }

@@ -42,8 +42,8 @@ pub use super::servers::{Cause, ServerAddress, ServerId, Unreached};
 use super::servers::{SILENCE, Servers};
 use crate::error::Limit;
 use crate::kv::{Command, SessionId, Transaction};
-use crate::wire::client::{Answer, Ask, Refusal, Request};
-use crate::wire::members::Address;
+use crate::wire::client::{Answer, Ask, NodeCluster, Refusal, Request};
+use crate::wire::members::{Address, WishError};
 
 /// Pauses before asking again where the leader is at a limit: doubled from the first to the last.
 const BUSY_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
@@ -125,10 +125,14 @@ pub struct Machine {
     seen: Index,
     /// The same, without what others were told.
     told: Index,
+    /// The first call that began after `seen` was last raised by what others were told.
+    first_since_saw: CallId,
     /// When the latest read began that a majority has confirmed: `seen` has all that was acknowledged before.
     confirmed: Option<Duration>,
     /// A stale read found nobody who has applied that, and no answer since was up to date.
     looked_in_vain: bool,
+    /// Every server has refused this clerk for good, and none has answered since.
+    is_refused_by_all: bool,
     next_call: u64,
     next_request: u64,
     outputs: Vec<Output>,
@@ -162,8 +166,10 @@ impl Machine {
             requests: BTreeMap::new(),
             seen: Index(0),
             told: Index(0),
+            first_since_saw: CallId(0),
             confirmed: None,
             looked_in_vain: false,
+            is_refused_by_all: false,
             next_call: 1,
             next_request: 1,
             outputs: Vec::new(),
@@ -204,6 +210,11 @@ impl Machine {
         self.servers.all_gone()
     }
 
+    /// Whether no server takes this clerk, for its identity or for the cluster id that it is pinned to.
+    pub fn is_refused_by_all(&self) -> bool {
+        self.is_refused_by_all
+    }
+
     /// The session that writes go into now.
     pub fn session(&self) -> Option<SessionId> {
         self.numbers.id()
@@ -224,6 +235,13 @@ impl Machine {
     /// A transaction, until `deadline`.
     pub fn transact(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
         self.begin(now, deadline, What::Write { number: None, change: Change::Transaction(transaction) })
+    }
+
+    /// A transaction that renews TTLs. It gets the next number that is free, ahead of all writes that wait for one, and is not
+    /// refused for their count: they must not cost their own client its locks.
+    pub fn renew(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
+        let what = What::Write { number: None, change: Change::Transaction(transaction) };
+        self.insert(now, Call::new(what, deadline).urgent())
     }
 
     /// A question about the cluster, or a wish about its members.
@@ -259,14 +277,18 @@ impl Machine {
     }
 
     fn begin(&mut self, now: Duration, deadline: Duration, what: What) -> CallId {
+        self.insert(now, Call::new(what, deadline))
+    }
+
+    fn insert(&mut self, now: Duration, call: Call) -> CallId {
         self.pass_to(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
-        if self.calls.len() >= CALLS_MAX {
+        if self.calls.len() >= CALLS_MAX && !call.is_urgent() {
             self.outputs.push(Output::Finish(id, Ending::Full(Limit::Calls)));
             return id;
         }
-        self.calls.insert(id, Call::new(what, deadline));
+        self.calls.insert(id, call);
         self.pump();
         id
     }
@@ -384,6 +406,10 @@ impl Machine {
     fn send(&mut self, id: CallId) {
         let Some(body) = self.question(id) else { return };
         let (server, request) = (self.server_for(id), self.draw_request());
+        // Its refusal would not say which request it means, and so cast doubt on others.
+        if body.is_since_0_3() && self.servers.cluster(server) == NodeCluster::Untold {
+            return self.finish(id, Ending::NotDone(Refusal::Wish(WishError::Older { ids: Vec::new() })));
+        }
         let is_unidentified = self.is_unidentified(server);
         let body = if is_unidentified { cluster::confirmed(body) } else { body };
         let Some(call) = self.calls.get_mut(id) else { return };

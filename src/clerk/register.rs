@@ -76,6 +76,10 @@ impl Registered {
         while tokio::time::timeout(pause, &mut dropped).await.is_err() {
             pause = match self.renew().await {
                 Ok(()) => self.ttl / 4,
+                Err(error) if !self.clerk.outlives(&error) && self.clerk.is_final(&error) => {
+                    tracing::warn!(%error, "a registration cannot be renewed: its key goes when its TTL is over");
+                    return Err(error);
+                }
                 Err(error) => {
                     tracing::debug!(%error, "a registration was not renewed");
                     self.ttl / 20
@@ -87,11 +91,11 @@ impl Registered {
 
     /// Where the answer to a new put is lost, the key passes for another's: it goes by itself, and is put again.
     async fn renew(&mut self) -> Result<()> {
-        let renewed = self.clerk.commit(self.place.renew(Transaction::new(), self.ttl)).await?;
+        let renewed = self.clerk.renew(self.place.renew(Transaction::new(), self.ttl)).await?;
         if let Transacted::Unmet { current: 0, .. } = renewed {
             let key = &self.place.key;
             let again = Transaction::new().when(Condition::absent(key)).put_for(key, &self.value, self.ttl);
-            if let Transacted::Done { version, .. } = self.clerk.commit(again).await? {
+            if let Transacted::Done { version, .. } = self.clerk.renew(again).await? {
                 self.place.version = version;
             }
         }

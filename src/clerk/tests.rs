@@ -208,6 +208,23 @@ fn a_full_window_waits_for_the_lowest_number() {
     );
 }
 
+#[test]
+fn a_renewal_goes_ahead_of_the_writes_that_wait_for_a_number() {
+    let mut machine = connected();
+    machine.write(ms(10), ms(1_000), put("x"));
+    let first = sent(&mut machine, A);
+    (0..20).for_each(|_| _ = machine.write(ms(10), ms(1_000), put("x")));
+    machine.renew(ms(10), ms(1_000), Transaction::new().touch("k", ms(1_000)));
+    machine.outputs();
+    done(&mut machine, 20, A, first.id);
+    let outputs = machine.outputs();
+    let is_renewal = |request: &Request| matches!(request.body, Ask::Transact(_));
+    assert!(
+        matches!(&outputs[..], [Output::Finish(..), Output::Send(_, next)] if is_renewal(next)),
+        "{outputs:?}"
+    );
+}
+
 /// Each answer lets one of them go on. Were all of them looked at for it, this would take minutes.
 #[test]
 fn an_answer_costs_little_where_many_wait_for_a_number() {

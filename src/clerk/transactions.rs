@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Clerk, Pending, unexpected};
+use super::machine::{CallId, Machine};
+use super::{Clerk, Pending, Reads, unexpected};
 use crate::error::{Error, Result};
 use crate::kv::{
-    Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
-    Wanted, WantedKey,
+    COUNTED_MAX, Keys, Limits, Obstacle, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Scan, Select, Selected,
+    Transacted, Transaction, Undone, Versioned, Wanted, WantedKey,
 };
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
@@ -35,11 +36,58 @@ impl Clerk {
     /// # Errors
     /// As [`put`](Self::put); a condition that is not met is none. [`Error::Undone`]: a step could not be done.
     /// [`Error::Unsupported`]: some members are too old.
-    pub async fn commit(&self, mut transaction: Transaction) -> Result<Transacted> {
+    pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
+        self.commit_by(Machine::transact, transaction).await
+    }
+
+    /// Removes all of `keys`, however many, and returns how many there were. They go in transactions of up to 1,024, keys rising,
+    /// each with the clerk's deadline: others may see a part gone, and a key that is stored meanwhile may stay.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.put("tmp/a", "1").await?;
+    /// assert_eq!(map.delete_all(raftmap::Keys::prefix("tmp/")).await?, 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit), of one transaction. Those before it are done; calling again removes the rest.
+    pub async fn delete_all(&self, keys: Keys) -> Result<u64> {
+        let (clerk, mut removed) = (self.with_one_cluster().with_reads(Reads::Newest), 0);
+        let mut scan = Scan { keys, after: None, limit: COUNTED_MAX };
+        loop {
+            let page = clerk.scan(scan.clone()).await?;
+            let Some((first, last)) = page.pairs.first().zip(page.pairs.last()) else { return Ok(removed) };
+            let part =
+                Keys::Range { start: first.key.clone(), end: Some([&last.key[..], &[0]].concat().into()) };
+            match clerk.done(Transaction::new().clear(part)).await {
+                Ok((_, count)) => {
+                    (removed, scan.after) = (removed + count.unsigned_abs(), Some(last.key.clone()))
+                }
+                // Keys have come between those of the page.
+                Err(Error::Undone(Undone { why: Obstacle::TooMany, .. })) if scan.limit > 1 => {
+                    scan.limit /= 2
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Commits the renewal of TTLs, ahead of this client's other writes.
+    pub(super) async fn renew(&self, transaction: Transaction) -> Result<Transacted> {
+        self.commit_by(Machine::renew, transaction).await
+    }
+
+    async fn commit_by(
+        &self,
+        begin: impl FnOnce(&mut Machine, Duration, Duration, Transaction) -> CallId,
+        mut transaction: Transaction,
+    ) -> Result<Transacted> {
         transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
         transaction.put_behind(&self.prefix);
         transaction.check(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
-        let begun = self.begin(|machine, now, deadline| machine.transact(now, deadline, transaction));
+        let begun = self.begin(|machine, now, deadline| begin(machine, now, deadline, transaction));
         self.finish_write(begun).await.and_then(transacted)
     }
 

@@ -19,9 +19,12 @@ pub(super) const WAIT_MS: u32 = 5_000;
 /// How much longer a question is given: a silent member is left, and the next one waits as long again.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Between a question that failed and the next one.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 /// Answers that wait for a slow reader, of 2 MiB at most each. Then the members' history is its buffer.
 const AHEAD: usize = 8;
+
+/// More keys than any entry changes: by its steps, by clearing, and by expiry.
+const CHANGED_BY_ENTRY_MAX: usize = 4_096;
 
 /// Every change of some keys, in the order of the log: [`Clerk::watch`]. Dropping it ends it.
 #[derive(Debug)]
@@ -86,7 +89,40 @@ impl Clerk {
     }
 
     pub(super) async fn ask_follow(&self, follow: Follow) -> Result<Followed> {
-        match self.read(Query::Follow(Box::new(follow)), self.reads).await? {
+        let followed = self.followed(Query::Follow(Box::new(follow.clone())), self.reads).await?;
+        // That is how a member tells of an entry whose changes do not fit into one answer.
+        let may_be_long =
+            followed.after > follow.after && followed.after == followed.index && followed.page.is_none();
+        if !may_be_long {
+            return Ok(followed);
+        }
+        match self.entry_in_parts(&follow).await {
+            Ok(entry) => Ok(entry.unwrap_or(followed)),
+            Err(Error::Unsupported(_)) => Ok(followed),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The changes of the next entry that has any. `None`: the member no longer has them.
+    async fn entry_in_parts(&self, follow: &Follow) -> Result<Option<Followed>> {
+        let mut whole = Followed::nothing(follow.after..follow.after);
+        loop {
+            let skip = u32::try_from(whole.changes.len()).unwrap_or(u32::MAX);
+            let part =
+                self.followed(Query::Entry { follow: Box::new(follow.clone()), skip }, Reads::Own).await?;
+            let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
+            if part.after != follow.after || whole.changes.len() > CHANGED_BY_ENTRY_MAX {
+                return Ok(None);
+            }
+            whole.changes.extend(part.changes);
+            if part.index == entry {
+                return Ok(Some(Followed { index: entry, ..whole }));
+            }
+        }
+    }
+
+    async fn followed(&self, query: Query, reads: Reads) -> Result<Followed> {
+        match self.read(query, reads).await? {
             Answer::Followed(followed) => Ok(*followed),
             other => Err(unexpected(&other)),
         }
@@ -119,10 +155,33 @@ impl Clerk {
         }
     }
 
-    fn is_final(&self, error: &Error) -> bool {
-        matches!(error, Error::RuntimeEnded | Error::Protocol(_) | Error::TooLarge(_) | Error::Unsupported(_))
-            || matches!(error, Error::ClusterChanged)
-            || self.shared.has_nobody()
+    /// Whether asking again cannot help. Every loop of the client that retries ends at such an error, and returns it.
+    pub(super) fn is_final(&self, error: &Error) -> bool {
+        match error {
+            Error::RuntimeEnded
+            | Error::Protocol(_)
+            | Error::TooLarge(_)
+            | Error::Unsupported(_)
+            | Error::Undone(_)
+            | Error::NotAllowed
+            | Error::Connect(_)
+            | Error::Released
+            | Error::ClusterChanged => true,
+            Error::NotConnected { .. } if self.shared.is_refused_by_all() => true,
+            Error::Unknown(_)
+            | Error::SessionExpired
+            | Error::NoAnswer { .. }
+            | Error::NotConnected { .. }
+            | Error::NoLeader
+            | Error::LeaderUnreached { .. }
+            | Error::Unreachable { .. }
+            | Error::Busy(_)
+            | Error::NoSpace
+            | Error::QuotaExceeded { .. }
+            | Error::Contended
+            | Error::DeadlineExceeded { .. }
+            | Error::Stopped => self.shared.has_nobody(),
+        }
     }
 }
 

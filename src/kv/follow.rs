@@ -9,7 +9,7 @@ use super::machine::StateMachine;
 use super::scan::{Keys, PAGE_PAIRS, Page, Scan};
 use crate::codec::{self, octets, optional_octets};
 
-/// Bytes of the changes in one answer, at most. An entry that changes more is told as a gap.
+/// Bytes of the changes in one answer, at most. An entry that changes more is told as a gap, and then asked for in parts.
 const CHANGES_BYTES: usize = 2 << 20;
 /// What a change counts for beside its key and value.
 const CHANGE_BYTES: usize = 256;
@@ -84,10 +84,28 @@ impl Follow {
     }
 }
 
+impl Changed {
+    fn of((index, key, effect): (u64, &[u8], Effect<'_>)) -> Self {
+        let value =
+            if let Effect::Stored(value) = effect { Some(Bytes::copy_from_slice(value)) } else { None };
+        Self { index, key: Bytes::copy_from_slice(key), value, expired: effect == Effect::Expired }
+    }
+
+    /// What it counts for in an answer.
+    fn bytes(&self) -> usize {
+        CHANGE_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
 impl Followed {
     /// Nothing has changed between two indexes.
     pub fn nothing(between: std::ops::Range<u64>) -> Self {
         Self { after: between.start, index: between.end, changes: Vec::new(), page: None }
+    }
+
+    /// Whether this answer is so long that it may end before the member's latest entry.
+    pub(crate) fn may_be_cut_short(&self) -> bool {
+        self.changes.iter().map(Changed::bytes).sum::<usize>() > CHANGES_BYTES / 4
     }
 }
 
@@ -109,22 +127,40 @@ impl StateMachine {
         followed.page = Some(self.scan(&Scan { keys: follow.keys.clone(), after, limit: PAGE_PAIRS }));
         followed
     }
+
+    /// The changes of the first entry that has any, but for the first `skip`. Until the last of them is told, the answer's index is
+    /// the one before that entry.
+    pub(crate) fn follow_entry(&self, history: &History, follow: &Follow, skip: u32) -> Followed {
+        let (applied, mut bytes) = (self.applied.index.0, 0);
+        let after = follow.after.max(history.since()).min(applied);
+        let mut all = history.after(after).filter(|(_, key, _)| follow.has(key)).peekable();
+        let Some((entry, ..)) = all.peek().copied() else { return Followed::nothing(after..applied) };
+        let mut followed = Followed::nothing(after..entry);
+        for changed in all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(Changed::of) {
+            bytes += changed.bytes();
+            if bytes > CHANGES_BYTES {
+                followed.index = entry - 1;
+                break;
+            }
+            followed.changes.push(changed);
+        }
+        followed
+    }
 }
 
 /// As many whole entries as fit into an answer.
 fn changes(history: &History, follow: &Follow, applied: u64) -> Followed {
     let after = follow.after.max(history.since()).min(applied);
     let (mut followed, mut bytes) = (Followed::nothing(after..applied), 0);
-    for (index, key, effect) in history.after(after).filter(|(_, key, _)| follow.has(key)) {
-        let value = if let Effect::Stored(value) = effect { Some(value) } else { None };
-        bytes += CHANGE_BYTES + key.len() + value.map_or(0, <[u8]>::len);
+    for changed in history.after(after).filter(|(_, key, _)| follow.has(key)).map(Changed::of) {
+        let index = changed.index;
+        bytes += changed.bytes();
         if bytes > CHANGES_BYTES {
             followed.changes.retain(|change| change.index < index);
             followed.index = index - 1;
             return if followed.changes.is_empty() { Followed::nothing(index..index) } else { followed };
         }
-        let (key, value) = (Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
-        followed.changes.push(Changed { index, key, value, expired: effect == Effect::Expired });
+        followed.changes.push(changed);
     }
     followed
 }

@@ -4,7 +4,7 @@ use super::command::Request;
 use super::history::Effect;
 use super::machine::StateMachine;
 use super::pairs::Pairs;
-use super::transaction::{INSERTED_DIGITS, Transaction};
+use super::transaction::INSERTED_DIGITS;
 use super::write::{Change, Verb};
 
 /// Bytes that a pair takes beside its key and value: its header, and its share of a page and of the tree.
@@ -17,9 +17,9 @@ const NUMBER_DIGITS: u64 = 20;
 /// What a write would add to [`StateMachine::footprint`], in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
-    /// Less what it frees.
+    /// Less what it frees; nothing if its conditions are not met now.
     pub net: u64,
-    /// Without what it frees under other keys. A concurrent write may free the same bytes.
+    /// Without what it frees under other keys. A concurrent write may free the same bytes, or meet its conditions.
     pub gross: u64,
 }
 
@@ -57,14 +57,18 @@ impl StateMachine {
         self.pairs.footprint()
     }
 
-    /// What this request would add if it were applied next. Its conditions count as met: entries before it may yet make them so.
+    /// What this request would add if it were applied next.
     pub fn growth(&self, request: &Request) -> Growth {
+        Growth { net: self.trial(request, true).net, gross: self.trial(request, false).gross }
+    }
+
+    fn trial(&self, request: &Request, checks_conditions: bool) -> Growth {
         let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
         let mut observer = |key: &[u8], _: Effect<'_>| changed.push(key.to_vec());
         match request {
             Request::Write { write, .. } if !self.sessions.has_executed(write.session, write.sequence) => {
                 let mut change = Change::from(&write.command);
-                if matches!(change.verb, Verb::CompareAndPut { .. }) {
+                if !checks_conditions && matches!(change.verb, Verb::CompareAndPut { .. }) {
                     change.verb = Verb::Put;
                 }
                 trial.execute(change, version, &self.limits, &mut observer);
@@ -72,7 +76,8 @@ impl StateMachine {
             Request::Transact { transact, .. }
                 if !self.sessions.has_executed(transact.session, transact.sequence) =>
             {
-                let steps = Transaction { conditions: Vec::new(), steps: transact.transaction.steps.clone() };
+                let mut steps = transact.transaction.clone();
+                steps.conditions.retain(|_| checks_conditions);
                 let _undone_adds_nothing =
                     trial.transact(&steps, version, self.log_time, &self.limits, &mut observer);
             }

@@ -246,6 +246,12 @@ impl StateMachine {
         self.pairs.lives.next().map(|(end, _)| *end)
     }
 
+    /// What is left of this key's TTL at the last entry's log time.
+    pub(crate) fn ttl(&self, key: &[u8]) -> Option<std::time::Duration> {
+        let end = self.pairs.lives.ends.get(key)?;
+        Some(std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0)))
+    }
+
     /// Keys that do not live for ever.
     pub fn lives_len(&self) -> usize {
         self.pairs.lives.ends.len()

@@ -22,6 +22,7 @@ use super::local::LocalClients;
 use super::memory;
 use super::open::Opened;
 use super::options::NodeOptions;
+use super::reachability::Reachability;
 use super::renewal::Renewal;
 use super::replica::Replica;
 use super::runtime::OwnRuntime;
@@ -75,7 +76,7 @@ fn assemble<F: Fs>(
         endpoint: endpoint.clone(),
     };
     let clients = LocalClients::new(shared.clone(), serve::owner(identity.name()));
-    let clerk = own_clerk(&options, endpoint, &clients);
+    let clerk = own_clerk(&options, endpoint.clone(), &clients);
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
     let progress = arrivals.progress();
@@ -84,7 +85,11 @@ fn assemble<F: Fs>(
 
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
     let runtime = OwnRuntime::start().map_err(no_thread)?;
-    let peers = start_network(port, &options, identity, input, runtime.handle())?;
+    let (soft_sender, soft) = watch::channel(replica.soft_state());
+    let reachability = Arc::new(Reachability::new(endpoint, Handle::current()));
+    let service =
+        Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
+    let peers = start_network(port, &options, identity, input, service, runtime.handle())?;
     // By the newest roster: which one is committed, a node does not know after its start.
     peers.revoke(&replica.raft().roster().revoked);
 
@@ -99,7 +104,6 @@ fn assemble<F: Fs>(
         files: files.clone(),
     };
     let (jobs, jobs_thread) = jobs.start().map_err(no_thread)?;
-    let (soft_sender, soft) = watch::channel(replica.soft_state());
     let peer_output = PeerOutput { peers: peers.clone() };
     live::dial(&peers, &admission);
     peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
@@ -140,6 +144,7 @@ fn start_network<F: Fs>(
     options: &NodeOptions,
     identity: Identity,
     input: PeerInput<F>,
+    service: Service,
     runtime: &Handle,
 ) -> Result<Arc<Peers>, StartError> {
     let config = &options.config;
@@ -157,10 +162,9 @@ fn start_network<F: Fs>(
         limits: raftmap_net::Limits::default(),
     };
     let shared = input.shared.clone();
-    let service = Arc::new(Service { shared: shared.clone(), node: NodeId(config.id) });
     // A leader that cannot hear must not stay one.
     let on_dead = Box::new(move |reason| shared.stop_for(Fault::Network(reason)));
-    let peers = Peers::start_on(port, peer_config, Arc::new(input), service, on_dead, runtime)?;
+    let peers = Peers::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
     Ok(Arc::new(peers))
 }
 

@@ -39,6 +39,7 @@
 //! | `building`    | a map built while its snapshot is read                               |
 //! | `links`       | members: messages in and out, snapshots over their streams           |
 //! | `serve`       | requests of clients in                                               |
+//! | `reachability` | whether a joining node answers at the address that it advertises    |
 //! | `clients`     | answers out                                                          |
 //! | `local`       | the short cut for this process                                       |
 //! | `sync_times`  | how the disk does                                                    |
@@ -70,6 +71,7 @@ mod memory;
 pub mod older;
 pub mod open;
 mod options;
+mod reachability;
 mod renewal;
 mod repair;
 pub mod replica;
@@ -173,6 +175,7 @@ impl Node {
             // Others are told the port that it got where it asked for any.
             options.config.listen.set_port(listen.port());
         }
+        start::warn_of_own_entry(&options);
         let cluster = ClusterId(identity.cluster().0);
         let mut forgot = None;
         let opened = match open_off_the_runtime(&fs, &options, cluster).await {

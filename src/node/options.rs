@@ -35,7 +35,7 @@ pub struct NodeOptions {
     pub(crate) config: NodeConfig,
     named: BTreeMap<u64, Address>,
     pub(crate) join: Vec<Address>,
-    advertise: Option<Address>,
+    pub(super) advertise: Option<Address>,
     pub(crate) seeks: Seeks,
     pub(crate) repair: Repair,
     pub(crate) roll_call: Duration,

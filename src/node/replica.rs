@@ -35,7 +35,7 @@ use super::membership::{Membership, PeerEvent};
 use super::older::{Older, Unreadable};
 use super::sync_times::SyncTimes;
 use super::waiting::Waiting;
-use crate::kv::{History, StateMachine};
+use crate::kv::{History, LogTime, StateMachine};
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
@@ -89,6 +89,8 @@ pub struct Replica {
     found: Index,
     /// The latest term in which this node has proposed the cluster id.
     proposed_id_in: Term,
+    /// The log time at which this node's latest term as the leader began.
+    led_from: LogTime,
     /// Ticks until log time may be moved on again.
     expiring: u32,
     /// The node is asked to stop, and waits so many more ticks for another leader.
@@ -163,6 +165,7 @@ impl Replica {
             leader_at: None,
             found,
             proposed_id_in: Term(0),
+            led_from: LogTime::default(),
             expiring: 0,
             leaving: None,
             regressions: (0, None),
@@ -198,7 +201,10 @@ impl Replica {
                 self.make_room();
             }
             Input::Fault(fault) => self.fault = Some(fault),
-            Input::Leave => self.leaving = Some(if self.raft.hand_over() { LEAVE_TICKS } else { 0 }),
+            Input::Leave => {
+                self.write_log_time(now);
+                self.leaving = Some(if self.raft.hand_over() { LEAVE_TICKS } else { 0 });
+            }
             Input::Stop => {
                 self.membership.stop(&self.raft, host);
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);

@@ -7,13 +7,16 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySender, Role, SendError};
 use raftmap_storage::types::NodeId;
+use tokio::sync::watch;
 
 use super::clients::ReplyTo;
 use super::inbox::{Inbox, Lane, Refused};
+use super::reachability::Reachability;
 use super::replica::{ClientId, Input};
 use super::shared::{Shared, lock};
 use crate::kv::Owner;
-use crate::raft::wishes::{Wish, WishError};
+use crate::raft::wishes::{Joiner, Wish, WishError};
+use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
     Answer, Ask, ClientHello, NodeCluster, Refusal, Request, Response, Welcome, decode_request,
     encode_response,
@@ -63,11 +66,14 @@ fn is_operator(role: &Role) -> bool {
 }
 
 /// Takes clients in.
-pub struct Service {
+pub(super) struct Service {
     /// Where requests go, and who is connected.
-    pub shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     /// This node.
-    pub node: NodeId,
+    pub(super) node: NodeId,
+    /// Its role.
+    pub(super) soft: watch::Receiver<SoftState>,
+    pub(super) reachability: Arc<Reachability>,
 }
 
 impl ClientService for Service {
@@ -96,6 +102,8 @@ impl ClientService for Service {
             key: client.fingerprint,
             replies,
             shared: self.shared.clone(),
+            soft: self.soft.clone(),
+            reachability: self.reachability.clone(),
         };
         Ok((answer, Box::new(connection)))
     }
@@ -200,6 +208,23 @@ struct Connection {
     key: [u8; 32],
     replies: Arc<Remote>,
     shared: Arc<Shared>,
+    soft: watch::Receiver<SoftState>,
+    reachability: Arc<Reachability>,
+}
+
+impl Connection {
+    /// Submits a request to join once the node has answered at its address.
+    fn join(&self, id: u64, joiner: Joiner, length: usize) {
+        let (shared, replies, client, owner) =
+            (self.shared.clone(), self.replies.clone(), self.client, self.owner);
+        self.reachability.check(joiner.seat.id, joiner.address.clone(), move |reached| {
+            let request = Request { id, body: Ask::Wish(Wish::Join(joiner)) };
+            let refused = |error| Response { id, body: Err(Refusal::Wish(error)) };
+            let submitted =
+                reached.map_err(refused).and_then(|()| submit(&shared.inbox, client, owner, request, length));
+            submitted.unwrap_or_else(|response| replies.reply(response));
+        });
+    }
 }
 
 impl ClientSession for Connection {
@@ -213,6 +238,11 @@ impl ClientSession for Connection {
                 let what = "it is the key of the identity that asks: ask with another one".into();
                 let body = Err(Refusal::Wish(WishError::Refused(what)));
                 self.replies.reply(Response { id, body });
+            }
+            Ok(Request { id, body: Ask::Wish(Wish::Join(joiner)) })
+                if self.soft.borrow().role == RoleKind::Leader =>
+            {
+                self.join(id, joiner, payload.len());
             }
             Ok(request) => {
                 // A transaction of many short parts takes more memory than bytes.
@@ -252,4 +282,37 @@ pub fn submit(
         });
         Response { id, body }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::DiskId;
+
+    use super::*;
+    use crate::raft::Seat;
+    use crate::wire::members::Seeks;
+
+    #[test]
+    fn an_ordinary_client_may_change_neither_members_nor_keys_nor_the_quota() {
+        let id = NodeId(2);
+        let wishes =
+            [Wish::Remove(id), Wish::Allow(id), Wish::Lead(None), Wish::Revoke([0; 32]), Wish::Quota(None)];
+        for ask in wishes.map(Ask::Wish) {
+            for (name, may) in
+                [("app", false), ("operators", false), ("operator", true), ("operator-2", true)]
+            {
+                assert_eq!(may_ask(&Role::Client(name.into()), &ask), may, "{name}: {ask:?}");
+            }
+            assert!(may_ask(&Role::Node(1), &ask));
+        }
+    }
+
+    #[test]
+    fn a_node_joins_under_its_own_id_alone() {
+        let seat = Seat { id: NodeId(2), disk: DiskId([2; 16]) };
+        let (address, seeks) = ("a:1".parse().unwrap(), Seeks::Copy);
+        let join = Ask::Wish(Wish::Join(Joiner { seat, speaks: 2, address, seeks, origin: None }));
+        let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
+        assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
+    }
 }

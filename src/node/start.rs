@@ -90,3 +90,17 @@ pub(super) fn check_reach(options: &NodeOptions) -> Result<(), StartError> {
         None => Ok(()),
     }
 }
+
+/// No leader checks the addresses of the initial members. Behind NAT or a proxy the two rightly differ, and `--advertise` says so.
+pub(super) fn warn_of_own_entry(options: &NodeOptions) {
+    let (id, listen) = (options.config.id, options.config.listen);
+    let is_elsewhere = |own: &SocketAddr| *own != listen && !listen.ip().is_unspecified();
+    if let Some(own) =
+        options.address().socket().filter(|own| options.advertise.is_none() && is_elsewhere(own))
+    {
+        tracing::warn!(
+            "node {id} listens at {listen}, and its entry in --peers tells others {own}: correct that entry, or confirm it with \
+             --advertise {own}"
+        );
+    }
+}

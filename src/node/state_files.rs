@@ -176,7 +176,7 @@ mod tests {
     }
 
     fn peers() -> Incarnations {
-        [(NodeId(3), Incarnation { disk: DiskId([3; 16]), boot: 5 })].into()
+        [(NodeId(3), Incarnation { disk: DiskId([3; 16]), boot: 5, memory: None })].into()
     }
 
     fn all() -> [(&'static str, StateFile); 4] {

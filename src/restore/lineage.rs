@@ -71,7 +71,7 @@ impl<'a> Lineage<'a> {
             path: path.clone(),
             index: last.index.0,
             term: last.term.0,
-            damage: source.damage.clone(),
+            damage: source.damage.clone().or_else(|| source.outdated.clone()),
             cluster_id: claim.map(|claim| claim.id),
             ignored: !self.uses(at),
         }

@@ -24,6 +24,8 @@ pub(super) struct Opened<F: Fs> {
     pub(super) headers: Vec<SnapshotHeader>,
     pub(super) log: Option<Salvaged<F>>,
     pub(super) damage: Option<String>,
+    /// Why a start would refuse it as an older copy. What it holds is sound.
+    pub(super) outdated: Option<String>,
 }
 
 /// What a snapshot file says ahead of its content.
@@ -58,7 +60,8 @@ impl<F: Fs> Opened<F> {
             }
         }
         let headers = files.into_iter().filter_map(|file| SnapshotHeader::read(fs, file)).collect();
-        Ok(Self { path: path.into(), snapshot, headers, log, damage })
+        let outdated = raftmap_storage::forgot::words(fs, path).ok().flatten();
+        Ok(Self { path: path.into(), snapshot, headers, log, damage, outdated })
     }
 
     /// The last entry that the source has, or had before it was damaged.

@@ -214,9 +214,12 @@ fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
     let again =
         look(std::slice::from_ref(&old)).unwrap().restore(&options("127.0.0.1:7001"), AcceptLostWrites);
     assert!(matches!(again, Err(RestoreError::NotEmpty { .. })));
-    assert!(matches!(look(&[old, new.clone()]), Err(RestoreError::OtherCluster { .. }) | Ok(_)));
+    let both = look(&[old, new.clone()]).map(|found| found.index());
+    assert_eq!(both.unwrap(), LAST + GAP, "the restored cluster continues its source");
 
+    raftmap_storage::forgot::note(&OsFs, &new, "it had acknowledged more").unwrap();
     let second = look(&[new]).unwrap();
+    assert_eq!(second.sources()[0].damage.as_deref(), Some("it had acknowledged more"));
     assert_eq!((second.index(), second.0.roster.era, second.0.roster.members.len()), (LAST + GAP, 1, 1));
     assert_eq!(second.0.map.scan(&all()), maps[&LAST].scan(&all()));
 }

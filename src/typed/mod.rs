@@ -3,8 +3,10 @@
 //! | file    | its job                                       |
 //! |---------|-----------------------------------------------|
 //! | `key`   | keys in bytes that keep their order           |
+//! | `finite`| floats that JSON cannot hold                  |
 //! | `views` | such a map within a transaction, and followed |
 
+mod finite;
 mod key;
 mod views;
 
@@ -153,7 +155,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 
 /// What could not be read back is not stored: JSON writes `null` for a number that is none.
 fn encode<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
-    let json = serde_json::to_vec(value).map_err(|source| TypedError::Value { key: key.clone(), source })?;
+    let json = value.serialize(finite::Finite).and_then(|()| serde_json::to_vec(value));
+    let json = json.map_err(|source| TypedError::Value { key: key.clone(), source })?;
     decode::<V>(key, &json).map(|_| json)
 }
 

@@ -55,7 +55,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 
     /// This map in an attempt of the clerk that made it: for a transaction over several maps.
     pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
-        TypedAttempt { map: self.clone(), attempt: attempt.clone() }
+        TypedAttempt { map: self.clone(), attempt: attempt.within_prefix_of(&self.clerk) }
     }
 
     /// As [`Clerk::follow`](crate::Clerk::follow), of the whole map.

@@ -270,6 +270,16 @@ pub enum Ask {
     Quota,
 }
 
+impl Ask {
+    /// Whether servers of version 0.2.0 and earlier cannot read it.
+    pub fn is_since_0_3(&self) -> bool {
+        if let Self::Read(query) | Self::Stale(query) | Self::ReadAt { query, .. } = self {
+            return matches!(query, Query::Entry { .. });
+        }
+        matches!(self, Self::ClusterInfo | Self::Init(_) | Self::Quota | Self::Wish(Wish::Quota(_)))
+    }
+}
+
 /// A question to the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
@@ -287,6 +297,13 @@ pub enum Query {
     Select(Select),
     /// What has changed since an index.
     Follow(Box<Follow>),
+    /// The changes of the next entry that has any, where they do not fit into one answer.
+    Entry {
+        /// Which keys, and since which index.
+        follow: Box<Follow>,
+        /// How many of its changes the asker has already.
+        skip: u32,
+    },
 }
 
 impl Prefixed for Query {
@@ -296,7 +313,7 @@ impl Prefixed for Query {
             Self::Scan(scan) => scan.put_behind(prefix),
             Self::Len => {}
             Self::Select(select) => select.put_behind(prefix),
-            Self::Follow(follow) => follow.put_behind(prefix),
+            Self::Follow(follow) | Self::Entry { follow, .. } => follow.put_behind(prefix),
         }
     }
 }
@@ -309,7 +326,7 @@ impl Query {
             Self::Scan(scan) => scan.longest_key(),
             Self::Len => 0,
             Self::Select(select) => select.longest_key(),
-            Self::Follow(follow) => follow.longest_key(),
+            Self::Follow(follow) | Self::Entry { follow, .. } => follow.longest_key(),
         }
     }
 
@@ -318,7 +335,7 @@ impl Query {
         match self {
             Self::Get { key } => key.len(),
             // Each has three keys at most.
-            Self::Scan(_) | Self::Follow(_) | Self::Len => 3 * self.longest_key(),
+            Self::Scan(_) | Self::Follow(_) | Self::Entry { .. } | Self::Len => 3 * self.longest_key(),
             Self::Select(select) => select.memory(),
         }
     }

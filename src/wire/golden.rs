@@ -488,6 +488,10 @@ fn members_and_wishes_about_them() {
 fn following_and_reads_on_any_member() {
     let follow = Follow { keys: Keys::prefix("p"), after: 7, through: Through::Key("q".into()), wait_ms: 9 };
     check_request(
+        Ask::Read(Query::Entry { follow: follow.clone().into(), skip: 3 }),
+        "050305000170070101710903",
+    );
+    check_request(
         Ask::ReadAt { at_least: Index(6), query: Query::Follow(follow.into()) },
         "050d06040001700701017109",
     );

@@ -11,6 +11,7 @@
 //! | `client` | requests and responses                                                 |
 //! | `members`| who the members are and how they do                                    |
 //! | `cluster`| which cluster a node belongs to, and the request of `init`             |
+//! | `quota`  | the map's size and its quota                                           |
 //! | `hello`  | first words between members: version, cluster, disk, log's first entry |
 //! | `handshake` | the hello with what members of 0.3.0 add to it, and their notes     |
 //! | `golden` | bytes that every later version must still read, for tests              |

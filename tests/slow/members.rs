@@ -605,6 +605,18 @@ async fn a_living_member_is_exchanged_once_by_a_line_that_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_not_added_at_an_address_where_it_does_not_answer() {
+    let mut cluster = three().await;
+    let (clerk, dead) = (cluster.clerk(), cluster.addresses[&5].to_string());
+    cluster.spawn_with(4, &["--advertise", &dead]);
+    says(&cluster, &format!("not let in yet: the leader cannot reach node 4 at {dead}")).await;
+    assert!(clerk.members().await.unwrap().get(4).is_none());
+    cluster.kill(4);
+    cluster.spawn(4);
+    wait(&cluster, &clerk, "node 4 at its own address", settled(&[1, 2, 3, 4])).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;

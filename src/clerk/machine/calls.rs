@@ -1,6 +1,7 @@
 //! The calls that a clerk has under way, each in one state. The queues and timers follow from the states:
 //! nothing else changes them.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -93,6 +94,8 @@ pub(super) struct Call {
     pub(super) renumbered: bool,
     /// It ends at a change of cluster: it was sent to the present one, or its caller says so.
     pub(super) is_bound: bool,
+    /// It goes ahead of all others that wait.
+    is_urgent: bool,
 }
 
 impl Call {
@@ -108,7 +111,16 @@ impl Call {
             setback: None,
             renumbered: false,
             is_bound: false,
+            is_urgent: false,
         }
+    }
+
+    pub(super) fn urgent(self) -> Self {
+        Self { is_urgent: true, ..self }
+    }
+
+    pub(super) fn is_urgent(&self) -> bool {
+        self.is_urgent
     }
 
     pub(super) fn state(&self) -> &State {
@@ -140,7 +152,7 @@ impl Call {
         match &self.what {
             What::Write { change: Change::Transaction(_), .. } | What::ReadAt { .. } => true,
             What::Read { query, .. } | What::Stale { query, .. } => {
-                matches!(query, Query::Select(_) | Query::Follow(_))
+                matches!(query, Query::Select(_) | Query::Follow(_) | Query::Entry { .. })
             }
             What::Write { change: Change::Command(_), .. } | What::Close(_) | What::About(_) => false,
         }
@@ -178,7 +190,8 @@ impl Call {
 pub(super) struct Calls {
     all: BTreeMap<CallId, Call>,
     ready: BTreeSet<CallId>,
-    blocked: BTreeSet<CallId>,
+    /// The urgent ones first.
+    blocked: BTreeSet<(Reverse<bool>, CallId)>,
     timers: BTreeSet<(Duration, CallId)>,
 }
 
@@ -229,7 +242,7 @@ impl Calls {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
             State::Ready => _ = self.ready.insert(id),
-            State::Blocked => _ = self.blocked.insert(id),
+            State::Blocked => _ = self.blocked.insert((Reverse(call.is_urgent), id)),
             State::Pausing(_) | State::Sent { .. } | State::Parked => {}
         }
         self.timers.extend(call.timer().map(|at| (at, id)));
@@ -239,7 +252,7 @@ impl Calls {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
             State::Ready => _ = self.ready.remove(&id),
-            State::Blocked => _ = self.blocked.remove(&id),
+            State::Blocked => _ = self.blocked.remove(&(Reverse(call.is_urgent), id)),
             State::Pausing(_) | State::Sent { .. } | State::Parked => {}
         }
         if let Some(at) = call.timer() {
@@ -254,12 +267,12 @@ impl Calls {
 
     /// The earliest write that waits for a number.
     pub(super) fn first_blocked(&self) -> Option<CallId> {
-        self.blocked.first().copied()
+        self.blocked.first().map(|(_, id)| *id)
     }
 
     /// Those that are at no server.
     pub(super) fn unsent(&self) -> Vec<CallId> {
-        self.ready.iter().chain(&self.blocked).copied().collect()
+        self.ready.iter().chain(self.blocked.iter().map(|(_, id)| id)).copied().collect()
     }
 
     /// Whether all are at a server, or need none.

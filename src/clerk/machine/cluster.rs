@@ -151,6 +151,7 @@ impl Machine {
     }
 
     fn accept(&mut self, server: ServerId, info: ServerInfo) {
+        self.is_refused_by_all = false;
         self.cluster.id = info.cluster.id().or(self.cluster.id);
         self.cluster.era = self.cluster.era.max(info.era.unwrap_or(0));
         self.servers.set_cluster(server, info.cluster);

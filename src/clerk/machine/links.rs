@@ -69,6 +69,7 @@ impl Machine {
 
     /// No server takes this clerk for one of its cluster, and none will before the deadline.
     fn give_up_hope(&mut self) {
+        self.is_refused_by_all = true;
         for id in self.calls.unsent() {
             if self.calls.get(id).is_some_and(|call| !call.doubtful) {
                 self.give_up(id);

@@ -59,16 +59,25 @@ impl Machine {
 
     /// Somebody else was told of this state.
     pub fn saw(&mut self, index: Index) {
+        if index > self.told {
+            self.first_since_saw = CallId(self.next_call);
+        }
         self.seen = self.seen.max(index);
     }
 
     /// The answer to a call tells of the state at `index`.
     pub(super) fn told_of(&mut self, id: CallId, index: Index) {
-        self.saw(index);
-        self.told = self.told.max(index);
-        self.looked_in_vain = false;
+        // An answer of this clerk's own says nothing of an index that others were told.
+        self.looked_in_vain &= self.told < self.seen && index < self.seen;
+        (self.seen, self.told) = (self.seen.max(index), self.told.max(index));
         match self.calls.get(id).map(|call| &call.what) {
-            Some(What::Read { begun, .. }) => self.confirmed = self.confirmed.max(Some(*begun)),
+            Some(What::Read { begun, .. }) => {
+                self.confirmed = self.confirmed.max(Some(*begun));
+                // It has all that anybody was told before it began: a higher index was of another log.
+                if id >= self.first_since_saw {
+                    (self.seen, self.looked_in_vain) = (self.told, false);
+                }
+            }
             // Only a confirmed leader answers from before what was asked for: that index was of another log.
             Some(What::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
                 // A write may have been answered meanwhile.

@@ -147,13 +147,15 @@ impl Membership {
             return;
         }
         let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
+        let memory = contact.extension().and_then(|extension| extension.memory);
         let (incarnation, peer) =
-            (Incarnation { disk: theirs.disk, boot: theirs.boot }, self.row(contact.id));
+            (Incarnation { disk: theirs.disk, boot: theirs.boot, memory }, self.row(contact.id));
         let before = peer.incarnation.replace(incarnation);
         peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
         if before == Some(incarnation) {
             return;
         }
+        let before = before.filter(|before| Incarnation { memory, ..*before } != incarnation);
         if let Some(words) =
             before.and_then(|before| legacy::changed(before, &self.admission.hello(contact.id), theirs))
         {

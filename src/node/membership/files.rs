@@ -25,7 +25,7 @@ const FENCED: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
 const COMMIT_BYTES: usize = 80;
 /// Bytes of one peer in `PEERS`.
-const PEER_BYTES: usize = 32;
+const PEER_BYTES: usize = 40;
 
 /// New content for one of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +72,8 @@ pub struct Incarnation {
     pub disk: DiskId,
     /// How often the peer had been started from it.
     pub boot: u64,
+    /// The memory that it could use. Versions before 0.3.0 do not tell that.
+    pub memory: Option<u64>,
 }
 
 /// The content of `PEERS`: the latest incarnation of each peer that had a log.
@@ -137,8 +139,9 @@ pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
 /// The bytes of `PEERS`.
 pub fn encode_peers(peers: &Incarnations) -> Vec<u8> {
     let mut bytes = PEERS.to_vec();
-    for (node, Incarnation { disk, boot }) in peers {
+    for (node, Incarnation { disk, boot, memory }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
+        bytes.extend(memory.unwrap_or(0).to_le_bytes());
     }
     sealed(bytes)
 }
@@ -148,9 +151,11 @@ pub fn decode_peers(bytes: &[u8]) -> Option<Incarnations> {
     let (peers, rest) = unsealed(bytes, PEERS)?.as_chunks::<PEER_BYTES>();
     let peer = |peer: &[u8; PEER_BYTES]| {
         let (node, rest) = peer.split_first_chunk()?;
-        let (disk, boot) = rest.split_first_chunk()?;
-        let boot = u64::from_le_bytes(boot.try_into().ok()?);
-        Some((NodeId(u64::from_le_bytes(*node)), Incarnation { disk: DiskId(*disk), boot }))
+        let (disk, rest) = rest.split_first_chunk()?;
+        let (boot, memory) = rest.split_first_chunk()?;
+        let (boot, memory) = (u64::from_le_bytes(*boot), u64::from_le_bytes(memory.try_into().ok()?));
+        let incarnation = Incarnation { disk: DiskId(*disk), boot, memory: (memory > 0).then_some(memory) };
+        Some((NodeId(u64::from_le_bytes(*node)), incarnation))
     };
     rest.is_empty().then(|| peers.iter().map(peer).collect())?
 }
@@ -223,12 +228,12 @@ mod tests {
     #[test]
     fn peers_has_these_bytes() {
         let peers = Incarnations::from([
-            (NodeId(1), Incarnation { disk: DISK, boot: 7 }),
-            (NodeId(3), Incarnation { disk: DiskId([0xD3; 16]), boot: 1 }),
+            (NodeId(1), Incarnation { disk: DISK, boot: 7, memory: Some(1 << 32) }),
+            (NodeId(3), Incarnation { disk: DiskId([0xD3; 16]), boot: 1, memory: None }),
         ]);
         let golden = "524146545045455201000000\
-                      0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10700000000000000\
-                      0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d30100000000000000";
+                      0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d107000000000000000000000001000000\
+                      0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d301000000000000000000000000000000";
         check(&encode_peers(&peers), golden, decode_peers, peers.clone());
     }
 

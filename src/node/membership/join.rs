@@ -10,6 +10,7 @@ use raftmap_storage::types::NodeId;
 
 use super::Membership;
 use super::admission::Cause;
+use super::peers::Peer;
 use crate::node::fault::Fault;
 use crate::node::host::Host;
 use crate::raft::roster::{FIRST_LEVEL, GONE, Role};
@@ -329,10 +330,10 @@ impl Membership {
         if self.awaits_initial_members(raft) {
             return Err(WishError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
-        if let Wish::Quota(Some(_)) = wish {
+        if matches!(wish, Wish::Quota(Some(_))) && raft.roster().quota.is_none() {
             let is_older = |id: &NodeId| {
-                let contact = self.admission.peers.get(*id).and_then(|peer| peer.contact.as_ref());
-                contact.is_some_and(|contact| contact.extension().is_none())
+                *id != self.admission.seat().id
+                    && !self.admission.peers.get(*id).is_some_and(Peer::knows_quota)
             };
             let ids: Vec<NodeId> = raft.roster().named().map(|(id, _)| *id).filter(is_older).collect();
             if !ids.is_empty() {

@@ -127,5 +127,5 @@ pub(super) fn inherit(remembered: Incarnations, has_cluster_id: bool, raft: &Raf
         return remembered;
     }
     let others = roster.members.keys().filter(|id| **id != status.id);
-    others.map(|id| (*id, Incarnation { disk: GONE, boot: 0 })).collect()
+    others.map(|id| (*id, Incarnation { disk: GONE, boot: 0, memory: None })).collect()
 }

@@ -236,12 +236,12 @@ impl Membership {
         self.proposed_id.filter(|_| self.cluster_id().is_none())
     }
 
-    /// The smallest memory of a voter, as far as the voters have told it in this run.
+    /// The smallest memory of a voter, as each has last told it: one that is down must fit when it returns.
     pub fn smallest_memory(&self) -> Option<u64> {
         let admission = &self.admission;
         let of = |voter: Seat| match voter.id == admission.own.hello.node {
             true => admission.memory,
-            false => admission.peers.get(voter.id)?.contact.as_ref()?.extension()?.memory,
+            false => admission.peers.get(voter.id)?.memory(),
         };
         admission.log.newest.voters().filter_map(of).min()
     }

@@ -85,6 +85,19 @@ impl Peer {
         self.contact.as_ref().filter(|_| self.connection == Connection::Up)
     }
 
+    /// The memory that it may use, by its latest handshake in this run or an earlier one.
+    pub(super) fn memory(&self) -> Option<u64> {
+        match &self.contact {
+            Some(contact) => contact.extension()?.memory,
+            None => self.incarnation?.memory,
+        }
+    }
+
+    /// Whether it ran version 0.3.0 or later when it was last met.
+    pub(super) fn knows_quota(&self) -> bool {
+        self.contact.as_ref().map_or_else(|| self.memory().is_some(), |contact| contact.extension().is_some())
+    }
+
     pub(super) fn is_refused_for(&self, cause: Cause) -> bool {
         self.refused.is_some_and(|(found, _)| found == cause)
     }

@@ -141,7 +141,7 @@ impl Plan {
 
     /// `PEERS` has this peer on this data directory, at its fourth start.
     fn knowing(mut self, peer: u64, on: u8) -> Self {
-        self.found.incarnations.insert(NodeId(peer), Incarnation { disk: disk(on), boot: 4 });
+        self.found.incarnations.insert(NodeId(peer), Incarnation { disk: disk(on), boot: 4, memory: None });
         self
     }
 

@@ -1,8 +1,8 @@
 //! The quota: a leader refuses a write that would grow the map beyond it.
 //!
 //! The leader decides before it proposes, so applying an entry stays what it is in every version. A quota that an operator has set
-//! stands in the configuration. Otherwise it follows from the smallest memory that a voter has told in its handshake; a leader is
-//! connected to a quorum, so a quorum always fits.
+//! stands in the configuration. Otherwise it follows from the smallest memory that a voter has told in its latest handshake, which
+//! `PEERS` keeps across restarts.
 
 use std::collections::VecDeque;
 
@@ -69,7 +69,7 @@ impl Replica {
             (self.map.footprint(), self.membership.smallest_memory().map(automatic_quota));
         let (accounting, is_set) = (&mut self.accounting, self.raft.roster().quota.is_some());
         if let Some(quota) =
-            automatic.filter(|quota| !is_set && !accounting.was_found_larger && used > quota + quota / 4)
+            automatic.filter(|quota| !is_set && !accounting.was_found_larger && used > quota + quota / 8)
         {
             accounting.was_found_larger = true;
             tracing::warn!(

@@ -110,6 +110,10 @@ impl Replica {
                 (1 + select.cost() + pages, Answer::Selected { index, selected })
             }
             Query::Follow(follow) => return self.follow(Asker { client, id }, follow, host),
+            Query::Entry { follow, skip } => (
+                2 * PAGE_COST,
+                Answer::Followed(Box::new(self.map.follow_entry(&self.history, &follow, skip))),
+            ),
         };
         host.reply(client, Response { id, body: Ok(answer) });
         cost

@@ -97,6 +97,9 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
             Ask::Wish(wish) => {
+                if matches!(wish, Wish::Lead(to) if to != self.soft.leader) {
+                    self.write_log_time(now);
+                }
                 let body = self.wish(&wish, host);
                 return host.reply(client, Response { id, body });
             }

@@ -24,6 +24,8 @@ const ENDS_PAUSE_TICKS: u32 = 10;
 /// Log time that passes without an entry while there are such keys. The next leader goes on from the last entry, so
 /// a change of leader makes a life this much longer.
 const UNWRITTEN_MS_MAX: u64 = 5_000;
+/// The same at the beginning of a term. It doubles from there, so that short terms count for half of their time at least.
+const UNWRITTEN_MS_MIN: u64 = 250;
 
 impl Replica {
     pub(super) fn propose(
@@ -134,7 +136,9 @@ impl Replica {
             return;
         }
         let (now_logged, end) = (self.clock.stamp(now), self.map.next_end());
-        let noted = end.map(|_| LogTime(self.map.log_time().0.saturating_add(UNWRITTEN_MS_MAX)));
+        let logged = self.map.log_time().0;
+        let unwritten = logged.saturating_sub(self.led_from.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
+        let noted = end.map(|_| LogTime(logged.saturating_add(unwritten)));
         let due = [end, noted, self.map.next_expiry()].into_iter().flatten().min();
         if end.is_some() {
             self.expiring = self.expiring.min(ENDS_PAUSE_TICKS);
@@ -150,6 +154,13 @@ impl Replica {
             None => EXPIRY_PAUSE_TICKS,
         };
         let _position = self.append(now, kv::Request::Tick);
+    }
+
+    /// A leader that is about to stop or hand over writes its log time, from which the next one goes on.
+    pub(super) fn write_log_time(&mut self, now: Duration) {
+        if self.soft.role == RoleKind::Leader && self.map.next_end().is_some() && !self.is_disk_full() {
+            let _refused_while_it_hands_over = self.append(now, kv::Request::Tick);
+        }
     }
 
     pub(super) fn apply(
@@ -188,6 +199,7 @@ impl Replica {
                 if self.soft.role == RoleKind::Leader && position.term == self.soft.term {
                     // Everything of earlier terms is applied: log time goes on from the latest of it.
                     self.clock.lead_from(now, self.map.log_time());
+                    self.led_from = self.map.log_time();
                 }
             }
             Kind::Bootstrap | Kind::Roster => self.map.skip(position),

@@ -202,3 +202,22 @@ fn a_life_is_renewed_and_ended_by_entries_alone() {
     world.run(150);
     assert_eq!(copies(&world), 0);
 }
+
+#[test]
+fn a_key_expires_though_no_leader_lasts_for_its_ttl() {
+    let mut world = founded();
+    let leader = world.leader();
+    let (session, transaction) =
+        (world.open(leader), Transaction::new().put_for("k", "", Duration::from_secs(7)));
+    world
+        .call(leader, Ask::Transact(Transact { session, sequence: 1, acked_below: 1, transaction }))
+        .expect("done");
+    for _ in 0..8 {
+        world.run(300);
+        world.cut = vec![world.leader()];
+        world.run(100);
+        world.cut.clear();
+    }
+    world.run(50);
+    assert!(world.nodes.iter().all(|(replica, _)| replica.map().get(b"k").is_none()));
+}

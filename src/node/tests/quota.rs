@@ -84,12 +84,12 @@ fn at_the_quota_only_writes_that_grow_the_map_are_refused() {
     assert_eq!(writer.put("a", 709), full);
     assert_eq!(writer.commit(Transaction::new().append("a", "x")), full);
     assert_eq!(writer.commit(Transaction::new().touch("a", minute)), full, "a TTL takes memory too");
-    let swap = writer.numbered(Command::CompareAndPut { key: "b".into(), version: 7, value: "".into() });
-    assert_eq!(
-        writer.world.call(writer.leader, swap),
-        full,
-        "its condition may hold by the time it is applied"
-    );
+    let mut swap = |version| {
+        let swap = writer.numbered(Command::CompareAndPut { key: "b".into(), version, value: "".into() });
+        writer.world.call(writer.leader, swap)
+    };
+    assert_eq!(swap(0), full);
+    swap(7).expect("its condition is not met");
 
     writer.put("a", 708).expect("the same size");
     writer.commit(Transaction::new().touch("t", minute)).expect("a renewal");

@@ -362,8 +362,8 @@ mod tests {
         let mut level = one().encode().unwrap().to_vec();
         level[2] = 1;
         assert_eq!(Roster::decode(&level), Err(Malformed("the first level has its bootstrap entry alone")));
-        level[1] = 2;
-        assert_eq!(Roster::decode(&level), Err(RosterError::Version(2)));
+        level[1] = 3;
+        assert_eq!(Roster::decode(&level), Err(RosterError::Version(3)));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! What people build with the map, by many clients at once.
 
+mod edges;
 mod following;
 mod mistakes;
 #[cfg(feature = "json")]
@@ -119,19 +120,22 @@ async fn a_lock_is_renewed_until_its_key_is_gone_and_permits_are_counted() {
 /// meanwhile, and nothing has ended when the others are back. etcd#5571: a holder that waits to be told.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_ends_no_life_and_a_holder_does_not_rely_on_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut nodes = local_cluster(3, dir.path()).await.unwrap();
-    let ttl = Duration::from_secs(6);
-    let lease = nodes[0].lease(ttl).await.unwrap();
-    nodes[0].put_for("page", "x", ttl).await.unwrap();
+    let mut cluster = following::Cluster::of(3).await;
+    let (map, ttl) = (cluster.nodes[&1].with_deadline(Duration::from_secs(30)), Duration::from_secs(6));
+    let lease = map.lease(ttl).await.unwrap();
     let lock = lease.lock("job").await.unwrap();
-    nodes[0].wait_ready(ttl).await.unwrap();
-    nodes.drain(1..).for_each(|node| node.crash());
+    map.put_for("page", "x", ttl).await.unwrap();
+    [2, 3].into_iter().for_each(|id| cluster.crash(id));
     let cut = std::time::Instant::now();
     lock.lost().await;
     assert!(cut.elapsed() < ttl, "{:?}", cut.elapsed());
     tokio::time::sleep(ttl / 2).await;
-    assert!(nodes[0].get_stale("page").await.unwrap().is_some());
+    for id in [2, 3] {
+        cluster.start(id).await;
+    }
+    // A leader that counted the outage would remove the key before this write.
+    map.put("later", "").await.unwrap();
+    assert!(map.get("page").await.unwrap().is_some());
 }
 
 const ACCOUNTS: [&str; 3] = ["alice", "bob", "carol"];

@@ -40,3 +40,30 @@ async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
     map.put("r/x", "").await.unwrap();
     assert!(matches!(readings.range(.., 9).await, Err(TypedError::Key { key }) if key == "r/x"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_float_that_json_lacks_is_refused_wherever_it_stands() {
+    let cluster = Cluster::of(1).await;
+    let limits = cluster.clerk().typed::<u8, Vec<Option<f32>>>("limits");
+    for number in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
+        assert!(matches!(limits.put(&1, &vec![None, Some(number)]).await, Err(TypedError::Value { .. })));
+    }
+    limits.put(&1, &vec![None, Some(0.5)]).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn maps_within_prefixes_keep_them_in_a_shared_transaction() {
+    let cluster = Cluster::of(1).await;
+    let map = cluster.clerk();
+    let [ada, bob] = &["ada/", "bob/"].map(|tenant| map.within(tenant).typed::<u8, i64>("cash"));
+    ada.put(&1, &100).await.unwrap();
+    let moved = map.transact(|t| async move {
+        let has = ada.during(&t).get(&1).await?.unwrap();
+        ada.during(&t).put(&1, &(has - 10))?;
+        bob.during(&t).put(&1, &10)
+    });
+    moved.await.unwrap();
+    map.within("ada/").transact(|t| async move { bob.during(&t).put(&1, &11) }).await.unwrap();
+    assert_eq!((ada.get(&1).await.unwrap(), bob.get(&1).await.unwrap()), (Some(90), Some(11)));
+    assert_eq!(map.len().await.unwrap(), 2);
+}

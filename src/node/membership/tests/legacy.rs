@@ -144,7 +144,10 @@ fn the_latest_data_directory_of_a_peer_is_remembered_by_the_next_run() {
     for (on, boot, is_reported) in [(3, 4, false), (3, 5, false), (4, 1, true), (4, 2, true)] {
         assert_eq!(node.meet_released(&old(3).on(on).at_boot(boot)), Ok(()));
         assert_eq!(node.logged(3).is_some(), is_reported);
-        assert_eq!(node.stored_peers(), [(NodeId(3), Incarnation { disk: disk(on), boot })].into());
+        assert_eq!(
+            node.stored_peers(),
+            [(NodeId(3), Incarnation { disk: disk(on), boot, memory: None })].into()
+        );
     }
     let again = Plan { found: Found { incarnations: node.stored_peers(), ..Found::default() }, ..old(1) };
     assert_eq!(again.start().knows(3), Some(DiskMark::of(disk(4))));
@@ -176,4 +179,11 @@ fn two_that_take_turns_are_logged_once_each() {
         }
         node.tick(1);
     }
+}
+
+#[test]
+fn a_voter_that_is_down_counts_with_the_memory_that_it_told_before_a_restart() {
+    let down = Incarnation { disk: disk(3), boot: 4, memory: Some(300) };
+    let found = Found { incarnations: [(NodeId(3), down)].into(), ..Found::default() };
+    assert_eq!(Plan { found, ..old(1) }.start().membership.smallest_memory(), Some(300));
 }

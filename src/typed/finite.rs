@@ -1,0 +1,103 @@
+//! Finds a NaN or an infinity in a value. JSON has neither, and `serde_json` writes `null` for them without a word.
+
+use serde::ser::{self, Error as _};
+use serde::{Serialize, Serializer};
+use serde_json::Error;
+
+/// A serializer that writes nothing, and fails at the first float that is not finite.
+#[derive(Clone, Copy)]
+pub(super) struct Finite;
+
+type Checked = Result<(), Error>;
+
+/// Methods that have nothing to check, and return `$result`.
+macro_rules! accept {
+    ($ok:ty = $result:expr; $($method:ident($($argument:ty),*))*) => {
+        $(fn $method(self $(, _: $argument)*) -> Result<$ok, Error> {
+            Ok($result)
+        })*
+    };
+}
+
+/// Compound types, all of whose parts are checked.
+macro_rules! compound {
+    ($($kind:ident { $($method:ident($($argument:ty),*))* })*) => {
+        $(impl ser::$kind for Finite {
+            type Ok = ();
+            type Error = Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self $(, _: $argument)*, part: &T) -> Checked {
+                part.serialize(Self)
+            })*
+
+            fn end(self) -> Checked {
+                Ok(())
+            }
+        })*
+    };
+}
+
+compound! {
+    SerializeSeq { serialize_element() }
+    SerializeTuple { serialize_element() }
+    SerializeTupleStruct { serialize_field() }
+    SerializeTupleVariant { serialize_field() }
+    SerializeMap { serialize_key() serialize_value() }
+    SerializeStruct { serialize_field(&'static str) }
+    SerializeStructVariant { serialize_field(&'static str) }
+}
+
+impl Serializer for Finite {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    fn serialize_f64(self, number: f64) -> Checked {
+        if number.is_finite() { Ok(()) } else { Err(Error::custom(format!("JSON has no number {number}"))) }
+    }
+
+    fn serialize_f32(self, number: f32) -> Checked {
+        self.serialize_f64(number.into())
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Checked {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Checked {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        value: &T,
+    ) -> Checked {
+        value.serialize(self)
+    }
+
+    accept! {
+        () = ();
+        serialize_bool(bool) serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
+        serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
+        serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
+        serialize_none() serialize_unit() serialize_unit_struct(&'static str)
+        serialize_unit_variant(&'static str, u32, &'static str)
+    }
+
+    accept! {
+        Self = Finite;
+        serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
+        serialize_tuple_struct(&'static str, usize) serialize_struct(&'static str, usize)
+        serialize_tuple_variant(&'static str, u32, &'static str, usize)
+        serialize_struct_variant(&'static str, u32, &'static str, usize)
+    }
+}
