@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::LOGIN;
+use super::places::Place;
 use super::resp::Parser;
 use super::session::Session;
 
@@ -25,7 +26,11 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Send> Stream for S {}
 
-pub(super) async fn serve(stream: Pin<Box<dyn Stream>>, mut session: Session) -> io::Result<()> {
+pub(super) async fn serve(
+    stream: Pin<Box<dyn Stream>>,
+    mut session: Session,
+    mut place: Place,
+) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (mut parser, mut input, mut unsent) = (Parser::default(), BytesMut::new(), false);
     let (mut login_ends, mut has_more) = (Instant::now() + LOGIN, false);
@@ -33,6 +38,10 @@ pub(super) async fn serve(stream: Pin<Box<dyn Stream>>, mut session: Session) ->
         input.reserve(READ_BYTES);
         unsent |= !session.output.is_empty();
         let is_in = session.is_in();
+        if is_in && !place.log_in() {
+            session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
+            break;
+        }
 
         tokio::select! {
             biased;

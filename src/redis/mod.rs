@@ -18,6 +18,7 @@
 // |--------------|------------------------------------------------------------|
 // | `resp`       | commands out of bytes, and replies into bytes              |
 // | `connection` | one client's bytes in and out                              |
+// | `places`     | how many connections there may be                          |
 // | `session`    | what a connection remembers: its login, `WATCH` and `MULTI` |
 // | `commands`   | every command, and who carries it out                      |
 // | `strings`    | what each command does to its keys                         |
@@ -37,6 +38,7 @@ mod events;
 mod expiry;
 mod glob;
 mod keyspace;
+mod places;
 #[doc(hidden)]
 pub mod resp;
 mod session;
@@ -52,17 +54,15 @@ use std::time::Duration;
 
 use raftmap_net::identity::tcp::{TcpTls, TcpTlsError, keep_alive};
 use raftmap_net::is_loopback;
-use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use self::keyspace::Cursors;
+use self::places::{Place, Places};
 use self::session::Session;
 use self::store::Store;
 use crate::Clerk;
 
-/// Clients at once; one more is told so, and closed.
-const CLIENTS_MAX: usize = 1_024;
 /// How long a client has for its handshake, and again for its password.
 const LOGIN: Duration = Duration::from_secs(10);
 /// Before the next try where a connection cannot be accepted, as for want of file descriptors.
@@ -124,8 +124,8 @@ pub struct Listener {
 /// Who gets in.
 struct Access {
     tls: Option<TcpTls>,
-    /// Hashes are compared in constant time.
-    password: Option<blake3::Hash>,
+    /// As it stands in its file, and without the blanks around it. Hashes are compared in constant time.
+    password: Option<[blake3::Hash; 2]>,
 }
 
 /// What all connections share.
@@ -163,10 +163,12 @@ impl Options {
     }
 }
 
-fn password(path: &Path) -> io::Result<blake3::Hash> {
+fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     let text = io::read_to_string(io::Read::take(std::fs::File::open(path)?, 4_096))?;
     match text.trim_start_matches('\u{feff}').lines().next() {
-        Some(line) if (1..=1_024).contains(&line.len()) => Ok(blake3::hash(line.as_bytes())),
+        Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
+            Ok([line, line.trim()].map(|word| blake3::hash(word.as_bytes())))
+        }
         Some(_) | None => Err(io::Error::other("its first line must have 1 to 1,024 bytes")),
     }
 }
@@ -197,15 +199,18 @@ impl Drop for Listener {
 }
 
 async fn accept(socket: TcpListener, server: Arc<Server>) {
-    let mut clients = JoinSet::new();
+    let (mut connections, places) = (JoinSet::new(), Arc::new(Places::new()));
     for id in 1.. {
         let accepted = socket.accept().await;
-        while clients.try_join_next().is_some() {}
+        while connections.try_join_next().is_some() {}
         match accepted {
-            Ok((mut stream, _)) if clients.len() >= CLIENTS_MAX => {
-                let _gone = stream.write_all(b"-ERR max number of clients reached\r\n").await;
+            Ok((stream, _)) => {
+                if connections.len() >= places.connections_max {
+                    places.evict();
+                    connections.join_next().await;
+                }
+                connections.spawn(serve(stream, server.clone(), id, places.take(id)));
             }
-            Ok((stream, _)) => _ = clients.spawn(serve(stream, server.clone(), id)),
             Err(error) => {
                 tracing::debug!(%error, "a client of Redis was not accepted");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -214,7 +219,8 @@ async fn accept(socket: TcpListener, server: Arc<Server>) {
     }
 }
 
-async fn serve(stream: TcpStream, server: Arc<Server>, id: i64) {
+async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, place: Place) {
+    let evicted = place.evicted.clone();
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
@@ -222,9 +228,13 @@ async fn serve(stream: TcpStream, server: Arc<Server>, id: i64) {
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
-        connection::serve(stream, Session::new(server.clone(), id)).await
+        connection::serve(stream, Session::new(server.clone(), id), place).await
     };
-    if let Err(error) = served.await {
+    let ended = tokio::select! {
+        ended = served => ended,
+        () = evicted.notified() => Err(io::Error::other("it had not logged in, and made room for another")),
+    };
+    if let Err(error) = ended {
         tracing::debug!(id, %error, "a connection of Redis has ended");
     }
 }

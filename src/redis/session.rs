@@ -269,7 +269,7 @@ impl Session {
             ));
         };
         let is_right = |(password, user): (&Bytes, &[Bytes])| {
-            blake3::hash(password) == wanted && user.iter().all(|user| user == "default")
+            wanted.contains(&blake3::hash(password)) && user.iter().all(|user| user == "default")
         };
         if !words.split_last().is_some_and(is_right) {
             return Err(Refusal("WRONGPASS invalid username-password pair or user is disabled.".into()));

@@ -140,6 +140,8 @@ impl From<Error> for Refusal {
             | Error::Unreachable { .. }
             | Error::Busy(_)
             | Error::Contended
+            | Error::DeadlineExceeded { .. }
+            | Error::Released
             | Error::ClusterChanged
             | Error::Stopped => Self(format!("TRYAGAIN not done: {error}")),
         }

@@ -150,3 +150,39 @@ fn a_client_that_reads_gets_more_replies_to_one_pipeline_than_may_wait() {
     client.0.read_to_end(&mut replies).unwrap();
     assert!(replies.len() > 40_000_000 && replies.ends_with(b"+OK\r\n"), "{} bytes", replies.len());
 }
+
+#[test]
+fn connections_without_the_password_keep_neither_the_log_nor_a_client_out() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("password"), "sesame \n").unwrap();
+    let address = super::cluster::free_address().to_string();
+    let mut serve = raftmap(&["serve", "--listen", &address, "--dir", "data", "--max-raft-state", "256KiB"]);
+    serve.args(["--redis", "127.0.0.1:0", "--redis-password-file", "password"]);
+    let mut limited = std::process::Command::new("sh");
+    limited.args(["-c", "ulimit -n 128; exec \"$@\"", "sh"]).arg(serve.get_program()).args(serve.get_args());
+    limited.envs(serve.get_envs().filter_map(|(name, value)| Some((name, value?)))).current_dir(dir.path());
+    let node = super::single::Running::start(limited.env_remove("RAFTMAP_LOG"));
+    let port = node.says(SPEAKS);
+    let mut early = connect(&port);
+    early.check("AUTH sesame", "+OK");
+
+    let _idle: Vec<Client> = (0..200).map(|_| connect(&port)).collect();
+    node.says("have not logged in");
+    let mut late = connect(&port);
+    late.check("AUTH sesame", "+OK");
+    let value = "x".repeat(30_000);
+    for _ in 0..30 {
+        super::cluster::run(&["put", "k", &value, "--servers", &address, "--timeout", "30s"]).code(0);
+    }
+    early.check("PING", "+PONG");
+
+    let mut clients = Vec::new();
+    let is_refused = |_| {
+        clients.push(connect(&port));
+        let client = clients.last_mut().unwrap();
+        client.check("AUTH sesame", "+OK");
+        let _closed = client.0.get_mut().write_all(b"PING\r\n");
+        client.reply().contains("max number of clients")
+    };
+    assert_eq!((0..100).position(is_refused), Some(54), "56 of 64 connections may be clients");
+}
