@@ -89,7 +89,7 @@ impl Attempt {
         if let Some(lines) = lines {
             match &self.program {
                 Program::Commands { map, .. } => {
-                    commands::map(map, &part.name, lines, &self.place.dir, &self.watch, &mut sorter)?;
+                    commands::map(map, part, lines, &self.place.dir, &self.watch, &mut sorter)?;
                 }
                 Program::Library(program) => {
                     library::map(&**program, &part.name, lines, &self.watch, &mut sorter)?

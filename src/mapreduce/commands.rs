@@ -9,11 +9,11 @@ use std::thread;
 
 use memchr::memchr;
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::retry_on_intr;
+use rustix::io::{ioctl_fionbio, retry_on_intr};
 
 use super::attempt::Trouble;
 use super::error::Error;
-use super::input::Lines;
+use super::input::{Lines, Part};
 use super::merge::Merge;
 use super::sorted::{PAIR_MAX, Pair};
 use super::sorter::Sorter;
@@ -26,20 +26,23 @@ const WORDS_MAX: usize = 2_000;
 /// What a pipe holds at most: one read takes all that is there.
 const PIPE: usize = 64 * 1024;
 
-/// Runs the map command over some lines of the file `name`, and sorts what it prints.
+/// Runs the map command over the lines of a part, and sorts what it prints.
 pub(super) fn map(
     command: &str,
-    name: &str,
+    part: &Part,
     mut lines: Lines,
     dir: &Path,
     watch: &Watch,
     sorter: &mut Sorter<'_>,
 ) -> Result<(), Trouble> {
     let mut shell = shell(command, dir);
-    shell.env("RAFTMAP_FILE", name);
-    let feed = |mut stdin: ChildStdin| {
-        while lines.file.limit() > 0 {
-            let copied = match io::copy(&mut (&mut lines.file).take(BUFFER as u64), &mut stdin) {
+    let (number, count) = part.number;
+    shell.env("RAFTMAP_FILE", &part.name).env("RAFTMAP_PART", number.to_string());
+    shell.env("RAFTMAP_PARTS", count.to_string());
+    let feed = |mut stdin: Stdin<'_>| {
+        let mut file = BufReader::with_capacity(BUFFER, &mut lines.file);
+        while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
+            let copied = match io::copy(&mut (&mut file).take(BUFFER as u64), &mut stdin) {
                 Ok(0) => return Err(Error::file("read", &lines.path)(io::ErrorKind::UnexpectedEof.into())),
                 Ok(copied) => copied,
                 // It need not read everything.
@@ -66,7 +69,7 @@ pub(super) fn reduce(
     dir: &Path,
     watch: &Watch,
 ) -> Result<(), Trouble> {
-    let feed = |stdin: ChildStdin| {
+    let feed = |stdin: Stdin<'_>| {
         let (mut stdin, mut lines) = (BufWriter::with_capacity(BUFFER, Counted(stdin, watch)), Vec::new());
         while let Some((pair, times)) = merge.next()? {
             lines.clear();
@@ -119,6 +122,33 @@ impl<W: Write> Write for Counted<'_, W> {
     }
 }
 
+/// A command's standard input. It is broken once the command has `ended`, whatever leftover process still holds it.
+struct Stdin<'a> {
+    /// Does not block.
+    pipe: ChildStdin,
+    ended: &'a PipeReader,
+}
+
+impl Write for Stdin<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        loop {
+            match self.pipe.write(bytes) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                written => return written,
+            }
+            let mut ready = [PollFd::new(&self.pipe, PollFlags::OUT), PollFd::new(self.ended, PollFlags::IN)];
+            retry_on_intr(|| poll(&mut ready, None))?;
+            if !ready[1].revents().is_empty() {
+                return Err(io::ErrorKind::BrokenPipe.into());
+            }
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 fn shell(command: &str, dir: &Path) -> Command {
     let mut shell = Command::new("sh");
     // A group of its own, so that it can be ended together with what it has started.
@@ -132,7 +162,7 @@ fn shell(command: &str, dir: &Path) -> Command {
 fn run(
     mut shell: Command,
     watch: &Watch,
-    feed: impl FnOnce(ChildStdin) -> Result<(), Error> + Send,
+    feed: impl FnOnce(Stdin<'_>) -> Result<(), Error> + Send,
     read: impl FnOnce(ChildStdout) -> Result<(), Trouble>,
 ) -> Result<(), Trouble> {
     let (ended, end) = io::pipe().map_err(Error::file("run", Path::new("sh")))?;
@@ -142,9 +172,10 @@ fn run(
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
         return Err(Trouble::Program("it has no pipes".into()));
     };
+    ioctl_fionbio(&stdin, true).map_err(|error| Error::file("run", Path::new("sh"))(error.into()))?;
     thread::scope(|scope| {
-        let fed = scope.spawn(|| feed(stdin));
-        let said = scope.spawn(|| last_words(stderr, ended));
+        let fed = scope.spawn(|| feed(Stdin { pipe: stdin, ended: &ended }));
+        let said = scope.spawn(|| last_words(stderr, &ended));
         let read = read(stdout);
         if read.is_err() {
             watch.kill();
@@ -169,10 +200,10 @@ fn end_of(status: ExitStatus) -> String {
 
 /// The end of what a command prints on its standard error until it has `ended`, from the beginning of a line
 /// on.
-fn last_words(mut stderr: ChildStderr, ended: PipeReader) -> String {
+fn last_words(mut stderr: ChildStderr, ended: &PipeReader) -> String {
     let (mut kept, mut buffer, mut goes_on) = (Vec::new(), vec![0; PIPE], true);
     while goes_on {
-        let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(&ended, PollFlags::IN)];
+        let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
         let polled = retry_on_intr(|| poll(&mut ready, None));
         let [said, over] = ready.map(|pipe| !pipe.revents().is_empty());
         let read = if said { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
@@ -240,6 +271,22 @@ mod tests {
         let (dir, watch) = (tempfile::tempdir().unwrap(), Watch::default());
         reduce_nothing("echo 1 2 3 4 5", dir.path(), &watch).unwrap();
         assert!(watch.moved() >= 10, "{}", watch.moved());
+    }
+
+    #[test]
+    fn a_leftover_process_that_holds_the_input_is_not_waited_for() {
+        let (dir, watch) = (tempfile::tempdir().unwrap(), Watch::default());
+        let daemon =
+            "i=0; until [ -e go ] || [ $i = 200 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
+        let command = format!("exec 3<&0; {{ {daemon}; }} <&3 > /dev/null 2>&1 &");
+        let feed = |mut stdin: Stdin<'_>| {
+            assert_eq!(stdin.write_all(&vec![0; 4 * PIPE]).unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+            Ok(())
+        };
+        run(shell(&command, dir.path()), &watch, feed, |stdout| each_line(stdout, &watch, |_| Ok(())))
+            .unwrap();
+        std::fs::write(dir.path().join("go"), "").unwrap();
+        assert!(!dir.path().join("alone").exists());
     }
 
     #[test]

@@ -1,13 +1,28 @@
 //! The files of a job, and the parts in which they are read.
 //!
 //! A part is the lines that *begin* in its stretch of `--split` bytes. So every line is in one part, whole,
-//! and nobody has to read the file to find out where to cut it.
+//! and nobody has to read the file to find out where to cut it. A file that is not plain text has no lines,
+//! and is one part.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
+
 use super::error::Error;
+
+/// A file with a NUL byte among its first so many is not plain text: UTF-16, compressed files and archives all have one.
+const HEAD_BYTES: u64 = 64 * 1024;
+
+/// A file of a job: its name, its size, and whether it stays whole although it is over the split. Workers of 0.2.0, which would
+/// cut it, cannot read an entry with that third field.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Input(
+    pub(super) String,
+    pub(super) u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")] pub(super) bool,
+);
 
 /// What one map task reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +31,8 @@ pub(super) struct Part {
     pub(super) name: String,
     /// Of the whole file.
     size: u64,
+    /// Which of the file's parts it is, from 1, and how many there are.
+    pub(super) number: (u64, u64),
     from: u64,
     to: u64,
 }
@@ -28,35 +45,45 @@ impl std::fmt::Display for Part {
     }
 }
 
-/// How many parts a file of `size` bytes has. An empty file has one.
-pub(super) fn parts_of(size: u64, split: u64) -> u64 {
-    size.div_ceil(split.max(1)).max(1)
+impl Input {
+    /// How many parts it has. An empty file has one.
+    pub(super) fn parts(&self, split: u64) -> u64 {
+        let Self(_, size, is_whole) = self;
+        if *is_whole { 1 } else { size.div_ceil(split.max(1)).max(1) }
+    }
 }
 
 /// All parts of all files, in order: one for each map task.
-pub(super) fn parts(files: &[(String, u64)], split: u64) -> impl Iterator<Item = Part> {
-    files.iter().flat_map(move |(name, size)| {
-        (0..parts_of(*size, split)).map(move |part| Part {
+pub(super) fn parts(files: &[Input], split: u64) -> impl Iterator<Item = Part> {
+    files.iter().flat_map(move |file @ Input(name, size, _)| {
+        let count = file.parts(split);
+        (1..=count).map(move |part| Part {
             name: name.clone(),
             size: *size,
-            from: part * split,
-            to: ((part + 1) * split).min(*size),
+            number: (part, count),
+            from: (part - 1) * split,
+            to: if part == count { *size } else { part * split },
         })
     })
 }
 
-/// Sizes of the files, each of which can be read.
-pub(super) fn look(dir: &Path, names: &[String]) -> Result<Vec<(String, u64)>, Error> {
-    let size = |name: &String| {
+/// The files, each of which can be read.
+pub(super) fn look(dir: &Path, names: &[String], split: u64) -> Result<Vec<Input>, Error> {
+    let input = |name: &String| {
         let path = dir.join(name);
         let refuse = |error| Error::Refused(format!("cannot read {}: {error}", path.display()));
-        let metadata = File::open(&path).and_then(|file| file.metadata()).map_err(refuse)?;
-        match metadata.is_file() {
-            true => Ok((name.clone(), metadata.len())),
-            false => Err(Error::Refused(format!("{} is not a file", path.display()))),
+        let file = File::open(&path).map_err(refuse)?;
+        let metadata = file.metadata().map_err(refuse)?;
+        if !metadata.is_file() {
+            return Err(Error::Refused(format!("{} is not a file", path.display())));
         }
+        let mut head = Vec::new();
+        if metadata.len() > split {
+            file.take(HEAD_BYTES).read_to_end(&mut head).map_err(refuse)?;
+        }
+        Ok(Input(name.clone(), metadata.len(), head.contains(&0)))
     };
-    names.iter().map(size).collect()
+    names.iter().map(input).collect()
 }
 
 /// A part's lines.
@@ -109,7 +136,7 @@ mod tests {
     fn check(content: &str, split: u64, expected: &[&str]) {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), content).unwrap();
-        let files = look(dir.path(), &["file".into()]).unwrap();
+        let files = look(dir.path(), &["file".into()], split).unwrap();
         let read = |part: Part| {
             let lines = part.open(dir.path()).unwrap()?;
             Some(io::read_to_string(lines.file).unwrap())
@@ -129,14 +156,29 @@ mod tests {
     }
 
     #[test]
+    fn what_is_not_plain_text_is_one_part() {
+        for content in ["a\0\n\0b\0\n\0", "\x1f\x08\0\nmore\nof it"] {
+            check(content, 2, &[content]);
+        }
+    }
+
+    #[test]
+    fn only_a_file_that_stays_whole_has_a_third_field() {
+        let files = [Input("a".into(), 7, false), Input("b".into(), 8, true)];
+        let json = r#"[["a",7],["b",8,true]]"#;
+        assert_eq!(serde_json::to_string(&files).unwrap(), json);
+        assert_eq!(serde_json::from_str::<Vec<Input>>(json).unwrap(), files);
+    }
+
+    #[test]
     fn a_file_that_has_changed_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), "one").unwrap();
-        let files = look(dir.path(), &["file".into()]).unwrap();
+        let files = look(dir.path(), &["file".into()], 9).unwrap();
         std::fs::write(dir.path().join("file"), "one more").unwrap();
         let error = parts(&files, 9).next().unwrap().open(dir.path()).err().unwrap().to_string();
         assert!(error.contains("had 3 bytes, and has 8"), "{error}");
-        assert!(look(dir.path(), &["nothing".into()]).is_err());
-        assert!(look(dir.path(), &[".".into()]).is_err());
+        assert!(look(dir.path(), &["nothing".into()], 9).is_err());
+        assert!(look(dir.path(), &[".".into()], 9).is_err());
     }
 }

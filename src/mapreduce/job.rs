@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::error::Error;
-use super::input::{look, parts_of};
+use super::input::look;
 use super::place::{Place, clear_others, in_the_way};
 use super::program::Program;
 use super::record::{
@@ -38,7 +38,8 @@ pub struct Job {
     pub out: PathBuf,
     /// Reduce tasks, 1 to 65,535: one result for each. Default 10.
     pub reducers: u32,
-    /// Files over this many bytes are cut at line ends, into a map task for each part. Default 64 MiB.
+    /// Text files over this many bytes are cut at line ends, into a map task for each part; compressed files and whatever
+    /// else is not plain text stay whole. Default 64 MiB.
     pub split: u64,
     /// A task whose worker is silent for this long is given to somebody else; at least half a second. Default
     /// 10 s.
@@ -66,7 +67,7 @@ impl Job {
     /// What is in the way.
     pub fn check(&self) -> Result<(), Error> {
         let words = self.words(&Program::commands("", ""))?;
-        look(Path::new(&words.dir), &self.names()?)?;
+        look(Path::new(&words.dir), &self.names()?, self.split)?;
         self.check_out(Path::new(&words.out))
     }
 
@@ -293,8 +294,8 @@ fn differs<T: PartialEq + std::fmt::Debug>(what: &str, there: &T, asked: &T) -> 
 }
 
 async fn make(store: &Store, job: &Job, key: &str, words: &Words) -> Result<Option<Record>, Error> {
-    let files = look(Path::new(&words.dir), &job.names()?)?;
-    let maps: u64 = files.iter().map(|(_, size)| parts_of(*size, job.split)).sum();
+    let files = look(Path::new(&words.dir), &job.names()?, job.split)?;
+    let maps: u64 = files.iter().map(|file| file.parts(job.split)).sum();
     if maps > MAPS_MAX {
         return Err(Error::Refused(format!(
             "{maps} map tasks: {MAPS_MAX} are the most, so choose a larger split"
@@ -308,7 +309,7 @@ async fn make(store: &Store, job: &Job, key: &str, words: &Words) -> Result<Opti
         run: format!("{:016x}", fresh()),
         round: 0,
         patience_ms: job.patience.as_millis().try_into().unwrap_or(u64::MAX),
-        bytes: files.iter().map(|(_, size)| size).sum(),
+        bytes: files.iter().map(|file| file.1).sum(),
         maps: maps as u32,
         pages: pages.len() as u32,
         words: words.clone(),

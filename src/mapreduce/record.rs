@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::input::Input;
+
 /// Of everything here. A job of another format is left alone.
 pub(super) const FORMAT: u32 = 1;
 /// Bytes of names in a page: fits wherever the limits of a cluster are sane.
@@ -120,7 +122,7 @@ pub(super) enum Is {
 }
 
 /// Names and sizes of some of the files.
-pub(super) type Page = Vec<(String, u64)>;
+pub(super) type Page = Vec<Input>;
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands out references")]
 fn is_zero(number: &u32) -> bool {
@@ -238,7 +240,7 @@ pub(super) fn task_number(key: &[u8]) -> Option<u32> {
 }
 
 /// The files' names and sizes, cut into pages.
-pub(super) fn pages(files: &[(String, u64)]) -> Vec<Page> {
+pub(super) fn pages(files: &[Input]) -> Vec<Page> {
     let (mut pages, mut bytes) = (Vec::new(), usize::MAX);
     for file in files {
         let more = file.0.len() + 24;
@@ -323,7 +325,7 @@ mod tests {
 
     #[test]
     fn names_fill_pages() {
-        let files: Vec<_> = (0..5_000).map(|number| (format!("file-{number}"), number)).collect();
+        let files: Vec<_> = (0..5_000).map(|number| Input(format!("file-{number}"), number, false)).collect();
         let pages = pages(&files);
         assert!(pages.len() > 3);
         assert!(pages.iter().all(|page| serde_json::to_vec(page).unwrap().len() <= PAGE_BYTES));

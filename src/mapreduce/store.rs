@@ -163,6 +163,8 @@ fn passes(error: &crate::Error) -> bool {
         | crate::Error::Unsupported(_)
         | crate::Error::Undone(_)
         | crate::Error::Contended
+        | crate::Error::DeadlineExceeded { .. }
+        | crate::Error::Released
         | crate::Error::ClusterChanged
         | crate::Error::Connect(_)
         | crate::Error::RuntimeEnded

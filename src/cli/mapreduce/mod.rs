@@ -9,7 +9,6 @@
 mod node;
 mod view;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -18,8 +17,9 @@ use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions};
 
 use self::node::OwnNode;
 use self::view::View;
-use super::calls::parse_address;
+use super::commas::{Items, items};
 use super::exit::{Exit, Failure, Outcome, chain};
+use super::members::parse_server;
 use super::output::Style;
 use super::{alone, duration, signals, size};
 
@@ -29,6 +29,9 @@ The map command gets a file on standard input, its name in RAFTMAP_FILE, and pri
 command runs once for each result: it reads such lines, sorted by key and then by value, and what it prints is \
 OUT/mr-out-X. A line without a tab is a key with an empty value. A command that fails is tried three times in all. What \
 commands print on standard error is shown of the last of these tries alone.
+
+A text file over --split is cut at line ends: the command then gets part RAFTMAP_PART, counted from 1, of RAFTMAP_PARTS. \
+Compressed files, UTF-16 and whatever else is not plain text are never cut.
 
 Called again in the same words, a job goes on where it was, whatever had happened to it. As long as no task is done by a \
 command, it may be another one.
@@ -61,8 +64,8 @@ pub(crate) enum Command {
 #[derive(Debug, clap::Args)]
 struct Cluster {
     /// The nodes' addresses, separated by commas; some of them are enough
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "IP:PORT,…", value_delimiter = ',', value_parser = parse_address)]
-    servers: Vec<SocketAddr>,
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
+    servers: Vec<Items<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
@@ -125,6 +128,12 @@ pub(crate) struct Work {
     /// Its name
     #[arg(long, value_name = "NAME")]
     job: String,
+    /// Work only if the job has this map command; otherwise whoever can write the map chooses what runs here
+    #[arg(long, value_name = "COMMAND", requires = "reduce")]
+    map: Option<String>,
+    /// Work only if the job has this reduce command
+    #[arg(long, value_name = "COMMAND", requires = "map")]
+    reduce: Option<String>,
     #[command(flatten)]
     hands: Hands,
     #[command(flatten)]
@@ -155,7 +164,7 @@ impl Cluster {
         let options = ConnectOptions { identity: self.identity.clone() };
         let servers = match self.servers.as_slice() {
             [] => vec![alone::find(FIND_MAX)?.into()],
-            servers => servers.iter().copied().map(Address::from).collect(),
+            servers => servers.concat(),
         };
         Ok(super::calls::connect(&servers, &options, self.cluster_id)?.with_one_cluster())
     }
@@ -179,7 +188,10 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             let clerk = args.cluster.connect()?;
             let view = View::new();
             let workers = args.hands.workers(&view);
-            let program = mapreduce::commands_of(&clerk, &args.job).await.map_err(refused)?;
+            let program = match args.map.zip(args.reduce) {
+                Some((map, reduce)) => Program::commands(map, reduce),
+                None => mapreduce::commands_of(&clerk, &args.job).await.map_err(refused)?,
+            };
             follow(&view, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers)).await
         }
         Command::Status(args) => {
