@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::Read;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use raftmap::{Address, Clerk, ClusterUuid, Compared, ConnectOptions, Keys, Reads, admin};
 use serde_json::json;
 
+use super::commas::{Items, items};
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::members::parse_server;
 use super::output::{self, List, ListStyle, Style};
-use super::{alone, duration};
+use super::{alone, duration, export};
 
 /// A session is given back within this long, or left to expire.
 const CLOSE_MAX: Duration = Duration::from_millis(500);
@@ -27,9 +28,8 @@ const PAGE: u32 = 1_000;
 pub(crate) struct Cluster {
     /// The nodes' addresses, separated by commas; some of them are enough. Otherwise the node that
     /// `raftmap serve` runs
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_delimiter = ',')]
-    #[arg(value_parser = parse_server)]
-    servers: Vec<Address>,
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
+    servers: Vec<Items<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
@@ -52,7 +52,7 @@ impl Cluster {
         if self.servers.is_empty() {
             return Ok(vec![alone::find(self.timeout)?.into()]);
         }
-        Ok(self.servers.clone())
+        Ok(self.servers.concat())
     }
 
     /// Where those of them are whose names lead somewhere: a dead machine's name may have gone with it. With
@@ -62,21 +62,28 @@ impl Cluster {
         let locate = |server| tokio::spawn(self.clone().locate(server));
         for located in self.servers()?.into_iter().map(locate).collect::<Vec<_>>() {
             match located.await.unwrap_or_else(|error| Err(error.to_string())) {
-                Ok(address) => addresses.push(address),
+                Ok(found) => addresses.extend(found),
                 Err(why) => unknown.push(why),
             }
         }
         if addresses.is_empty() { Err(Failure::not_done(unknown.join("; "))) } else { Ok(addresses) }
     }
 
-    async fn locate(self, server: Address) -> Result<SocketAddr, String> {
-        let address = resolve(&server).await?;
-        let Some(pinned) = self.cluster_id else { return Ok(address) };
-        let info = admin::cluster_info(address, &self.options(), self.timeout).await;
-        match info.map_err(|error| format!("{server}: {}", chain(&error)))?.cluster_id {
-            Some(id) if id == pinned => Ok(address),
-            found => Err(not_pinned(&server, found, pinned)),
+    async fn locate(self, server: Address) -> Result<Vec<SocketAddr>, String> {
+        let addresses = resolve(&server).await?;
+        let Some(pinned) = self.cluster_id else { return Ok(addresses) };
+        let (mut found, mut why) = (Vec::new(), String::new());
+        for address in addresses {
+            match admin::cluster_info(address, &self.options(), self.timeout)
+                .await
+                .map(|info| info.cluster_id)
+            {
+                Ok(Some(id)) if id == pinned => found.push(address),
+                Ok(other) => why = not_pinned(&server, other, pinned),
+                Err(error) => why = format!("{server}: {}", chain(&error)),
+            }
         }
+        if found.is_empty() { Err(why) } else { Ok(found) }
     }
 
     /// A client whose calls end at this command's timeout, and fail once the servers have become another cluster.
@@ -110,19 +117,35 @@ pub(crate) fn not_pinned(server: &Address, found: Option<ClusterUuid>, pinned: C
     format!("{server} {what}, and --cluster-id is {pinned}")
 }
 
-/// Where a server is now, or why that is not known.
-pub(crate) async fn resolve(server: &Address) -> Result<SocketAddr, String> {
+/// All addresses of a name, which may stand for several servers; at least one. Otherwise why they are not known.
+pub(crate) async fn resolve(server: &Address) -> Result<Vec<SocketAddr>, String> {
     let found = tokio::net::lookup_host(server.as_str()).await;
-    let found = found.map_err(|error| format!("{server} leads nowhere: {error}"))?;
-    // Few nodes listen on the IPv6 address of `localhost`, which comes first.
-    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| format!("{server} has no address"))
+    let found = one_family(found.map_err(|error| format!("{server} leads nowhere: {error}"))?);
+    if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
 }
 
-/// An address as it is typed.
+/// Those of IPv4 if there are any, each once: a machine has one of each family, and few nodes listen on `localhost`'s of IPv6.
+fn one_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let mut addresses: Vec<SocketAddr> = found.collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    let is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    addresses.retain(|address| address.is_ipv4() == is_ipv4);
+    addresses
+}
+
+/// An address to listen on, as it is typed: `:7001` is every interface, and a name is looked up now.
 pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    text.trim()
-        .parse()
-        .map_err(|_| format!("`{text}` is no address: write IP:PORT, for example 127.0.0.1:7001"))
+    let whole =
+        if text.trim().starts_with(':') { format!("0.0.0.0{}", text.trim()) } else { text.trim().into() };
+    let found = whole.to_socket_addrs().map(one_family).unwrap_or_default();
+    match found[..] {
+        [address] => Ok(address),
+        [] => Err(format!("`{text}` is no address: write IP:PORT, for example 127.0.0.1:7001")),
+        _ => Err(format!(
+            "`{text}` has several addresses: write the IP:PORT of one, or :PORT for every interface"
+        )),
+    }
 }
 
 /// A clerk for one command, and the time that is left.
@@ -394,9 +417,17 @@ impl Get {
 /// Remove a key; exit code 1 where it was absent already.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: raftmap delete color")]
+#[command(group = clap::ArgGroup::new("what").required(true))]
 pub(crate) struct Delete {
     /// The key
-    key: OsString,
+    #[arg(group = "what")]
+    key: Option<OsString>,
+    /// Remove all keys that begin with this, in transactions of 1,024; --timeout is for each
+    #[arg(long, value_name = "PREFIX", group = "what", allow_hyphen_values = true)]
+    prefix: Option<OsString>,
+    /// Remove all keys of the map, in the same way
+    #[arg(long, group = "what")]
+    all: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -404,12 +435,33 @@ pub(crate) struct Delete {
 impl Delete {
     /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
-        let key = key_bytes(self.key);
+        let Some(key) = self.key.map(key_bytes) else {
+            let prefix = self.prefix.map(key_bytes).unwrap_or_default();
+            if prefix.is_empty() && !self.all {
+                return Err(Failure::usage(
+                    "the prefix is empty, which would remove every key: if that is meant, say --all",
+                ));
+            }
+            return delete_all(&self.cluster, &prefix, style).await;
+        };
         let existed = call(&self.cluster, |clerk| async move { clerk.delete(&key).await }).await?;
         let words = || if existed { "deleted" } else { "was absent" }.to_owned();
         let printed = style.print(words, || json!({ "existed": existed }));
         done(printed, if existed { Exit::Done } else { Exit::No })
     }
+}
+
+async fn delete_all(cluster: &Cluster, prefix: &[u8], style: Style) -> Outcome {
+    let clerk = cluster.connect()?;
+    // Whoever cannot be reached at all has removed nothing.
+    clerk.get("any").await?;
+    let partly = |error| {
+        Failure::from(error).and("some keys may be gone, run it again for the rest").with_exit(Exit::Unknown)
+    };
+    let deleted = clerk.delete_all(Keys::prefix(prefix)).await.map_err(partly)?;
+    let _expires = clerk.with_deadline(CLOSE_MAX).close_session().await;
+    let printed = style.print(|| format!("{deleted} keys deleted"), || json!({ "deleted": deleted }));
+    done(printed, if deleted > 0 { Exit::Done } else { Exit::No })
 }
 
 /// Store a value if the key still has this version; exit code 1 where it has another one.
@@ -501,15 +553,27 @@ impl Scan {
         let mut left = self.limit.unwrap_or(u64::MAX);
         let more = loop {
             scan.limit = u32::try_from(left).unwrap_or(PAGE).min(PAGE);
-            let page = match clerk.scan(scan.clone()).await {
-                Ok(page) => page,
+            let read = async {
+                let page = clerk.scan(scan.clone()).await?;
+                // `import` takes these lines.
+                let lines = if self.json_lines { Some(export::lines_of(&clerk, &page).await?) } else { None };
+                Ok((page, lines))
+            };
+            let (page, lines) = match read.await {
+                Ok(read) => read,
                 Err(error) => {
                     list.break_off();
                     return Err(cut_short(error, scan.after.as_deref()));
                 }
             };
             left = left.saturating_sub(page.pairs.len() as u64);
-            page.pairs.iter().try_for_each(|pair| list.push(|| pair_words(pair), || pair_json(pair)))?;
+            match lines {
+                Some(lines) => lines.into_iter().try_for_each(|line| list.push(String::new, || line))?,
+                None => page
+                    .pairs
+                    .iter()
+                    .try_for_each(|pair| list.push(|| pair_words(pair), || pair_json(pair)))?,
+            }
             list.flush()?;
             scan.after = page.pairs.last().map(|pair| pair.key.clone()).or(scan.after);
             if !page.more || left == 0 {

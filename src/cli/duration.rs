@@ -1,32 +1,28 @@
-//! Durations on the command line: `500ms`, `2s`, `5m`, `1h`. A unit is asked for, because nobody agrees on a
+//! Durations on the command line: `500ms`, `1.5s`, `1h30m`, `7d`. A unit is asked for, because nobody agrees on a
 //! default.
 
 use std::time::Duration;
 
-/// The time that `text` stands for.
+use humantime::DurationError;
+
+/// The time that `text` stands for, in whole milliseconds.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let milliseconds: u64 = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "" if digits > 0 => return Err(format!("`{text}` has no unit: write {text}ms, {text}s or {text}m")),
-        _ => {
-            return Err(format!(
-                "`{text}` is no duration: write a whole number with ms, s, m or h behind it"
-            ));
-        }
-    };
-    if number.is_empty() {
-        return Err(format!("`{text}` is no duration: the number is missing, write for example 5s"));
+    let too_long = || format!("`{text}` is longer than a year, {}h, the most that is taken", 365 * 24);
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(format!("`{text}` has no unit: write {text}ms, {text}s or {text}m"));
     }
-    let total = number.parse::<u64>().ok().and_then(|number| number.checked_mul(milliseconds));
-    // A year is more than any deadline here means, and far below what an `Instant` can take.
-    match total.filter(|total| *total <= MILLISECONDS_MAX) {
-        Some(total) => Ok(Duration::from_millis(total)),
-        None => Err(format!("`{text}` is longer than a year, {}h, the most that is taken", 365 * 24)),
+    match humantime::parse_duration(text) {
+        // Minutes to one program, and months to another.
+        Ok(_) if text.contains('M') => {
+            Err(format!("`{text}` is ambiguous: write m for minutes, or d for days"))
+        }
+        // A year is more than any deadline here means, and far below what an `Instant` can take.
+        Ok(time) if time > LONGEST => Err(too_long()),
+        Ok(time) => Ok(time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into())),
+        Err(DurationError::NumberOverflow) => Err(too_long()),
+        Err(_) => Err(format!(
+            "`{text}` is no duration: write numbers with ms, s, m, h or d behind them, as in 1h30m"
+        )),
     }
 }
 
@@ -38,7 +34,7 @@ pub(crate) fn parse_positive(text: &str) -> Result<Duration, String> {
     }
 }
 
-const MILLISECONDS_MAX: u64 = 365 * 24 * 3_600_000;
+const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[cfg(test)]
 mod tests {
@@ -52,6 +48,10 @@ mod tests {
             ("2s", 2_000),
             ("5m", 300_000),
             ("1h", 3_600_000),
+            ("1.5s", 1_500),
+            ("5 s", 5_000),
+            ("1h30m", 5_400_000),
+            ("7d", 604_800_000),
             ("8760h", 31_536_000_000),
         ] {
             assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds)), "{text}");
@@ -62,11 +62,11 @@ mod tests {
     fn what_is_no_duration_is_refused_in_words() {
         for (text, words) in [
             ("5", "no unit: write 5ms, 5s or 5m"),
-            ("s", "number is missing"),
+            ("s", "no duration"),
             ("", "no duration"),
-            ("5 s", "whole number"),
-            ("1.5s", "whole number"),
-            ("-1s", "whole number"),
+            ("-1s", "no duration"),
+            ("1h30", "no duration"),
+            ("5M", "ambiguous"),
             ("8761h", "8760h"),
             ("99999999999999999999s", "8760h"),
         ] {

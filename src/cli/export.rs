@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use raftmap::backup::Contents;
 use raftmap::lines::pairs;
-use raftmap::{Clerk, Page, Scan};
+use raftmap::{Clerk, Living, Page, Pair, Scan};
+use serde_json::Value;
 
 use super::backup;
 use super::calls::{Cluster, cut_short};
@@ -16,7 +17,7 @@ use super::stderr::Live;
 
 const HELP: &str = "\
 One line a pair, keys in order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Where bytes are not UTF-8, key_base64 or
-value_base64 has them instead. The last line, {\"index\":I,\"pairs\":N}, says that none is missing: everything written up to
+value_base64 has them instead, and for_ms is what is left of a TTL. The last line, {\"index\":I,\"pairs\":N}, says that none is missing: everything written up to
 log index I, so before the command began, is there, unless it was changed since.
 
 Pairs of a cluster are read page by page, not at one point in time; a backup has one.
@@ -55,12 +56,41 @@ impl Source {
         }
     }
 
-    async fn scan(&self, scan: &Scan) -> raftmap::Result<Page> {
+    /// A page, and its pairs as lines.
+    async fn scan(&self, scan: &Scan) -> raftmap::Result<(Page, Vec<Value>)> {
         match self {
-            Self::Cluster(clerk) => clerk.scan(scan.clone()).await,
-            Self::Backup(contents) => Ok(contents.scan(scan)),
+            Self::Cluster(clerk) => {
+                let page = clerk.scan(scan.clone()).await?;
+                lines_of(clerk, &page).await.map(|lines| (page, lines))
+            }
+            Self::Backup(contents) => {
+                let page = contents.scan(scan);
+                let line =
+                    |pair: &Pair| pairs::pair(&pair.key, &pair.value, pair.version, contents.ttl(&pair.key));
+                let lines = page.pairs.iter().map(line).collect();
+                Ok((page, lines))
+            }
         }
     }
+}
+
+/// The pairs of a page with their TTLs, which takes another read. A key that has gone since is left out.
+pub(super) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
+    let found = match clerk.lives_of(&page.pairs).await {
+        // Version 0.1.0 has no TTLs.
+        Err(raftmap::Error::Unsupported(_)) => {
+            return Ok(page
+                .pairs
+                .iter()
+                .map(|pair| pairs::pair(&pair.key, &pair.value, pair.version, None))
+                .collect());
+        }
+        found => found?,
+    };
+    let line = |(pair, now): (&Pair, Option<Living>)| {
+        now.map(|now| pairs::pair(&pair.key, &now.found.value, now.found.version, now.left))
+    };
+    Ok(page.pairs.iter().zip(found).filter_map(line).collect())
 }
 
 /// Reads page by page and prints.
@@ -78,17 +108,16 @@ pub(crate) async fn run(args: Args) -> Outcome {
     let mut progress = Progress::new(Live::unless_printing());
     let (mut count, mut bytes) = (0, 0);
     loop {
-        let page = match source.scan(&scan).await {
+        let (page, lines) = match source.scan(&scan).await {
             Ok(page) => page,
             Err(error) => {
                 list.break_off();
                 return Err(cut_short(error, scan.after.as_deref()));
             }
         };
-        for pair in &page.pairs {
-            list.push(String::new, || pairs::pair(&pair.key, &pair.value, pair.version))?;
-            (count, bytes) = (count + 1, bytes + (pair.key.len() + pair.value.len()) as u64);
-        }
+        count += lines.len() as u64;
+        bytes += page.pairs.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum::<u64>();
+        lines.into_iter().try_for_each(|line| list.push(String::new, || line))?;
         progress.tell(|| format!("{count} pairs, {}", size::show(bytes)));
         match scan.next(&page) {
             Some(next) => scan = next,

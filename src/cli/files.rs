@@ -5,13 +5,24 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
+use flate2::read::MultiGzDecoder;
 
-/// Opens a file of text; `-` is standard input. One in UTF-16, as PowerShell redirects, is read as UTF-8.
-pub(crate) fn open(file: &Path) -> io::Result<Box<dyn BufRead>> {
-    match file == Path::new("-") {
-        true => Ok(Box::new(text(io::stdin()))),
-        false => Ok(Box::new(text(File::open(file)?))),
-    }
+/// What every gzip file begins with.
+const GZIP: &[u8] = &[0x1f, 0x8b];
+
+/// A file's text in UTF-8.
+pub(crate) type Text = Box<dyn BufRead + Send>;
+
+/// Opens a file of text; `-` is standard input. One in gzip is unpacked, and one in UTF-16, as PowerShell redirects, is read as UTF-8.
+pub(crate) fn open(file: &Path) -> io::Result<Text> {
+    if file == Path::new("-") { unpacked(io::stdin()) } else { unpacked(File::open(file)?) }
+}
+
+fn unpacked(mut bytes: impl Read + Send + 'static) -> io::Result<Text> {
+    let mut head = Vec::new();
+    bytes.by_ref().take(GZIP.len() as u64).read_to_end(&mut head)?;
+    let (is_packed, bytes) = (head == GZIP, io::Cursor::new(head).chain(bytes));
+    Ok(if is_packed { Box::new(text(MultiGzDecoder::new(bytes))) } else { Box::new(text(bytes)) })
 }
 
 /// What begins with no mark stays as it is, byte for byte.
@@ -22,6 +33,18 @@ fn text(bytes: impl Read) -> impl BufRead {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn gzip_is_unpacked_and_a_cut_one_is_an_error() {
+        let mut packed = Vec::new();
+        flate2::read::GzEncoder::new(&b"one\n"[..], flate2::Compression::fast())
+            .read_to_end(&mut packed)
+            .unwrap();
+        let read = |bytes: Vec<u8>| io::read_to_string(unpacked(io::Cursor::new(bytes)).unwrap());
+        assert_eq!(read(packed.repeat(2)).unwrap(), "one\none\n");
+        packed.pop();
+        assert!(read(packed).is_err());
+    }
 
     #[test]
     fn text_that_says_so_is_read_from_utf_16() {

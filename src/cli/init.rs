@@ -8,6 +8,7 @@ use raftmap::{Address, ConnectOptions};
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::commas::{Items, items};
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::output::Style;
 use super::{duration, members, progress};
@@ -31,8 +32,8 @@ Example:
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     /// All initial members
-    #[arg(long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', value_parser = members::parse, required = true)]
-    peers: Vec<(u64, Address)>,
+    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = items(members::parse), required = true)]
+    peers: Vec<Items<(u64, Address)>>,
     /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
@@ -43,6 +44,7 @@ pub(crate) struct Args {
 
 /// Carries it out.
 pub(crate) async fn run(Args { peers, identity, timeout }: Args, style: Style) -> Outcome {
+    let peers = peers.concat();
     let options = ConnectOptions { identity };
     let state = watch::Sender::new("waiting for all nodes to answer".to_owned());
     let init = admin::init_with_progress(&peers, &options, timeout, |words| {

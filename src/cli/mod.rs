@@ -9,11 +9,11 @@
 //! | `init`                                                            | a cluster bootstrapped, once                    |
 //! | `calls`, `status`, `log`, `cert`, `check`, `bench`, `completions` | one command each, or a few                      |
 //! | `transact`                                                        | several keys at once                            |
+//! | `commas`                                                          | flags that take several items                   |
 //! | `lock`                                                            | a command that runs while a lock is held        |
 //! | `watch`                                                           | each change of some keys                        |
 //! | `progress`                                                        | signs of life while something takes long        |
 //! | `export`, `import`, `backup`                                      | a whole map out of a cluster, and into one      |
-//! | `versions`                                                        | a log advanced past the versions of an import   |
 //! | `restore`                                                         | a cluster begun anew from what is left          |
 //! | `member`                                                          | who belongs to the cluster, and who shall       |
 //! | `quota`                                                           | how large the map may become                    |
@@ -33,6 +33,7 @@ mod calls;
 mod cert;
 mod check;
 mod cluster;
+mod commas;
 mod completions;
 mod demo;
 mod duration;
@@ -60,7 +61,6 @@ mod stderr;
 mod tests;
 mod torture;
 mod transact;
-mod versions;
 mod watch;
 
 use std::process::ExitCode;
@@ -68,7 +68,7 @@ use std::time::Duration;
 
 use clap::builder::Resettable;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -100,7 +100,7 @@ Exit codes:
   4  definitely not done
   5  the storage refuses, or is in use
 
-Sizes: 4096, 64KiB, 64MiB, 1GiB. Durations: 500ms, 2s, 5m.
+Sizes: 4096, 64KiB, 512Mi, 1.5GiB, 2GB. Durations: 500ms, 1.5s, 1h30m, 7d.
 Logs go to standard error; RAFTMAP_LOG sets their level, for example `debug` or `warn,raftmap=debug`.";
 
 /// A replicated map: what it has acknowledged is on the disks of a majority, and counts exactly once.
@@ -129,7 +129,7 @@ enum Command {
     Add(calls::Add),
     /// Print the value of a key, byte for byte
     Get(calls::Get),
-    /// Remove a key
+    /// Remove a key, or all that begin with a prefix
     Delete(calls::Delete),
     /// Store a value if the key has this version
     Cas(calls::Cas),
@@ -145,7 +145,7 @@ enum Command {
     Watch(watch::Args),
     /// Print all pairs as JSON lines, for `import`
     Export(export::Args),
-    /// Put the pairs of a file of JSON lines
+    /// Put the pairs of a file: JSON lines, CSV, .env, a JSON object, or an export of etcd or Consul
     Import(import::Args),
     /// Copy the map of a running cluster into one file
     Backup(backup::Args),
@@ -257,14 +257,41 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
     ended.map(Code::from)
 }
 
+/// Reads `RAFTMAP_LOG`. A word by itself would pass for the name of a module, and turn off all others.
+fn log_targets(asked: &str) -> Result<Targets, String> {
+    let directive = |text: &str| {
+        let (module, level) =
+            text.rsplit_once('=').map_or((None, text), |(module, level)| (Some(module), level));
+        let level = match level.trim().to_lowercase().as_str() {
+            "warning" => "warn".into(),
+            "err" | "fatal" | "critical" => "error".into(),
+            "notice" => "info".into(),
+            level => level.to_owned(),
+        };
+        match module {
+            Some(module) => Ok(format!("{}={level}", module.trim())),
+            None if level.parse::<LevelFilter>().is_ok() => Ok(level),
+            None if ["raftmap", "quinn", "rustls"].iter().any(|name| level.starts_with(name)) => Ok(level),
+            None => Err(format!("`{}` is no level", text.trim())),
+        }
+    };
+    let directives = asked.split(',').filter(|text| !text.trim().is_empty()).map(directive);
+    directives.collect::<Result<Vec<_>, _>>()?.join(",").parse().map_err(|error| format!("{error}"))
+}
+
 /// A node tells what it does; a command only what went wrong.
 fn start_log(command: &Command) {
     let usual =
         if matches!(command, Command::Serve(_)) { tracing::Level::INFO } else { tracing::Level::WARN };
-    let usual = Targets::new().with_default(usual);
+    let mut usual = Targets::new().with_default(usual);
+    if matches!(command, Command::Bench(_)) {
+        // The nodes of --embedded start on empty directories, and start and stop one after another.
+        usual = usual
+            .with_targets(["raftmap::node::open", "raftmap_net::peers"].map(|at| (at, LevelFilter::ERROR)));
+    }
     let asked = std::env::var("RAFTMAP_LOG").ok().filter(|asked| !asked.trim().is_empty());
-    let targets = asked.as_deref().map_or_else(|| Ok(usual.clone()), str::parse::<Targets>);
-    let failed = targets.as_ref().err().map(ToString::to_string);
+    let targets = asked.as_deref().map_or_else(|| Ok(usual.clone()), log_targets);
+    let failed = targets.as_ref().err().cloned();
     let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::Lines).with_ansi(false);
     tracing_subscriber::registry().with(layer).with(targets.unwrap_or(usual)).init();
     if let Some(error) = failed {

@@ -8,6 +8,7 @@
 //! Whoever closes the pipe has read enough (`| head`, `| grep -q`): that is no failure, and nothing is said
 //! about it.
 
+use std::borrow::Cow;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ pub(crate) fn line(text: &str) -> io::Result<()> {
     if text.is_empty() {
         return Ok(());
     }
-    print(&[text.as_bytes(), b"\n"])
+    print(&[printable(text).as_bytes(), b"\n"])
 }
 
 /// Prints bytes as they are.
@@ -145,7 +146,20 @@ impl List {
 
 /// Prints to standard error, without waiting for it.
 pub(crate) fn note(text: &str) {
-    stderr::say(format!("{text}\n").as_bytes());
+    stderr::say(format!("{}\n", printable(text)).as_bytes());
+}
+
+/// Text that cannot command a terminal, whatever of a user's is in it. The escapes are those of JSON, so an object stays equal.
+pub(crate) fn printable(text: &str) -> Cow<'_, str> {
+    let commands = |character: char| character.is_control() && !matches!(character, '\n' | '\t');
+    if !text.contains(commands) {
+        return text.into();
+    }
+    let escaped = |character: char| match commands(character) {
+        true => format!("\\u{:04x}", u32::from(character)),
+        false => character.into(),
+    };
+    text.chars().map(escaped).collect::<String>().into()
 }
 
 /// Waits for room also where another process has set the pipe or terminal that it shares with us not to wait.

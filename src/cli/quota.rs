@@ -13,7 +13,7 @@ const HELP: &str = "\
 At the quota, writes that would grow the map are refused; reads, deletes, expiry and all other writes go on. Unless it is set, the
 quota follows from the smallest memory that a voter may use. Setting it takes a member's or an operator's identity.
 
-Exit codes: 0 done, 1 refused, 3 requested and not committed in time, 4 nobody answered.
+Exit codes: 0 done, 1 refused, 3 requested and not committed in time, 4 nobody answered, or the identity may not set it.
 
 Examples:
   raftmap quota

@@ -8,9 +8,11 @@ use raftmap::net::IdentityError;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::quota::Quota;
 use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, redis};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::calls::parse_address;
 use super::cluster::nodes::LISTENS;
+use super::commas::{Items, items};
 use super::exit::{Exit, Failure, Outcome, chain};
 use super::members::parse_server;
 use super::size::{self, Bound};
@@ -51,6 +53,9 @@ Examples:
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\
       --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
+/// Open files that suffice for a node with all its Redis connections.
+const FILES_WANTED: u64 = 8_192;
+
 /// Run a node.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -65,13 +70,13 @@ pub(crate) struct Args {
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// All members, this one included: without --join, a majority with empty directories bootstraps a cluster by itself
-    #[arg(long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', value_parser = members::parse)]
+    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = items(members::parse))]
     #[arg(requires_all = ["id", "dir", "listen"])]
-    peers: Vec<(u64, Address)>,
+    peers: Vec<Items<(u64, Address)>>,
     /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_server)]
+    #[arg(long, value_name = "HOST:PORT,…", value_parser = items(parse_server))]
     #[arg(requires_all = ["id", "dir", "listen"])]
-    join: Vec<Address>,
+    join: Vec<Items<Address>>,
     /// Where members and clients reach this node; otherwise its own entry in --peers, or --listen
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
     advertise: Option<Address>,
@@ -99,19 +104,19 @@ pub(crate) struct Args {
     /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
-    /// Time between two heartbeats of a leader
+    /// Time between two heartbeats of a leader [default: 50ms]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     heartbeat: Option<Duration>,
-    /// Shortest time without a heartbeat after which a follower starts an election
+    /// Shortest time without a heartbeat after which a follower starts an election [default: 250ms]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     election_min: Option<Duration>,
-    /// Longest such time: each follower draws one in between
+    /// Longest such time: each follower draws one in between [default: 500ms]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     election_max: Option<Duration>,
-    /// Longest key; must be equal on all members, and is fixed when the cluster is made
+    /// Longest key; must be equal on all members, and is fixed when the cluster is made [default: 4KiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_u32_size)]
     limit_key: Option<u32>,
-    /// Longest value; must be equal on all members, and is fixed when the cluster is made
+    /// Longest value; must be equal on all members, and is fixed when the cluster is made [default: 1MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_u32_size)]
     limit_value: Option<u32>,
     /// A session unused for this long expires; must be equal on all members, and is fixed when the cluster is
@@ -138,6 +143,16 @@ pub(crate) struct Args {
     /// Stop when standard input ends: a parent that holds the pipe takes its nodes with it, however it goes
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
+}
+
+/// Shells and systemd give a soft limit of 1,024 open files, and leave it to a server to take more.
+fn raise_file_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.map_or(FILES_WANTED, |maximum| maximum.min(FILES_WANTED));
+    if current.is_some_and(|current| current < wanted) {
+        // The Redis listener reads the limit that there is.
+        let _refused = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
+    }
 }
 
 fn parse_u32_size(text: &str) -> Result<u32, String> {
@@ -171,9 +186,9 @@ impl Args {
     }
 
     fn options(self, config: NodeConfig) -> Result<NodeOptions, Failure> {
-        let mut options = NodeOptions::of(config).join(self.join);
+        let mut options = NodeOptions::of(config).join(self.join.concat());
         if !self.peers.is_empty() {
-            options = options.peers(members::collect(self.peers).map_err(Failure::usage)?);
+            options = options.peers(members::collect(self.peers.concat()).map_err(Failure::usage)?);
         }
         if self.max_raft_state.is_none() {
             options = options.let_log_follow_map();
@@ -207,6 +222,7 @@ impl Args {
 /// Runs a node until it is asked to stop, or stops by itself.
 pub(crate) async fn run(args: Args) -> Outcome {
     let (exit_with_stdin, disk_quota, alone) = (args.exit_with_stdin, args.disk_quota, args.id.is_none());
+    raise_file_limit();
     let (config, redis) = (args.config()?, args.redis()?);
     let options = args.options(config.clone())?;
     let (id, listen, first_words) = (config.id, config.listen, alone.then(|| alone::first_words(&config)));

@@ -9,10 +9,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::task::Poll;
 
 use rustix::io::Errno;
 pub(crate) use rustix::process::Signal;
-use rustix::process::{Pid, kill_process, kill_process_group};
+use rustix::process::{Pid, getpgrp, kill_process};
+use rustix::termios::tcgetpgrp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -54,6 +56,69 @@ pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = &'static str>> 
     })
 }
 
+/// The signals that ask a command to end.
+pub(crate) const STOPS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
+
+/// The signals of job control that suspend a process.
+pub(crate) const SUSPENDS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
+
+/// The signals that a wrapper passes on to its command, and that therefore do not end the wrapper.
+pub(crate) struct Relay(Vec<(Signal, tokio::signal::unix::Signal)>);
+
+impl Relay {
+    pub(crate) fn new() -> io::Result<Self> {
+        Self::of(STOPS.into_iter().chain([Signal::HUP, Signal::USR1, Signal::USR2, Signal::ALARM]))
+    }
+
+    /// A signal that this process ignores stays ignored, so that the command inherits that.
+    pub(crate) fn of(all: impl Iterator<Item = Signal>) -> io::Result<Self> {
+        let ignored =
+            fs::read_to_string("/proc/self/status").ok().and_then(|status| ignored(&status)).unwrap_or(0);
+        let caught = all.filter(|one| ignored & 1 << (one.as_raw() - 1) == 0);
+        caught
+            .map(|one| Ok((one, signal(SignalKind::from_raw(one.as_raw()))?)))
+            .collect::<io::Result<_>>()
+            .map(Self)
+    }
+
+    pub(crate) async fn next(&mut self) -> Signal {
+        std::future::poll_fn(|context| {
+            let came = self
+                .0
+                .iter_mut()
+                .find_map(|(one, stream)| stream.poll_recv(context).is_ready().then_some(*one));
+            came.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    /// The next signal that ends a wrapper which has no command at the moment.
+    pub(crate) async fn next_stop(&mut self) -> Signal {
+        loop {
+            let one = self.next().await;
+            if STOPS.contains(&one) || one == Signal::HUP {
+                return one;
+            }
+        }
+    }
+}
+
+/// Whether this signal comes from the keyboard, as far as can be told. The terminal sends it to the whole foreground group.
+pub(crate) fn is_typed(signal: Signal) -> bool {
+    let foreground = || tcgetpgrp(File::open("/dev/tty").ok()?).ok();
+    [Signal::INT, Signal::QUIT].contains(&signal) && foreground() == Some(getpgrp())
+}
+
+pub(crate) fn name(signal: Signal) -> &'static str {
+    let names = [
+        (Signal::TERM, "SIGTERM"),
+        (Signal::INT, "SIGINT"),
+        (Signal::QUIT, "SIGQUIT"),
+        (Signal::HUP, "SIGHUP"),
+    ];
+    names.into_iter().find(|(one, _)| *one == signal).map_or("a signal", |(_, name)| name)
+}
+
 /// Nothing is left but to print, which may wait for a reader: from here on a signal ends the process at once
 /// again.
 pub(crate) fn end_at_once() {
@@ -88,13 +153,6 @@ pub(crate) fn send(process: u32, signal: Signal) -> io::Result<bool> {
         Some(Ok(())) => Ok(true),
         None | Some(Err(Errno::SRCH)) => Ok(false),
         Some(Err(error)) => Err(error.into()),
-    }
-}
-
-/// Sends a signal to all processes of a group that are left.
-pub(crate) fn send_all(group: u32, signal: Signal) {
-    if let Some(group) = Pid::from_raw(group.cast_signed()) {
-        let _left = kill_process_group(group, signal);
     }
 }
 

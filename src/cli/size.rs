@@ -1,25 +1,18 @@
-//! Sizes on the command line: `4096`, `64KiB`, `1MiB`, `2GiB`.
+//! Sizes on the command line: `4096`, `64KiB`, `512Mi`, `1.5GiB`, `2GB`.
 
-/// Bytes that `text` stands for.
+/// Bytes that `text` stands for. Units with an `i` are powers of 1,024, the others of 1,000.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        _ => {
-            return Err(format!(
-                "`{text}` is no size: write a number, alone or with KiB, MiB or GiB behind it"
-            ));
-        }
-    };
-    if number.is_empty() {
-        return Err(format!("`{text}` is no size: the number is missing, write for example 64MiB"));
+    match parse_size::parse_size(text) {
+        // Powers of 1,000 to Kubernetes, and of 1,024 to systemd and Docker.
+        Ok(_) if text.trim_end().ends_with(['k', 'K', 'm', 'M', 'g', 'G', 't', 'T']) => Err(format!(
+            "`{text}` is ambiguous: write {text}iB for powers of 1,024, or {text}B for powers of 1,000"
+        )),
+        Ok(bytes) => Ok(bytes),
+        Err(parse_size::Error::PosOverflow) => Err(too_large(text)),
+        Err(_) => Err(format!(
+            "`{text}` is no size: write a number, alone or with a unit such as KiB, MiB or GiB behind it"
+        )),
     }
-    let number: u64 = number.parse().map_err(|_| too_large(text))?;
-    number.checked_mul(factor).ok_or_else(|| too_large(text))
 }
 
 /// As [`parse`], with `never` for no bound.
@@ -78,17 +71,19 @@ mod tests {
         check("1KiB", 1_024);
         check("64MiB", 64 << 20);
         check("3GiB", 3 << 30);
+        check("512Mi", 512 << 20);
+        check("1.5GiB", 3 << 29);
+        check("64 MB", 64_000_000);
+        check("1TiB", 1 << 40);
         check("17179869183GiB", 17_179_869_183 << 30);
     }
 
     #[test]
     fn what_is_no_size_is_refused_in_words() {
-        refuse("", "number is missing");
-        refuse("MiB", "number is missing");
-        refuse("64MB", "KiB, MiB or GiB");
-        refuse("64 MiB", "KiB, MiB or GiB");
+        refuse("", "no size");
+        refuse("MiB", "no size");
         refuse("-1", "KiB, MiB or GiB");
-        refuse("1.5GiB", "KiB, MiB or GiB");
+        refuse("64M", "write 64MiB");
         refuse("17179869184GiB", "18446744073709551615");
         refuse("18446744073709551616", "18446744073709551615");
     }

@@ -17,9 +17,9 @@ use super::output::{self, Style};
 use super::{quota, size};
 
 const HELP: &str = "\
-One row a server; a server that does not answer has a row that says so. `lag` is how many entries are on the
-leader's log and not yet on this node's disk. Below it is how many more voters may fail while writes go on, and what
-a change of members waits for; `raftmap member list` says more.
+One row a server; a server that does not answer has a row that says so, and a member that has moved has one too.
+`lag` is how many entries are on the leader's log and not yet on this node's disk. Below it is how many more voters may fail
+while writes go on, and what a change of members waits for; `raftmap member list` says more.
 
 Exit codes: 0 at least one server answered, 1 the servers have different cluster ids, 2 there is no identity to show
 them, 4 none answered, or none has the id given by --cluster-id.
@@ -67,11 +67,22 @@ impl Row {
         }
     }
 
-    async fn ask(server: Address, cluster: Cluster) -> Self {
-        let address = match resolve(&server).await {
-            Ok(address) => address,
-            Err(why) => return Self::silent(server, why),
+    /// One row for each address of the name.
+    async fn ask_all(server: Address, cluster: Cluster) -> Vec<Self> {
+        let addresses = match resolve(&server).await {
+            Ok(addresses) => addresses,
+            Err(why) => return vec![Self::silent(server, why)],
         };
+        let mut asking = tokio::task::JoinSet::new();
+        for address in addresses {
+            asking.spawn(Self::ask(server.clone(), address, cluster.clone()));
+        }
+        let mut rows = asking.join_all().await;
+        rows.sort_by_key(|row| row.address.socket());
+        rows
+    }
+
+    async fn ask(server: Address, address: SocketAddr, cluster: Cluster) -> Self {
         let (options, timeout) = (cluster.options(), cluster.timeout);
         let (answer, figures, members, about, info) = tokio::join!(
             admin::status(address, &options, timeout),
@@ -125,12 +136,9 @@ impl Row {
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     // Without a usable identity nobody is asked, and no server is to blame.
     args.cluster.connect()?;
-    let ask = |server| tokio::spawn(Row::ask(server, args.cluster.clone()));
-    let asked: Vec<_> = args.cluster.servers()?.into_iter().map(ask).collect();
-    let mut rows = Vec::new();
-    for row in asked {
-        rows.push(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
-    }
+    let mut rows = ask(args.cluster.servers()?, &args.cluster).await?;
+    let moved = moved(&rows);
+    rows.extend(ask(moved, &args.cluster).await?);
     style.print(|| table(&rows), || object(&rows))?;
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::note(&format!("raftmap: {error}"));
@@ -140,6 +148,27 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         return Ok(Exit::NotDone);
     }
     Ok(exit(&rows))
+}
+
+async fn ask(servers: Vec<Address>, cluster: &Cluster) -> Result<Vec<Row>, Failure> {
+    let asked =
+        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(Row::ask_all(server, cluster.clone()))));
+    let mut rows = Vec::new();
+    for row in asked {
+        rows.extend(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
+    }
+    Ok(rows)
+}
+
+/// The addresses of the members that have no row, if a silent server is at no member's address: `--servers` is out of date.
+fn moved(rows: &[Row]) -> Vec<Address> {
+    let members = members(rows);
+    if !rows.iter().any(|row| row.answer.is_err() && row.expected(members).is_none()) {
+        return Vec::new();
+    }
+    let id = |row: &Row| row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.expected(members));
+    let missing = members.members.iter().filter(|member| rows.iter().all(|row| id(row) != Some(member.id)));
+    missing.filter_map(|member| member.address.clone()).collect()
 }
 
 fn exit(rows: &[Row]) -> Exit {
@@ -529,6 +558,16 @@ mod tests {
         rows[0].members.waits_for = Some("it".into());
         assert_eq!(object(&rows)["change"], json!({ "joining": [3], "leaving": [], "waits_for": "it" }));
         assert!(table(&rows).contains("3   127.0.0.1:7003  unreachable"), "{}", table(&rows));
+    }
+
+    #[test]
+    fn a_member_that_has_moved_is_asked_at_its_new_address() {
+        let (mut rows, mut member) = (rows(), raftmap::MemberStatus::default());
+        let new: Address = "elsewhere:7003".parse().unwrap();
+        (member.id, member.address) = (3, Some(new.clone()));
+        rows[0].members.members.push(member);
+        assert_eq!(moved(&rows), [new]);
+        assert_eq!(moved(&rows[..2]), [], "only some servers were named");
     }
 
     #[test]

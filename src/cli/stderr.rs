@@ -95,7 +95,7 @@ impl Live {
     /// Shows these words in place of the last ones.
     pub(crate) fn show(self, words: &str) {
         if self.0 {
-            let words: String = words.chars().take(width().into()).collect();
+            let words: String = super::output::printable(words).chars().take(width().into()).collect();
             say(format!("\r\x1b[K{words}").as_bytes());
         }
     }

@@ -101,7 +101,7 @@ fn a_refused_argument_is_named_with_what_would_do() {
         ("raftmap serve --id 1", "--dir <DIR>\n  --listen <IP:PORT>"),
         ("raftmap serve --id 1 --dir d", "--listen <IP:PORT>"),
         ("raftmap serve --peers 1=127.0.0.1:1 --dir d --listen 127.0.0.1:1", "--id <ID>"),
-        ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --max-raft-state 1MB", "`1MB` is no size"),
+        ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --max-raft-state 1XB", "`1XB` is no size"),
         (
             "raftmap bench --servers 127.0.0.1:1 --op scan",
             "[possible values: put, append, get, add, transfer, follow, lock]",

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use raftmap::lines::parts::{self, Line, Part};
-use raftmap::{Condition, Error, Keys, Transacted, Transaction};
+use raftmap::{Condition, Error, Keys, Obstacle, Transacted, Transaction};
 use serde_json::json;
 
 use super::calls::{Cluster, call, done};
@@ -23,7 +23,7 @@ FILE has a condition or a step on each line. All steps are done, or none; and on
   {\"do\":\"add\",\"key\":\"orders\",\"by\":1}           a decimal number; an absent key counts as 0
   {\"do\":\"insert\",\"key\":\"log/\",\"value\":\"…\"}     under a new key that begins so, behind earlier ones
   {\"do\":\"delete\",\"key\":\"draft/1\"}
-  {\"do\":\"clear\",\"key\":\"tmp/\"}                  all keys that begin so, 1,024 at most
+  {\"do\":\"clear\",\"key\":\"tmp/\"}                  all keys that begin so, 1,024 at most; with \"all\":true for a key, any
   {\"do\":\"touch\",\"key\":\"cart\",\"for_ms\":5000}    the key goes by itself then; `put`, `add` and `insert` take it too
 
 Bytes that are no text stand as base64 in `key_base64` and `value_base64`. With --json: done, version and
@@ -87,10 +87,15 @@ impl Args {
             }
             Err(undone) => {
                 let line = places.get(undone.step).copied().unwrap_or_default();
-                Err(Failure::not_done(format!(
+                let failure = Failure::not_done(format!(
                     "nothing was changed, line {line} cannot be done: {}",
                     undone.why
-                )))
+                ));
+                Err(if undone.why == Obstacle::TooMany {
+                    failure.and("raftmap delete --prefix does that")
+                } else {
+                    failure
+                })
             }
         }
     }

@@ -1,22 +1,33 @@
-//! The pairs of a map: one a line, with `key`, `value` and `version`, and a last line that says how many
+//! The pairs of a map: one a line, with `key`, `value`, `version` and what is left of a TTL as `for_ms`, and a last line that says how many
 //! there are. A file without it was cut off.
 
 use std::io::BufRead;
+use std::num::NonZeroU64;
+use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use super::{LineError, insert_bytes, next_line, text, text_or_base64};
 
 /// What a line is to look like.
-const EXAMPLE: &str = r#"a line has one pair: {"key":"color","value":"green"}"#;
+const EXAMPLE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
+/// The fields of a line of ours.
+const FIELDS: [&str; 8] =
+    ["key", "key_base64", "value", "value_base64", "version", "for_ms", "pairs", "index"];
 
 /// A pair as an object.
-pub fn pair(key: &[u8], value: &[u8], version: u64) -> Value {
+pub fn pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Value {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", key);
     insert_bytes(&mut object, "value", value);
     object.insert("version".into(), version.into());
+    if let Some(ttl) = ttl {
+        object.insert("for_ms".into(), u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1).into());
+    }
     object.into()
 }
 
@@ -34,6 +45,81 @@ pub struct Pair {
     pub key: Vec<u8>,
     /// The value.
     pub value: Vec<u8>,
+    /// What is left of its TTL.
+    pub ttl: Option<Duration>,
+    /// Its version in the cluster that it was exported from; 0 if it has none.
+    pub version: u64,
+}
+
+/// Whether a file that begins so is meant to have a pair on each line: its first line names a key or a value, or is a last line.
+/// So is a pair that is spread over several lines, which is refused: its fields might be meant as two pairs.
+pub fn begins(head: &[u8]) -> bool {
+    let head = String::from_utf8_lossy(text(1, head));
+    let Some(members) = head.trim_start().strip_prefix('{') else { return false };
+    let line = members.lines().next().unwrap_or_default();
+    let Ok(object) = serde_json::from_str::<Map<String, Value>>(&format!("{{{line}")) else {
+        let first = members.trim_start().strip_prefix('"').and_then(|rest| rest.split_once('"'));
+        let is_one_line = !line.trim().is_empty();
+        return first.is_some_and(|(name, _)| FIELDS.contains(&name))
+            && (is_one_line || members.contains("\"value"));
+    };
+    let has = |name: &str| object.contains_key(name);
+    let is_end = has("pairs")
+        && object.keys().all(|name| name == "pairs" || name == "index")
+        && object.get("index").is_none_or(|index| {
+            index.is_number() || index.as_str().is_some_and(|text| text.parse::<f64>().is_ok())
+        });
+    is_end
+        || has("value")
+        || has("value_base64")
+        || (has("key") || has("key_base64")) && object.keys().all(|name| FIELDS.contains(&name.as_str()))
+}
+
+/// A pair as etcd or Consul export it. Their values are base64, and so are etcd's keys.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Foreign {
+    key: String,
+    value: Option<String>,
+    flags: Option<u64>,
+    mod_revision: Option<IgnoredAny>,
+    lease: Option<Value>,
+    #[serde(rename = "create_revision")]
+    _create_revision: Option<IgnoredAny>,
+    #[serde(rename = "version")]
+    _version: Option<IgnoredAny>,
+}
+
+impl Foreign {
+    /// Its key and value. Only if `lossy` is what it has beside them dropped.
+    ///
+    /// # Errors
+    /// What is wrong with it, in words.
+    pub fn pair(self, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
+        let decode = |name, text: &str| {
+            STANDARD.decode(text).map_err(|error| format!("`{name}` is no base64: {error}"))
+        };
+        let key = match (self.mod_revision, self.flags) {
+            (Some(_), None) => decode("key", &self.key)?,
+            (None, Some(_)) => self.key.into(),
+            _ => {
+                return Err("has neither etcd's `mod_revision` nor Consul's `flags`, so nothing says whether its value is base64; \
+                            if it is not, make lines of the list with `jq -c '.[]'`"
+                    .into());
+            }
+        };
+        if !lossy && self.lease.is_some_and(|lease| lease != 0 && lease != "0") {
+            return Err(
+                "has a lease of etcd, whose TTL is not in the export; --lossy stores it without a TTL".into(),
+            );
+        }
+        if !lossy && self.flags.is_some_and(|flags| flags != 0) {
+            return Err(
+                "has flags of Consul, which a pair here has not; --lossy stores it without them".into()
+            );
+        }
+        Ok((key, decode("value", self.value.as_deref().unwrap_or_default())?))
+    }
 }
 
 /// Reads pairs, a line at a time.
@@ -46,12 +132,15 @@ pub struct Pairs<R> {
     whole: bool,
     /// Lines may have been taken out.
     partial: bool,
+    /// See [`Foreign::pair`].
+    lossy: bool,
     /// The highest `index` of a last line.
     index: u64,
 }
 
-/// A line, as it is spelled. A version belongs to the cluster that it came from, and is not read.
+/// A line, as it is spelled.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Raw {
     key: Option<String>,
     key_base64: Option<String>,
@@ -59,18 +148,35 @@ struct Raw {
     value_base64: Option<String>,
     pairs: Option<Value>,
     index: Option<Value>,
+    for_ms: Option<NonZeroU64>,
+    version: Option<Value>,
 }
 
 impl<R: BufRead> Pairs<R> {
     /// Begins at the first line.
     pub fn new(input: R) -> Self {
-        Self { input, bytes: Vec::new(), line: 0, counted: 0, whole: false, partial: false, index: 0 }
+        Self {
+            input,
+            bytes: Vec::new(),
+            line: 0,
+            counted: 0,
+            whole: false,
+            partial: false,
+            lossy: false,
+            index: 0,
+        }
     }
 
     /// Takes the pairs that are there, whatever a line says of their number.
     #[must_use]
-    pub fn partial(self) -> Self {
-        Self { partial: true, ..self }
+    pub fn partial(self, partial: bool) -> Self {
+        Self { partial, ..self }
+    }
+
+    /// Takes lines of etcd and Consul without their leases and flags.
+    #[must_use]
+    pub fn lossy(self, lossy: bool) -> Self {
+        Self { lossy, ..self }
     }
 
     /// How many lines were read.
@@ -99,7 +205,16 @@ impl<R: BufRead> Pairs<R> {
                 return Err("is a backup: `raftmap export --from` makes lines of it".into());
             }
             std::str::from_utf8(text).map_err(|_| "is no UTF-8: save the file with that encoding")?;
-            let raw: Raw = serde_json::from_slice(text).map_err(|error| malformed(&error))?;
+            let raw: Raw = match serde_json::from_slice(text) {
+                Ok(raw) => raw,
+                Err(error) => {
+                    let foreign = serde_json::from_slice::<Foreign>(text).ok();
+                    let foreign =
+                        foreign.filter(|foreign| foreign.flags.is_some() || foreign.mod_revision.is_some());
+                    let (key, value) = foreign.ok_or_else(|| malformed(&error))?.pair(self.lossy)?;
+                    return Ok(Some(self.counted(key, value, None)));
+                }
+            };
             if let Some(told) = raw.pairs {
                 self.check_count(&told)?;
                 self.index = self.index.max(raw.index.and_then(|index| index.as_u64()).unwrap_or(0));
@@ -107,10 +222,21 @@ impl<R: BufRead> Pairs<R> {
             }
             let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
             let value = text_or_base64("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
-            (self.counted, self.whole) = (self.counted + 1, false);
-            return Ok(Some(Pair { line: self.line, key, value }));
+            let version = raw.version.and_then(|version| version.as_u64()).unwrap_or(0);
+            return Ok(Some(Pair { version, ..self.counted(key, value, raw.for_ms) }));
         }
         Ok(None)
+    }
+
+    fn counted(&mut self, key: Vec<u8>, value: Vec<u8>, for_ms: Option<NonZeroU64>) -> Pair {
+        (self.counted, self.whole) = (self.counted + 1, false);
+        Pair {
+            line: self.line,
+            key,
+            value,
+            ttl: for_ms.map(|millis| Duration::from_millis(millis.get())),
+            version: 0,
+        }
     }
 
     fn check_count(&mut self, told: &Value) -> Result<(), String> {
@@ -159,10 +285,24 @@ mod tests {
         let strange: &[u8] = &[0xff, 0, b'"'];
         let pairs = [(b"a\n".to_vec(), b"x".to_vec()), (strange.to_vec(), strange.to_vec())];
         let mut lines: Vec<String> =
-            pairs.iter().map(|(key, value)| pair(key, value, 7).to_string()).collect();
+            pairs.iter().map(|(key, value)| pair(key, value, 7, None).to_string()).collect();
         assert_eq!(read(lines.join("\n").as_bytes()), (pairs.to_vec(), false), "cut off");
         lines.push(end(2, 9).to_string());
         assert_eq!(read(lines.join("\n").as_bytes()), (pairs.to_vec(), true));
+    }
+
+    #[test]
+    fn a_ttl_is_kept_and_lines_of_etcd_and_consul_are_decoded() {
+        let check = |line: &str, ttl| {
+            let found =
+                Pairs::new(line.as_bytes()).next().map(|pair| Pair { version: 0, ..pair.expect(line) });
+            assert_eq!(found, Some(Pair { line: 1, key: b"a".into(), value: b"x".into(), ttl, version: 0 }));
+        };
+        let ttl = Some(Duration::from_millis(1_500));
+        check(&pair(b"a", b"x", 7, ttl).to_string(), ttl);
+        check(&pair(b"a", b"x", 7, Some(Duration::ZERO)).to_string(), Some(Duration::from_millis(1)));
+        check(r#"{"key":"a","flags":0,"value":"eA=="}"#, None);
+        check(r#"{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1,"value":"eA=="}"#, None);
     }
 
     #[test]
@@ -185,6 +325,7 @@ mod tests {
             ("[", "a line has one pair"),
             ("```", "a line has one pair"),
             (r#"{"key":"a","value":12}"#, "integer `12`"),
+            (r#"{"key":"a","value":"x","ttl":5}"#, "unknown field `ttl`"),
             (r#"{"key":"a"}"#, "has no `value`"),
             (r#"{"key_base64":"?","value":"x"}"#, "no base64"),
             (r#"{"pairs":3}"#, "there are 3 pairs before it, and there are 1"),

@@ -11,6 +11,9 @@ use super::{LineError, next_line, text, text_or_base64};
 /// What a line is to look like.
 const EXAMPLE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
 
+/// Bytes of all keys and values that a transaction has in any cluster, at most: the longest key and the longest value.
+pub const BYTES_MAX: usize = (1 << 20) + (64 << 10);
+
 /// A condition or a step, with what it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
@@ -34,6 +37,15 @@ pub enum Part {
     Clear,
     /// Give the key another life.
     Touch,
+}
+
+impl Part {
+    fn value(&self) -> &[u8] {
+        match self {
+            Self::Holds(value) | Self::Put(value) | Self::Append(value) | Self::Insert(value) => value,
+            Self::At(_) | Self::Present | Self::Delete | Self::Add(_) | Self::Clear | Self::Touch => &[],
+        }
+    }
 }
 
 /// A line of a transaction.
@@ -63,6 +75,9 @@ struct Raw {
     version: Option<u64>,
     by: Option<i64>,
     for_ms: Option<NonZeroU64>,
+    /// Of `clear`, in place of a key.
+    #[serde(default)]
+    all: bool,
 }
 
 impl Raw {
@@ -102,6 +117,7 @@ impl Raw {
             ("version", self.version.is_some(), takes_version),
             ("by", self.by.is_some(), matches!(part, Part::Add(_))),
             ("for_ms", self.for_ms.is_some(), takes_life),
+            ("all", self.all, part == Part::Clear && self.key.is_none() && self.key_base64.is_none()),
         ] {
             if has && !takes {
                 return Err(format!("has a `{name}`, which means nothing here"));
@@ -114,9 +130,9 @@ impl Raw {
 /// Reads a transaction: a line a part, empty lines between them.
 ///
 /// # Errors
-/// [`LineError`] names the first line with a mistake; there may be no more than `most` parts.
+/// [`LineError`] names the first line with a mistake; there may be no more than `most` parts, with [`BYTES_MAX`] together.
 pub fn read(mut input: impl BufRead, most: usize) -> Result<Vec<Line>, LineError> {
-    let (mut lines, mut bytes, mut number) = (Vec::new(), Vec::new(), 0);
+    let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
     loop {
         number += 1;
         let wrong = |what| LineError { line: number, what };
@@ -132,7 +148,14 @@ pub fn read(mut input: impl BufRead, most: usize) -> Result<Vec<Line>, LineError
                 "is one too many: a transaction has {most} conditions and steps at most"
             )));
         }
-        lines.push(read_line(number, text).map_err(wrong)?);
+        let line = read_line(number, text).map_err(wrong)?;
+        length += line.key.len() + line.part.value().len();
+        if length > BYTES_MAX {
+            return Err(wrong(format!(
+                "is too much: the keys and values of a transaction have {BYTES_MAX} bytes at most"
+            )));
+        }
+        lines.push(line);
     }
 }
 
@@ -142,8 +165,15 @@ fn read_line(line: usize, text: &[u8]) -> Result<Line, String> {
         format!("{}; {EXAMPLE}", words.split(" at line ").next().unwrap_or_default())
     };
     let raw: Raw = serde_json::from_slice(text).map_err(malformed)?;
-    let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
+    let key = if raw.all {
+        Vec::new()
+    } else {
+        text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?
+    };
     let part = raw.part()?;
+    if key.is_empty() && part == Part::Clear && !raw.all {
+        return Err(r#"has an empty key, which would clear the whole map: if that is meant, write {"do":"clear","all":true}"#.into());
+    }
     if key.is_empty() && !matches!(part, Part::Insert(_) | Part::Clear) {
         return Err("has an empty key".into());
     }
@@ -195,7 +225,10 @@ mod tests {
         check(r#"{"do":"touch","key":"k"}"#, "has no `for_ms`");
         check(r#"{"do":"touch","key":"k","for_ms":0}"#, "nonzero");
         check(r#"{"do":"delete","key":"k","for_ms":5}"#, "has a `for_ms`");
-        let three = "{\"do\":\"clear\",\"key\":\"\"}\n".repeat(3);
+        check(r#"{"do":"clear","key":""}"#, "would clear the whole map");
+        check(r#"{"do":"clear","key":"k","all":true}"#, "has a `all`");
+        check(&format!(r#"{{"do":"put","key":"k","value":"{}"}}"#, "x".repeat(BYTES_MAX)), "is too much");
+        let three = "{\"do\":\"clear\",\"all\":true}\n".repeat(3);
         assert!(read(three.as_bytes(), 2).unwrap_err().to_string().starts_with("line 3: is one too many"));
     }
 }

@@ -184,7 +184,7 @@ fn insert_comes_after_imported_keys_and_versions_do_not_fall() {
         fs::write(&path, lines.iter().map(|line| format!("{line}\n")).collect::<String>()).unwrap();
         path.display().to_string()
     };
-    let job = |version: u64| json!({ "key": format!("jobs/{version:016x}000"), "value": "old" });
+    let job = |version: u64| json!({ "key": format!("jobs/{version:016x}000"), "value": "old", "version": version });
     node.call(&["import", &file("jobs", &[job(9), job(300)]), "--partial"]).code(0);
     let insert = file("insert", &[json!({ "do": "insert", "key": "jobs/", "value": "new" })]);
     node.call(&["transact", &insert]).code(0);
@@ -198,6 +198,11 @@ fn insert_comes_after_imported_keys_and_versions_do_not_fall() {
     node.call(&["import", &end]).code(0);
     assert!(node.call(&["put", "key", "value", "--json"]).code(0).json()["version"].as_u64() > Some(400));
 
-    let far = node.call(&["import", &file("far", &[job(1 << 32)]), "--partial"]).code(0);
-    assert!(far.stderr.contains("`insert` may sort before imported keys"), "{far:?}");
+    let padded = json!({ "key": "order/00000000000123456789", "value": "v", "version": 3 });
+    node.call(&["import", &file("padded", &[padded]), "--partial"]).code(0);
+
+    let far = file("far", &[job(1 << 32)]);
+    assert!(node.call(&["import", &far, "--partial"]).code(4).stderr.contains("--max-advance"));
+    let taken = node.call(&["import", &far, "--partial", "--max-advance", "0"]).code(0);
+    assert!(taken.stderr.contains("`insert` may sort before imported keys"), "{taken:?}");
 }

@@ -73,7 +73,7 @@ pub(crate) fn paths(source: &Source) -> Vec<String> {
     wrong.map(|path| named(source, path.line, &path.name)).collect()
 }
 
-/// A few bytes that become many: no package here can do that.
+/// A few bytes that become many: only the command does that, to files that its user names.
 const DECOMPRESSING: &[&str] = &[
     "async-compression",
     "brotli",
@@ -97,10 +97,23 @@ const DECOMPRESSING: &[&str] = &[
     "zstd-safe",
 ];
 
-/// `lock` is the list of all packages that are built.
+/// Who may depend on one of them. `rules` keeps `flate2` in `src/cli/files.rs`.
+const GZIP_FILES: [(&str, &str); 3] =
+    [("raftmap", "flate2"), ("flate2", "miniz_oxide"), ("flate2", "zlib-rs")];
+
+/// `lock` is the list of all packages that are built, each with its dependencies.
 pub(crate) fn decompressing(lock: &str) -> Vec<String> {
-    let names = lock.lines().filter_map(|line| line.strip_prefix("name = \"")?.strip_suffix('"'));
-    names.filter(|name| DECOMPRESSING.contains(name)).map(|name| format!("{name} decompresses")).collect()
+    let (mut package, mut found) = ("", Vec::new());
+    for line in lock.lines() {
+        package = line.strip_prefix("name = \"").map_or(package, |name| name.trim_end_matches('"'));
+        let Some(used) = line.strip_prefix(" \"").and_then(|used| used.split([' ', '"']).next()) else {
+            continue;
+        };
+        if DECOMPRESSING.contains(&used) && !GZIP_FILES.contains(&(package, used)) {
+            found.push(format!("{package} decompresses by {used}"));
+        }
+    }
+    found
 }
 
 #[cfg(test)]
@@ -140,6 +153,7 @@ mod tests {
             green(paths, "net/src/identity/mod.rs", code);
             green(paths, "src/node/jobs.rs", code);
         }
-        assert_eq!(decompressing("name = \"zstd\"\nname = \"bytes\"\n"), ["zstd decompresses"]);
+        let lock = "name = \"raftmap\"\n \"flate2\",\nname = \"quinn\"\n \"bytes\",\n \"flate2 1.0.0\",\n";
+        assert_eq!(decompressing(lock), ["quinn decompresses by flate2"]);
     }
 }

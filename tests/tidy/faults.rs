@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 /// Cases in the catalogue.
-const CASES: usize = 172;
+const CASES: usize = 182;
 /// Of these so many must be automated.
 pub(crate) const AUTOMATED_MIN: usize = 158;
 

@@ -121,7 +121,7 @@ fn no_path_comes_from_the_network() {
 }
 
 #[test]
-fn nothing_decompresses() {
+fn nothing_from_the_network_is_decompressed() {
     let lock =
         files().into_iter().find(|(path, _)| path == "Cargo.lock").expect("the packages that are built").1;
     assert!(lock.contains("name = \"bytes\""), "the packages that are built");

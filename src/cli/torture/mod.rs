@@ -55,6 +55,8 @@ use super::exit::{Exit, Failure, Outcome, chain};
 use super::output::{self, Style};
 use super::random::fresh_seed;
 use super::signals;
+use clap::ValueEnum;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 /// Once everything is healed, nodes, replicas and calls have this long to come to rest.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -108,8 +110,8 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
     /// What is done to the nodes; otherwise kill, stop, partition and disk, and in a run of a minute or more slip
-    #[arg(long, value_enum, value_delimiter = ',')]
-    faults: Vec<Kind>,
+    #[arg(long, value_parser = kinds(), value_delimiter = ',')]
+    faults: Vec<Option<Kind>>,
     /// The ledger, a new file outside of the nodes' directories; otherwise beside them, and kept only if they
     /// are
     #[arg(long, value_name = "FILE")]
@@ -149,13 +151,24 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| format!("`{text}` is no number from {least} to {most}"))
 }
 
+/// A kind of fault, or the empty item behind a comma.
+fn kinds() -> impl TypedValueParser<Value = Option<Kind>> {
+    let values =
+        Kind::ALL.iter().filter_map(ValueEnum::to_possible_value).chain([PossibleValue::new("").hide(true)]);
+    PossibleValuesParser::new(values).map(|name| Kind::from_str(&name, false).ok())
+}
+
 impl Args {
     fn asked(&self) -> Result<BTreeSet<Kind>, Failure> {
         if self.faults.is_empty() {
             return Ok(USUAL.into_iter().chain((self.minutes >= SLIPS_FROM).then_some(Kind::Slip)).collect());
         }
-        let asked: BTreeSet<Kind> = self.faults.iter().copied().collect();
-        if asked.len() != self.faults.len() {
+        let named = self.faults.strip_suffix(&[None]).unwrap_or(&self.faults);
+        if named.is_empty() || named.contains(&None) {
+            return Err(Failure::usage("--faults has an empty item"));
+        }
+        let asked: BTreeSet<Kind> = named.iter().flatten().copied().collect();
+        if asked.len() != named.len() {
             return Err(Failure::usage("--faults names a kind twice: name each once"));
         }
         Ok(asked)

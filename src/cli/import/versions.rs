@@ -5,9 +5,11 @@
 //! keys from the same log. A log index cannot be skipped either, so each one costs an entry.
 
 use raftmap::Clerk;
+use raftmap::lines::pairs::Pair;
 use tokio::task::JoinSet;
 
-use super::progress::Progress;
+use crate::cli::exit::Failure;
+use crate::cli::progress::Progress;
 
 /// Entries that are in flight at once.
 const AT_ONCE: u64 = 256;
@@ -17,6 +19,8 @@ pub(super) struct Versions<'a> {
     clerk: &'a Clerk,
     /// Entries that may still be written.
     allowance: u64,
+    /// The user has said that none shall be written, whatever comes of that.
+    is_off: bool,
     /// An index that the log is known to have reached.
     reached: u64,
     /// The highest version that the log should pass.
@@ -25,7 +29,23 @@ pub(super) struct Versions<'a> {
 
 impl<'a> Versions<'a> {
     pub(super) fn new(clerk: &'a Clerk, allowance: u64) -> Self {
-        Self { clerk, allowance, reached: 0, wanted: 0 }
+        Self { clerk, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
+    }
+
+    /// Refuses a key that `insert` has made at a version which the log cannot be advanced to: a later `insert` could replace it.
+    pub(super) async fn check_reach(&mut self, inserted: Option<u64>) -> Result<(), Failure> {
+        let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
+            return Ok(());
+        };
+        self.reached = self.clerk.get_with_index("i").await?.0;
+        match version.saturating_sub(self.reached) {
+            entries if entries <= self.allowance => Ok(()),
+            entries => Err(Failure::not_done(format!(
+                "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
+                 could replace them: import with --max-advance {entries}, or use `raftmap backup` and `raftmap restore`, which keep \
+                 versions; --max-advance 0 takes them as they are"
+            ))),
+        }
     }
 
     /// Advances the log to the highest of `versions` that the allowance is enough for.
@@ -69,8 +89,13 @@ async fn write_entries(clerk: &Clerk, entries: u64) -> raftmap::Result<()> {
     writes.join_all().await.into_iter().collect()
 }
 
+/// The version at which `insert` has made this pair's key. A zero-padded number has the same form, and is rarely so low.
+pub(super) fn inserted_at(pair: &Pair) -> Option<u64> {
+    version_in(&pair.key).filter(|version| *version <= pair.version)
+}
+
 /// The version in a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and the step in 3.
-pub(super) fn inserted_at(key: &[u8]) -> Option<u64> {
+fn version_in(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key.last_chunk::<19>()?).ok()?;
     // No log reaches 2^48 entries, so keys that end in a hash are not mistaken for inserted ones.
     if !digits.starts_with("0000") || !digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
@@ -85,8 +110,8 @@ mod tests {
 
     #[test]
     fn only_keys_of_the_form_of_inserted_ones_have_a_version() {
-        assert_eq!(inserted_at(b"jobs/00000000000001af002"), Some(0x1af));
-        assert_eq!(inserted_at(b"\xff0000000100000007000"), Some((1 << 32) + 7));
+        assert_eq!(version_in(b"jobs/00000000000001af002"), Some(0x1af));
+        assert_eq!(version_in(b"\xff0000000100000007000"), Some((1 << 32) + 7));
         for key in [
             "",
             "jobs/1",
@@ -95,7 +120,7 @@ mod tests {
             "00000000000001AF002",
             "000000000000001éf02",
         ] {
-            assert_eq!(inserted_at(key.as_bytes()), None, "{key}");
+            assert_eq!(version_in(key.as_bytes()), None, "{key}");
         }
     }
 }

@@ -1,0 +1,135 @@
+//! Pairs in one JSON document, read as a stream: an object, or an export of etcd or Consul.
+
+use std::cell::Cell;
+use std::fmt;
+use std::io::{BufRead, BufReader};
+
+use raftmap::lines::pairs::{Foreign, Pair};
+use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::formats::{Allowed, Bounded, Format, Sink};
+
+/// Reads the document, or a list of pairs in it.
+struct Reader<'a, 'b> {
+    format: Format,
+    allowed: Allowed,
+    sink: Sink<'b>,
+    /// See [`Bounded`].
+    read: &'a Cell<usize>,
+    pairs: usize,
+    /// The sink's error, which is none of the document.
+    stopped: Option<String>,
+}
+
+/// Returns how many pairs there are.
+pub(super) fn read(
+    format: Format,
+    mut input: impl BufRead,
+    allowed: Allowed,
+    sink: Sink<'_>,
+) -> Result<usize, String> {
+    if input.fill_buf().is_ok_and(|head| head.starts_with("\u{feff}".as_bytes())) {
+        input.consume("\u{feff}".len());
+    }
+    let read = Cell::new(0);
+    let mut document = serde_json::Deserializer::from_reader(BufReader::new(Bounded { input, read: &read }));
+    let mut reader = Reader { format, allowed, sink, read: &read, pairs: 0, stopped: None };
+    let (name, ended) = match format {
+        Format::Consul => ("Consul's export", document.deserialize_seq(&mut reader)),
+        Format::Etcd => ("etcd's export", document.deserialize_map(&mut reader)),
+        Format::Json | Format::Jsonl | Format::Csv | Format::Env => {
+            ("a JSON object", document.deserialize_map(&mut reader))
+        }
+    };
+    match ended.and_then(|()| document.end()) {
+        Ok(()) => Ok(reader.pairs),
+        Err(error) => Err(reader.stopped.unwrap_or_else(|| format!("as {name}: {error}"))),
+    }
+}
+
+impl Reader<'_, '_> {
+    fn put<E: de::Error>(&mut self, pair: Result<(Vec<u8>, Vec<u8>), String>) -> Result<(), E> {
+        self.read.set(0);
+        self.pairs += 1;
+        let (key, value) = pair.map_err(|why| E::custom(format!("pair {}: {why}", self.pairs)))?;
+        self.stopped = (self.sink)(Pair { line: self.pairs, key, value, ttl: None, version: 0 }).err();
+        if self.stopped.is_some() { Err(E::custom("stopped")) } else { Ok(()) }
+    }
+
+    fn members_of_etcd<'de, A: MapAccess<'de>>(&mut self, mut members: A) -> Result<(), A::Error> {
+        let mut count = None;
+        while let Some(name) = members.next_key::<String>()? {
+            match name.as_str() {
+                "kvs" => members.next_value_seed(&mut *self)?,
+                "more" if members.next_value::<bool>()? && !self.allowed.partial => {
+                    return Err(de::Error::custom(
+                        "it says `more`, so --limit has left keys out; --partial takes it as it is",
+                    ));
+                }
+                "more" => {}
+                "count" => count = members.next_value::<serde_json::Value>()?.as_u64(),
+                "header" => _ = members.next_value::<IgnoredAny>()?,
+                other => return Err(de::Error::unknown_field(other, &["header", "kvs", "more", "count"])),
+            }
+        }
+        match count.filter(|count| *count != self.pairs as u64 && !self.allowed.partial) {
+            Some(count) => Err(de::Error::custom(format!(
+                "it counts {count} pairs, and has {}; --partial takes it as it is",
+                self.pairs
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A string is its text; a number or a boolean stays as it is written.
+fn value_of(key: &str, value: &RawValue) -> Result<Vec<u8>, String> {
+    let what = match value.get().bytes().next() {
+        Some(b'"') => {
+            return serde_json::from_str::<String>(value.get())
+                .map(Vec::from)
+                .map_err(|error| error.to_string());
+        }
+        Some(b'{') => "an object",
+        Some(b'[') => "a list",
+        Some(b'n') => "null",
+        _ => return Ok(value.get().into()),
+    };
+    Err(format!(
+        "the value of `{key}` is {what}, and a value is bytes: make it a string, as `jq 'map_values(tostring)'` does"
+    ))
+}
+
+impl<'de> Visitor<'de> for &mut Reader<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.format == Format::Consul { "a list" } else { "an object" })
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
+        if self.format == Format::Etcd {
+            return self.members_of_etcd(members);
+        }
+        while let Some((key, value)) = members.next_entry::<String, Box<RawValue>>()? {
+            self.put(value_of(&key, &value).map(|value| (key.into(), value)))?;
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        while let Some(entry) = list.next_element::<Foreign>()? {
+            self.put(entry.pair(self.allowed.lossy))?;
+        }
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for &mut Reader<'_, '_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, list: D) -> Result<(), D::Error> {
+        list.deserialize_seq(self)
+    }
+}

@@ -1,0 +1,100 @@
+//! What people type and feed to the command is read as they mean it, or refused with nothing stored.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::cluster::{Ended, raftmap, run};
+use super::single::{Alone, Running};
+
+fn file(node: &Alone, name: &str, content: impl AsRef<[u8]>) -> String {
+    let path = node.dir.path().join(name);
+    fs::write(&path, content).unwrap();
+    path.display().to_string()
+}
+
+#[test]
+fn other_formats_are_imported_whole_or_not_at_all() {
+    let node = Alone::start(&[]);
+    node.call(&["import", &file(&node, "a.csv", "\u{feff}key;value\r\ncsv;\"a;b\"\r\n")]).code(0);
+    node.call(&["import", &file(&node, ".env", "# note\nexport ENV='x y'\n")]).code(0);
+    node.call(&["import", &file(&node, "a.json", "{\n  \"object\": \"v\"\n}\n")]).code(0);
+    let etcd =
+        json!({ "header": { "revision": 2 }, "kvs": [{ "key": "ZXRjZA==", "value": "dg==" }], "count": 1 });
+    node.call(&["import", &file(&node, "etcd", etcd.to_string())]).code(0);
+    for (key, value) in [("csv", "a;b"), ("ENV", "x y"), ("object", "v"), ("etcd", "v")] {
+        assert_eq!(node.call(&["get", key]).code(0).text(), value);
+    }
+    node.call(&["import", &file(&node, "b.csv", "key,value\nfirst,1\nsecond,2,3\n")]).code(2);
+    let twice = node.call(&["import", &file(&node, "d.csv", "key,value\nfirst,1\nfirst,2\n")]).code(2);
+    assert!(twice.stderr.contains("line 3: `first` has another value in line 2"), "{twice:?}");
+    let unknown = file(&node, "c.jsonl", "{\"key\":\"first\",\"value\":\"1\",\"lease\":7}\n");
+    assert!(node.call(&["import", &unknown, "--partial"]).code(2).stderr.contains("lease"));
+    node.call(&["get", "first"]).code(1);
+}
+
+#[test]
+fn a_ttl_survives_export_and_import() {
+    let (from, to) = (Alone::start(&[]), Alone::start(&[]));
+    from.call(&["put", "brief", "v", "--for", "1h30m"]).code(0);
+    from.call(&["put", "lasting", "v"]).code(0);
+    to.call(&["import", &file(&to, "map", from.call(&["export"]).code(0).stdout)]).code(0);
+    let ttl = |line| serde_json::from_str::<Value>(line).unwrap()["for_ms"].as_u64();
+    let exported = to.call(&["export"]).code(0);
+    let ttls: Vec<_> = exported.text().lines().take(2).map(ttl).collect();
+    assert!(matches!(ttls[..], [Some(5_000_000..=5_410_000), None]), "{exported:?}");
+}
+
+#[test]
+fn the_whole_map_is_deleted_only_where_that_is_said() {
+    let node = Alone::start(&[]);
+    ["a/1", "a/2", "b"].iter().for_each(|key| _ = node.call(&["put", key, "v"]).code(0));
+    node.call(&["transact", &file(&node, "empty", r#"{"do":"clear","key":""}"#)]).code(2);
+    node.call(&["delete", "--prefix", ""]).code(2);
+    assert_eq!(node.call(&["delete", "--prefix", "a/", "--json"]).code(0).json()["deleted"], 2);
+    assert_eq!(node.call(&["delete", "--all", "--json"]).code(0).json()["deleted"], 1);
+}
+
+#[test]
+fn a_transaction_is_refused_at_the_line_that_passes_its_limit() {
+    let node = Alone::start(&[]);
+    let line = format!("{}\n", json!({ "do": "put", "key": "k", "value": "v".repeat(400_000) }));
+    let refused = node.call(&["transact", &file(&node, "large", line.repeat(9) + "no JSON\n")]).code(2);
+    assert!(refused.stderr.contains("line 3"), "{refused:?}");
+}
+
+#[test]
+fn escape_codes_of_a_user_do_not_reach_the_terminal() {
+    let node = Alone::start(&[]);
+    let (input, out) = (file(&node, "in\x1b[31m", "a\n"), node.dir.path().join("out").display().to_string());
+    let job = ["mapreduce", "run", "--map", "exit 1", "--reduce", "cat", "--out", &out, &input];
+    let ended = [
+        run(&[&job[..], &["--servers", &node.address]].concat()).code(1),
+        run(&["mapreduce", "status", "--job", "out", "--servers", &node.address]).code(0),
+        node.call(&["transact", &file(&node, "t", r#"{"when":"\u001b[31m","key":"a"}"#)]).code(2),
+    ];
+    for ended in ended {
+        let said = format!("{ended:?}");
+        assert!(said.contains("[31m") && !said.contains('\x1b'), "{said:?}");
+    }
+    let other =
+        ["mapreduce", "work", "--job", "out", "--map", "cat", "--reduce", "cat", "--servers", &node.address];
+    assert!(run(&other).code(2).stderr.contains("another program"));
+}
+
+#[test]
+fn a_list_may_end_with_a_comma_and_a_log_level_be_a_word() {
+    let node = Alone::start(&[]);
+    let get = |servers: &str, level: &str| {
+        let mut get = raftmap(&["get", "k", "--timeout", "30s", "--servers", servers]);
+        Ended::of(get.env("RAFTMAP_LOG", level).output().unwrap())
+    };
+    let named = node.address.replace("127.0.0.1", "localhost");
+    assert!(!get(&format!("{named},"), "warning").code(1).stderr.contains("RAFTMAP_LOG"));
+    assert!(get(&node.address, "loud").code(1).stderr.contains("RAFTMAP_LOG"));
+    get(&format!("{0},,{0}", node.address), "").code(2);
+    get(",", "").code(2);
+
+    let mut serve = raftmap(&["serve", "--listen", "localhost:0", "--dir"]);
+    Running::start(serve.arg(node.dir.path().join("second"))).says("127.0.0.1:");
+}

@@ -1,0 +1,68 @@
+//! Three members that are told of little memory and have no quota set, written to until they refuse.
+
+use raftmap::{Error, Keys};
+use tokio::task::JoinSet;
+
+use super::cluster::{Cluster, Ended, raftmap};
+
+const MEMORY: u64 = 300 << 20;
+
+/// The most memory that a member has held so far.
+fn peak(cluster: &Cluster, id: u64) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(id))).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
+    let mut cluster = Cluster::start(&["--memory", "300MiB"]).await;
+    let (map, mut writers) = (cluster.clerk(), JoinSet::new());
+    for writer in 0..8 {
+        let map = map.clone();
+        writers.spawn(async move {
+            for number in 0..MEMORY / 8 / 100_000 {
+                match map.put(format!("fill/{writer}/{number}"), vec![7; 100_000]).await {
+                    Err(Error::QuotaExceeded { .. }) => return number,
+                    written => written.unwrap(),
+                };
+            }
+            panic!("no write was refused")
+        });
+    }
+    let written: u64 = writers.join_all().await.iter().sum();
+    assert!(written * 100_000 > MEMORY / 8, "{written}");
+    assert!(cluster.logs().contains("of its quota"), "{}", cluster.logs());
+    map.put("fill/0/0", vec![8; 100_000]).await.unwrap();
+
+    let operator = cluster.dir.path().join("identity-1").display().to_string();
+    let servers = cluster.reach()[1].clone();
+    let operate = |args: &[&str]| {
+        let reach = ["--servers", &servers, "--identity", &operator, "--timeout", "60s"];
+        Ended::of(raftmap(args).args(reach).output().unwrap())
+    };
+    let check =
+        |cluster: &Cluster, id| assert!(peak(cluster, id) < MEMORY, "node {id}: {}", peak(cluster, id));
+    for (id, is_rebuilt) in [(1, false), (2, false), (3, false), (3, true)] {
+        check(&cluster, id);
+        cluster.kill(id);
+        if is_rebuilt {
+            std::fs::remove_dir_all(cluster.node_dir(id)).unwrap();
+        }
+        cluster.spawn(id);
+        cluster.wait_all_applied().await;
+    }
+    operate(&["backup", "--out", &cluster.dir.path().join("map.backup").display().to_string()]).code(0);
+    (1..=3).for_each(|id| check(&cluster, id));
+
+    let refused = map.put("more", vec![0; 1_000_000]).await;
+    assert!(matches!(refused, Err(Error::QuotaExceeded { .. })), "{refused:?}");
+    assert_eq!(map.delete_all(Keys::prefix("fill/")).await.unwrap(), written);
+    map.put("more", vec![0; 1_000_000]).await.unwrap();
+
+    assert!(cluster.call(&["quota", "1KiB"]).code(4).stderr.contains("operator"));
+    operate(&["quota", "1KiB"]).code(0);
+    assert!(cluster.call(&["put", "a", "b"]).code(4).stderr.contains("raftmap quota"));
+    assert_eq!(operate(&["quota", "auto", "--json"]).code(0).json()["set_bytes"], serde_json::Value::Null);
+    cluster.call(&["put", "a", "b"]).code(0);
+}
