@@ -106,7 +106,7 @@ pub(crate) struct Args {
     /// Measure a cluster of three within this process, as an application has it that embeds the leader; no
     /// servers are asked
     #[arg(long)]
-    embedded: bool,
+    pub(super) embedded: bool,
     /// Where its data goes, an empty directory; otherwise among temporary files, which may be no disk at all
     #[arg(long, value_name = "DIR", requires = "embedded")]
     dir: Option<PathBuf>,

@@ -281,14 +281,12 @@ fn log_targets(asked: &str) -> Result<Targets, String> {
 
 /// A node tells what it does; a command only what went wrong.
 fn start_log(command: &Command) {
-    let usual =
-        if matches!(command, Command::Serve(_)) { tracing::Level::INFO } else { tracing::Level::WARN };
-    let mut usual = Targets::new().with_default(usual);
-    if matches!(command, Command::Bench(_)) {
-        // The nodes of --embedded start on empty directories, and start and stop one after another.
-        usual = usual
-            .with_targets(["raftmap::node::open", "raftmap_net::peers"].map(|at| (at, LevelFilter::ERROR)));
-    }
+    let usual = Targets::new().with_default(match command {
+        Command::Serve(_) => LevelFilter::INFO,
+        // Its nodes start on empty directories, and start and stop one after another: each would warn of that.
+        Command::Bench(args) if args.embedded => LevelFilter::ERROR,
+        _ => LevelFilter::WARN,
+    });
     let asked = std::env::var("RAFTMAP_LOG").ok().filter(|asked| !asked.trim().is_empty());
     let targets = asked.as_deref().map_or_else(|| Ok(usual.clone()), log_targets);
     let failed = targets.as_ref().err().cloned();

@@ -344,6 +344,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/cli/serve.rs",
             "src/cli/signals.rs",
             "src/node/memory.rs",
+            "src/redis/places.rs",
             "src/cli/stderr.rs",
         ],
     ),

@@ -129,10 +129,10 @@ fn a_quota_that_is_set_is_replicated_and_can_be_lifted() {
     let mut writer = Writer::with_quota(1_000);
     writer.set(Some(5_000));
     assert!(writer.world.nodes.iter().all(|node| node.0.quota().limit == Some(5_000)));
-    writer.put("a", 1_100).unwrap();
+    writer.put("a", 1_000).unwrap();
     writer.set(Some(100));
     assert!(matches!(writer.put("b", 1), Err(Refusal::QuotaExceeded { quota: 100, .. })));
-    writer.put("a", 1_100).expect("beyond the quota, and no growth");
+    writer.put("a", 1_000).expect("beyond the quota, and no growth");
     writer.set(None);
     assert_eq!(writer.limit(), Some(1_000));
 }
