@@ -89,7 +89,7 @@ fn pages(cluster: &Cluster) {
 
 fn looks(cluster: &Cluster) {
     let table = cluster.call(&["status"]).code(0);
-    assert_eq!(table.text().lines().count(), 6, "{table:?}");
+    assert_eq!(table.text().lines().count(), 7, "{table:?}");
     for title in ["id", "address", "role", "term", "last", "committed", "applied", "fsync p99", "lag"] {
         assert!(table.text().lines().next().unwrap().contains(title), "{table:?}");
     }

@@ -19,8 +19,7 @@ fn other_formats_are_imported_whole_or_not_at_all() {
     node.call(&["import", &file(&node, "a.csv", "\u{feff}key;value\r\ncsv;\"a;b\"\r\n")]).code(0);
     node.call(&["import", &file(&node, ".env", "# note\nexport ENV='x y'\n")]).code(0);
     node.call(&["import", &file(&node, "a.json", "{\n  \"object\": \"v\"\n}\n")]).code(0);
-    let etcd =
-        json!({ "header": { "revision": 2 }, "kvs": [{ "key": "ZXRjZA==", "value": "dg==" }], "count": 1 });
+    let etcd = json!({ "header": { "revision": 2 }, "kvs": [{ "key": "ZXRjZA==", "value": "dg==", "mod_revision": 2 }], "count": 1 });
     node.call(&["import", &file(&node, "etcd", etcd.to_string())]).code(0);
     for (key, value) in [("csv", "a;b"), ("ENV", "x y"), ("object", "v"), ("etcd", "v")] {
         assert_eq!(node.call(&["get", key]).code(0).text(), value);
