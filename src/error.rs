@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::clerk::{ConnectError, Pending};
+use crate::kv::LimitError;
 use crate::wire::client::{Refusal, Undone};
 use crate::wire::members::WishError;
 
@@ -189,15 +190,15 @@ impl Error {
     }
 }
 
-/// Servers send no more than words: these begin every error of the map's limits.
-fn limit_of(words: &str) -> Option<Limit> {
-    let begins = |start| words.strip_prefix("a ").unwrap_or(words).starts_with(start);
-    match () {
-        () if begins("key is empty") => Some(Limit::KeyEmpty),
-        () if begins("key of ") => Some(Limit::KeyLength),
-        () if begins("value of ") => Some(Limit::ValueLength),
-        () => None,
-    }
+fn limit_of(text: &str) -> Option<Limit> {
+    let prefixes = [
+        (LimitError::KEY_EMPTY, Limit::KeyEmpty),
+        (LimitError::KEY_TOO_LONG, Limit::KeyLength),
+        (LimitError::VALUE_TOO_LONG, Limit::ValueLength),
+    ];
+    // Released servers put an article before the refusal of a read.
+    let text = text.strip_prefix("a ").unwrap_or(text);
+    prefixes.into_iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, limit)| limit)
 }
 
 impl From<Refusal> for Error {

@@ -19,6 +19,21 @@ fn a_limit_is_known_without_its_words() {
     assert_eq!(Error::NoLeader.limit(), None);
 }
 
+/// The texts are those of the released servers, and the prefixes those that released clients look for.
+#[test]
+fn the_prefixes_of_refusals_are_golden() {
+    let (length, limit) = (9, 8);
+    for (error, released, expected) in [
+        (LimitError::KeyEmpty, "key is empty", Limit::KeyEmpty),
+        (LimitError::KeyTooLong { length, limit }, "key of ", Limit::KeyLength),
+        (LimitError::ValueTooLong { length, limit }, "value of ", Limit::ValueLength),
+    ] {
+        assert!(error.to_string().starts_with(released), "{error}");
+        assert_eq!(Error::TooLarge(error.to_string()).limit(), Some(expected));
+    }
+    assert_eq!(Error::TooLarge("a key of more than 4096 bytes".into()).limit(), Some(Limit::KeyLength));
+}
+
 /// One of each that has a cause.
 async fn caused() -> Vec<Box<dyn AnyError>> {
     let refused = || io::Error::other("the disk is on fire");

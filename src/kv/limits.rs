@@ -177,10 +177,10 @@ pub struct LimitsError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 pub enum LimitError {
     /// The key is empty. A value may be, a key may not: "after no key" is where a scan begins.
-    #[error("key is empty, give it at least one byte")]
+    #[error("{}, give it at least one byte", Self::KEY_EMPTY)]
     KeyEmpty,
     /// The key is longer than [`Limits::key_bytes`].
-    #[error("key of {length} bytes is over the cluster's limit of {limit}")]
+    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::KEY_TOO_LONG)]
     KeyTooLong {
         /// Bytes of the key.
         length: u64,
@@ -188,11 +188,19 @@ pub enum LimitError {
         limit: u32,
     },
     /// The value, or what an append would have made of it, is longer than [`Limits::value_bytes`].
-    #[error("value of {length} bytes is over the cluster's limit of {limit}")]
+    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::VALUE_TOO_LONG)]
     ValueTooLong {
         /// Bytes of the value.
         length: u64,
         /// Bytes allowed.
         limit: u32,
     },
+}
+
+/// A server sends a refusal for a limit as text, and clients of every release identify the limit by these prefixes. They are
+/// part of the protocol; the text after them may be reworded.
+impl LimitError {
+    pub(crate) const KEY_EMPTY: &str = "key is empty";
+    pub(crate) const KEY_TOO_LONG: &str = "key of";
+    pub(crate) const VALUE_TOO_LONG: &str = "value of";
 }

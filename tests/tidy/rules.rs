@@ -54,7 +54,10 @@ const ARROWS: &[(&str, &[&str])] = &[
         "src/config.rs",
         &["crate::config", "crate::kv::Limits", "crate::raft::entry::VOTERS_MAX", "raftmap_storage::types"],
     ),
-    ("src/error.rs", &["crate::error", "crate::clerk::ConnectError", "crate::clerk::Pending", "crate::wire"]),
+    (
+        "src/error.rs",
+        &["crate::error", "crate::clerk::ConnectError", "crate::clerk::Pending", "crate::kv", "crate::wire"],
+    ),
     // Its tests put every error of ours into words.
     ("src/error", &["crate", "raftmap_net", "raftmap_storage"]),
     (

@@ -44,7 +44,7 @@ impl Replica {
             Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. }
                 if query.longest_key() > KEY_BYTES_MAX as usize =>
             {
-                let what = format!("a key of more than {KEY_BYTES_MAX} bytes");
+                let what = format!("{} more than {KEY_BYTES_MAX} bytes", kv::LimitError::KEY_TOO_LONG);
                 return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
             }
             Ask::Read(query) => return self.queue_read(ReadWaiter { client, id, query }, host),
