@@ -263,6 +263,37 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for Elements<T, MA
     }
 }
 
+/// Reads the same encoding without serde and without copies, for the hot path of applying a write.
+pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
+
+impl<'a> Reader<'a> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (array, rest) = self.0.split_first_chunk::<N>()?;
+        self.0 = rest;
+        Some(*array)
+    }
+
+    /// An integer in its one spelling, the shortest.
+    pub(crate) fn number(&mut self) -> Option<u64> {
+        let [first] = self.array()?;
+        let (number, least) = match first {
+            ..=250 => return Some(first.into()),
+            251 => (u16::from_le_bytes(self.array()?).into(), 251),
+            252 => (u32::from_le_bytes(self.array()?).into(), 1 << 16),
+            253 => (u64::from_le_bytes(self.array()?), 1 << 32),
+            254.. => return None,
+        };
+        (number >= least).then_some(number)
+    }
+
+    pub(crate) fn octets(&mut self) -> Option<&'a [u8]> {
+        let length = usize::try_from(self.number()?).ok()?;
+        let (octets, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        Some(octets)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,18 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::machine::CallId;
-use crate::kv::SessionId;
-
-/// A write's number: the same over all its attempts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Number {
-    /// The session it was drawn in.
-    pub session: SessionId,
-    /// Its place there, from 1.
-    pub sequence: u64,
-    /// All below were resolved when it was drawn; less than a window below `sequence`.
-    acked_below: u64,
-}
+use crate::kv::{RequestId, SessionId};
 
 /// The clerk's session, open or not, and its numbers.
 #[derive(Debug)]
@@ -73,16 +62,16 @@ impl Numbers {
     }
 
     /// The next number, if a session is open and its window has room.
-    pub fn draw(&mut self, call: CallId) -> Option<Number> {
+    pub fn draw(&mut self, call: CallId) -> Option<RequestId> {
         let session = self.id.filter(|_| self.room() > 0)?;
         let sequence = self.next;
         self.next += 1;
         self.unresolved.insert(sequence, call);
-        Some(Number { session, sequence, acked_below: self.low() })
+        Some(RequestId { session, sequence, acked_below: self.low() })
     }
 
     /// The caller has the outcome of this number's write, or has dropped it: it will not be sent again.
-    pub fn resolved(&mut self, number: Number) {
+    pub fn resolved(&mut self, number: RequestId) {
         if self.id == Some(number.session) {
             self.unresolved.remove(&number.sequence);
         }
@@ -90,7 +79,7 @@ impl Numbers {
 
     /// Every number of that session below this one is resolved. Of an earlier session no more is known than
     /// when the number was drawn.
-    pub fn acked_below(&self, number: Number) -> u64 {
+    pub fn acked_below(&self, number: RequestId) -> u64 {
         if self.id == Some(number.session) { self.low() } else { number.acked_below }
     }
 

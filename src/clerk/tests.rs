@@ -19,7 +19,7 @@ use super::driver::{Connection, State};
 use super::link::{Handed, Link, LocalServer};
 use super::machine::{CallId, Cause, Ending, Machine, Output, ServerAddress, ServerId, Unreached, Unsent};
 use crate::error::{Error, Limit};
-use crate::kv::{Command, LimitError, Reply, SessionId, Transaction, Write};
+use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 use crate::wire::members::WishError;
 
@@ -86,7 +86,9 @@ fn sent(machine: &mut Machine, server: ServerId) -> Request {
 #[track_caller]
 fn number(request: &Request) -> (u64, u64, u64) {
     match &request.body {
-        Ask::Write(Write { session, sequence, acked_below, .. }) => (session.0, *sequence, *acked_below),
+        Ask::Write(Write { id: RequestId { session, sequence, acked_below }, .. }) => {
+            (session.0, *sequence, *acked_below)
+        }
         other => panic!("{other:?}"),
     }
 }

@@ -131,10 +131,9 @@ impl Command {
     }
 }
 
-/// A command and its number, from the clerk that draws it to the map that executes it: once, however often it
-/// arrives.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Write {
+/// The identity of a write or a transaction. The map executes each one once, however often it arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestId {
     /// The session it is numbered in.
     pub session: SessionId,
     /// Its number in the session, counted from 1. The same number is the same write.
@@ -142,6 +141,13 @@ pub struct Write {
     /// The client has the outcome of every write numbered below this, and will not ask for them again: their
     /// replies may be forgotten. Only rises; at most `sequence`.
     pub acked_below: u64,
+}
+
+/// A command with its request id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Write {
+    /// Makes retries safe.
+    pub id: RequestId,
     /// What to do.
     pub command: Command,
 }
@@ -220,6 +226,26 @@ pub enum Request {
         /// The transaction, and its number.
         transact: Transact,
     },
+}
+
+impl Request {
+    /// The owner and id of a request that is executed exactly once.
+    pub fn id(&self) -> Option<(Owner, RequestId)> {
+        match self {
+            Self::Write { owner, write: Write { id, .. } }
+            | Self::Transact { owner, transact: Transact { id, .. } } => Some((*owner, *id)),
+            Self::Open { .. } | Self::Close { .. } | Self::Tick => None,
+        }
+    }
+
+    /// The fingerprint of such a request's command or transaction.
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        match self {
+            Self::Write { write, .. } => Some(write.command.fingerprint()),
+            Self::Transact { transact, .. } => Some(transact.transaction.fingerprint()),
+            Self::Open { .. } | Self::Close { .. } | Self::Tick => None,
+        }
+    }
 }
 
 impl Proposal {

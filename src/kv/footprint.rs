@@ -66,16 +66,14 @@ impl StateMachine {
         let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
         let mut observer = |key: &[u8], _: Effect<'_>| changed.push(key.to_vec());
         match request {
-            Request::Write { write, .. } if !self.sessions.has_executed(write.session, write.sequence) => {
+            Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 let mut change = Change::from(&write.command);
                 if !checks_conditions && matches!(change.verb, Verb::CompareAndPut { .. }) {
                     change.verb = Verb::Put;
                 }
                 trial.execute(change, version, &self.limits, &mut observer);
             }
-            Request::Transact { transact, .. }
-                if !self.sessions.has_executed(transact.session, transact.sequence) =>
-            {
+            Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
                 let mut steps = transact.transaction.clone();
                 steps.conditions.retain(|_| checks_conditions);
                 let _undone_adds_nothing =

@@ -4,7 +4,9 @@ use std::fmt;
 
 use raftmap_storage::types::{Index, Position};
 
-use super::command::{Fingerprint, LogTime, Outcome, Owner, Proposal, Request, SessionError, SessionId};
+use super::command::{
+    Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
+};
 use super::content::{FIRST_VERSION, VERSION};
 use super::history::{Effect, Observer};
 use super::image::Image;
@@ -15,7 +17,7 @@ use super::pairs::{Pairs, Versioned};
 use super::scan::{Page, Scan};
 use super::session::{Executed, Sessions};
 use super::transaction::Transact;
-use super::write::{self, Number, Numbered};
+use super::write::{self, Change};
 use crate::codec::CodecError;
 
 /// The map and its sessions at one place in the log. A clone is one pointer for each tree and shares everything that
@@ -23,7 +25,7 @@ use crate::codec::CodecError;
 ///
 /// ```
 /// use bytes::Bytes;
-/// use raftmap::kv::{Command, Limits, LogTime, Outcome, Owner, Proposal, Request, SessionId, StateMachine, Write};
+/// use raftmap::kv::{Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write};
 /// use raftmap_storage::types::Position;
 ///
 /// let mut map = StateMachine::new(Limits::default());
@@ -31,7 +33,7 @@ use crate::codec::CodecError;
 /// map.skip(Position::new(1, 1)); // the bootstrap entry
 /// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } });
 /// let command = Command::Put { key: Bytes::from("colour"), value: Bytes::from("green") };
-/// let write = Write { session: SessionId(2), sequence: 1, acked_below: 1, command };
+/// let write = Write { id: RequestId { session: SessionId(2), sequence: 1, acked_below: 1 }, command };
 /// let put = Request::Write { owner, write };
 /// map.apply(Position::new(3, 1), Proposal { at: LogTime(5), request: put.clone() });
 /// let again = map.apply(Position::new(4, 1), Proposal { at: LogTime(9), request: put });
@@ -81,7 +83,9 @@ impl StateMachine {
         match proposal.request {
             Request::Open { owner } => self.open(owner),
             Request::Close { owner, session } => self.close(owner, session),
-            Request::Write { owner, write } => self.execute(owner, (&write).into(), observer),
+            Request::Write { owner, write } => {
+                self.execute(owner, write.id, (&write.command).into(), observer)
+            }
             Request::Tick => Outcome::Ticked,
             Request::Transact { owner, transact } => self.transact(owner, &transact, observer),
         }
@@ -101,11 +105,11 @@ impl StateMachine {
         bytes: &[u8],
         mut observer: impl FnMut(&[u8], Effect<'_>),
     ) -> Result<Outcome, CodecError> {
-        let Some((at, owner, write)) = write::read(bytes, &self.limits) else {
+        let Some((at, owner, id, change)) = write::read(bytes, &self.limits) else {
             return Ok(self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer));
         };
         self.begin(position, at, ENDED_PER_ENTRY, &mut observer);
-        Ok(self.execute(owner, write, &mut observer))
+        Ok(self.execute(owner, id, change, &mut observer))
     }
 
     fn begin(&mut self, position: Position, at: LogTime, ended_most: usize, observer: &mut impl Observer) {
@@ -154,61 +158,61 @@ impl StateMachine {
         }
     }
 
-    fn execute(&mut self, owner: Owner, write: Numbered<'_>, observer: &mut impl Observer) -> Outcome {
-        let (at, fingerprint) = (self.applied.index, write.change.fingerprint());
-        match self.executed_before(owner, write.number, fingerprint) {
-            Err(reason) => Outcome::Refused { reason },
-            Ok(Some((at, reply))) => match reply.reply() {
-                Some(reply) => Outcome::Duplicate { at, reply },
-                None => Outcome::Refused { reason: SessionError::NumberTaken },
-            },
-            Ok(None) => {
-                let reply = self.pairs.execute(write.change, at.0, &self.limits, observer);
-                self.record(write.number, fingerprint, reply.into());
-                Outcome::Executed { at, reply }
-            }
-        }
-    }
-
-    fn transact(&mut self, owner: Owner, transact: &Transact, observer: &mut impl Observer) -> Outcome {
-        self.version = VERSION;
-        let (at, fingerprint) = (self.applied.index, transact.transaction.fingerprint());
-        let Transact { session, sequence, acked_below, transaction } = transact;
-        let number = Number { session: *session, sequence: *sequence, acked_below: *acked_below };
-        match self.executed_before(owner, number, fingerprint) {
-            Err(reason) => Outcome::Refused { reason },
-            Ok(Some((at, reply))) => match reply.transacted() {
-                Some(result) => Outcome::Transacted { at, result },
-                None => Outcome::Refused { reason: SessionError::NumberTaken },
-            },
-            Ok(None) => {
-                let result = self.pairs.transact(transaction, at.0, self.log_time, &self.limits, observer);
-                self.record(number, fingerprint, result.into());
-                Outcome::Transacted { at, result }
-            }
-        }
-    }
-
-    /// By which entry this number was executed, and what came of it. `None`: it is to be executed now.
-    fn executed_before(
+    fn execute(
         &mut self,
         owner: Owner,
-        number: Number,
+        id: RequestId,
+        change: Change<'_>,
+        observer: &mut impl Observer,
+    ) -> Outcome {
+        let run = |map: &mut Self| map.pairs.execute(change, map.applied.index.0, &map.limits, observer);
+        match self.once(owner, id, change.fingerprint(), |kept| kept.reply(), run) {
+            Ok((at, reply)) if at == self.applied.index => Outcome::Executed { at, reply },
+            Ok((at, reply)) => Outcome::Duplicate { at, reply },
+            Err(reason) => Outcome::Refused { reason },
+        }
+    }
+
+    fn transact(
+        &mut self,
+        owner: Owner,
+        Transact { id, transaction }: &Transact,
+        observer: &mut impl Observer,
+    ) -> Outcome {
+        self.version = VERSION;
+        let run = |map: &mut Self| {
+            map.pairs.transact(transaction, map.applied.index.0, map.log_time, &map.limits, observer)
+        };
+        match self.once(owner, *id, transaction.fingerprint(), |kept| kept.transacted(), run) {
+            Ok((at, result)) => Outcome::Transacted { at, result },
+            Err(reason) => Outcome::Refused { reason },
+        }
+    }
+
+    /// Runs a request unless its session has its result already. Returns the index of the entry that executed it, and the result.
+    fn once<R: Copy + Into<Kept>>(
+        &mut self,
+        owner: Owner,
+        id: RequestId,
         fingerprint: Fingerprint,
-    ) -> Result<Option<(Index, Kept)>, SessionError> {
-        match self.sessions.begin(owner, number, self.log_time, &self.limits)? {
+        recall: impl FnOnce(Kept) -> Option<R>,
+        run: impl FnOnce(&mut Self) -> R,
+    ) -> Result<(Index, R), SessionError> {
+        match self.sessions.begin(owner, id, self.log_time, &self.limits)? {
             Some(executed) if executed.is_another(fingerprint) => Err(SessionError::NumberTaken),
             Some(Executed { at, reply, .. }) => {
                 sometimes!("a write came twice and was answered from its session");
-                Ok(Some((at, reply)))
+                Ok((at, recall(reply).ok_or(SessionError::NumberTaken)?))
             }
-            _ => Ok(None),
+            None => {
+                let (at, result, fingerprint) = (self.applied.index, run(self), Some(fingerprint));
+                self.sessions.record(
+                    id.session,
+                    Executed { sequence: id.sequence, at, reply: result.into(), fingerprint },
+                );
+                Ok((at, result))
+            }
         }
-    }
-
-    fn record(&mut self, number: Number, fingerprint: Fingerprint, reply: Kept) {
-        let (at, fingerprint) = (self.applied.index, Some(fingerprint));
-        self.sessions.record(number.session, Executed { sequence: number.sequence, at, reply, fingerprint });
     }
 
     /// The last entry applied; [`Position::ZERO`] before the first.

@@ -57,7 +57,8 @@ mod within;
 mod write;
 
 pub use self::command::{
-    Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, SessionError, SessionId, Write,
+    Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
+    SessionId, Write,
 };
 pub use self::follow::{Changed, Follow, Followed, Through};
 pub use self::footprint::Growth;

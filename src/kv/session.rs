@@ -27,10 +27,10 @@ use imbl::{OrdMap, OrdSet};
 use raftmap_storage::types::Index;
 use smallvec::SmallVec;
 
+use super::command::RequestId;
 use super::command::{Fingerprint, LogTime, Owner, SessionError, SessionId};
 use super::kept::Kept;
 use super::limits::Limits;
-use super::write::Number;
 
 /// Sessions that one entry takes from the expiry queue, at most: the rest waits for the next entry, so that
 /// no entry takes long. More than the one session that an entry can open, so the queue is always worked off.
@@ -88,8 +88,8 @@ impl Sessions {
     }
 
     /// Whether a write under this number would be answered from its session, and not executed.
-    pub(super) fn has_executed(&self, id: SessionId, sequence: u64) -> bool {
-        let session = self.table.get(&id);
+    pub(super) fn has_executed(&self, RequestId { session, sequence, .. }: RequestId) -> bool {
+        let session = self.table.get(&session);
         session.is_some_and(|session| session.look_up(sequence, u32::MAX).is_ok_and(|found| found.is_some()))
     }
 
@@ -134,7 +134,7 @@ impl Sessions {
     pub(super) fn begin(
         &mut self,
         owner: Owner,
-        number: Number,
+        number: RequestId,
         now: LogTime,
         limits: &Limits,
     ) -> Result<Option<Executed>, SessionError> {

@@ -160,15 +160,11 @@ pub enum Step {
     },
 }
 
-/// A transaction and its number, which is drawn as that of a [`Write`](super::Write).
+/// A transaction with its request id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transact {
-    /// The session it is numbered in.
-    pub session: SessionId,
-    /// Its number in the session.
-    pub sequence: u64,
-    /// The client has the outcome of everything numbered below this.
-    pub acked_below: u64,
+    /// Makes retries safe.
+    pub id: super::RequestId,
     /// What to do.
     pub transaction: Transaction,
 }

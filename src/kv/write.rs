@@ -3,8 +3,9 @@
 //! This reads what most entries are, without serde, and exactly what [`Proposal::decode`](super::Proposal::decode)
 //! takes: the tests hold the two against each other.
 
-use super::command::{Command, Fingerprint, LogTime, Owner, SessionId, Write};
+use super::command::{Command, Fingerprint, LogTime, Owner, RequestId, SessionId};
 use super::limits::{LimitError, Limits};
+use crate::codec::Reader;
 
 /// A [`Command`] whose bytes lie elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,21 +24,6 @@ pub(super) enum Verb {
     CompareAndPut { version: u64 },
 }
 
-/// What makes a request count once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Number {
-    pub(super) session: SessionId,
-    pub(super) sequence: u64,
-    pub(super) acked_below: u64,
-}
-
-/// A [`Write`] whose bytes lie elsewhere.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Numbered<'a> {
-    pub(super) number: Number,
-    pub(super) change: Change<'a>,
-}
-
 impl<'a> From<&'a Command> for Change<'a> {
     fn from(command: &'a Command) -> Self {
         match command {
@@ -48,14 +34,6 @@ impl<'a> From<&'a Command> for Change<'a> {
                 Self { verb: Verb::CompareAndPut { version: *version }, key, value }
             }
         }
-    }
-}
-
-impl<'a> From<&'a Write> for Numbered<'a> {
-    fn from(write: &'a Write) -> Self {
-        let Write { session, sequence, acked_below, command } = write;
-        let number = Number { session: *session, sequence: *sequence, acked_below: *acked_below };
-        Self { number, change: command.into() }
     }
 }
 
@@ -85,7 +63,7 @@ impl Change<'_> {
 
 /// The write that `bytes`, a [`Proposal`](super::Proposal), ask for, with its log time and who asks. `None` where they
 /// are none; whether they are another request or damaged is for `Proposal::decode` to say.
-pub(super) fn read<'a>(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Owner, Numbered<'a>)> {
+pub(super) fn read<'a>(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Owner, RequestId, Change<'a>)> {
     if bytes.len() > limits.proposal_bytes() {
         return None;
     }
@@ -97,7 +75,7 @@ pub(super) fn read<'a>(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Own
     }
     let owner = Owner(rest.array()?);
     let session = SessionId(rest.number()?);
-    let number = Number { session, sequence: rest.number()?, acked_below: rest.number()? };
+    let id = RequestId { session, sequence: rest.number()?, acked_below: rest.number()? };
     let kind = rest.number()?;
     let key = rest.octets()?;
     let verb = match kind {
@@ -109,36 +87,5 @@ pub(super) fn read<'a>(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Own
     };
     let value = if verb == Verb::Delete { &[] } else { rest.octets()? };
     let change = Change { verb, key, value };
-    rest.0.is_empty().then_some((at, owner, Numbered { number, change }))
-}
-
-/// bincode's standard configuration, as `codec` uses it.
-struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (array, rest) = self.0.split_first_chunk::<N>()?;
-        self.0 = rest;
-        Some(*array)
-    }
-
-    /// An integer in its one spelling, the shortest.
-    fn number(&mut self) -> Option<u64> {
-        let [first] = self.array()?;
-        let (number, least) = match first {
-            ..=250 => return Some(first.into()),
-            251 => (u16::from_le_bytes(self.array()?).into(), 251),
-            252 => (u32::from_le_bytes(self.array()?).into(), 1 << 16),
-            253 => (u64::from_le_bytes(self.array()?), 1 << 32),
-            254.. => return None,
-        };
-        (number >= least).then_some(number)
-    }
-
-    fn octets(&mut self) -> Option<&'a [u8]> {
-        let length = usize::try_from(self.number()?).ok()?;
-        let (octets, rest) = self.0.split_at_checked(length)?;
-        self.0 = rest;
-        Some(octets)
-    }
+    rest.0.is_empty().then_some((at, owner, id, change))
 }

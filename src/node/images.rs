@@ -153,6 +153,7 @@ mod tests {
 
     use super::super::clients::ReplyTo;
     use super::*;
+    use crate::kv::RequestId;
     use crate::kv::{Command, Limits, LogTime, Owner, Proposal, Request, SessionId, StateMachine, Write};
 
     fn map() -> StateMachine {
@@ -163,7 +164,7 @@ mod tests {
         apply(1, Request::Open { owner });
         for sequence in 1..=40 {
             let command = Command::Put { key: vec![sequence as u8].into(), value: vec![7; 100_000].into() };
-            let write = Write { session, sequence, acked_below: sequence, command };
+            let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
             apply(sequence + 1, Request::Write { owner, write });
         }
         map

@@ -14,7 +14,7 @@ use raftmap_storage::types::{
 use super::membership::PeerEvent;
 use super::membership::tests::Plan;
 use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, Replica, ReplicaConfig};
-use crate::kv::{Command, Image, Limits, Owner, SessionId, StateMachine, Write};
+use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
 use crate::raft::entry::{Bootstrap, no_op};
 use crate::raft::roster::{ANY_DISK, Roster};
 use crate::raft::{
@@ -314,7 +314,7 @@ fn address(id: NodeId) -> SocketAddr {
 fn append(session: SessionId, sequence: u64, value: &'static str) -> Ask {
     let command =
         Command::Append { key: Bytes::from_static(b"k"), value: Bytes::from_static(value.as_bytes()) };
-    Ask::Write(Write { session, sequence, acked_below: 1, command })
+    Ask::Write(Write { id: RequestId { session, sequence, acked_below: 1 }, command })
 }
 
 /// The member at this place of a world, on whatever disk.

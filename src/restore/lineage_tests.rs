@@ -11,7 +11,9 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::config::NodeConfig;
-use crate::kv::{Command, Limits, LogTime, Owner, Proposal, Request, SessionId, StateMachine, Write};
+use crate::kv::{
+    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
+};
 use crate::node::membership::{files, id_entry};
 use crate::node::state_files::cluster_id_of;
 use crate::raft::entry::{self, Bootstrap};
@@ -77,7 +79,7 @@ impl Log {
         (1..=count).fold(self.command(Proposal { at, request: Request::Open { owner } }), |log, sequence| {
             let command =
                 Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
-            let write = Write { session, sequence, acked_below: sequence, command };
+            let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
             log.command(Proposal { at, request: Request::Write { owner, write } })
         })
     }

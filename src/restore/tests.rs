@@ -9,7 +9,9 @@ use raftmap_storage::{DumpLine, Wal};
 
 use super::*;
 use crate::config::NodeConfig;
-use crate::kv::{Command, Limits, LogTime, Owner, Proposal, Request, SessionId, StateMachine, Write};
+use crate::kv::{
+    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
+};
 use crate::raft::entry::{self, Bootstrap};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -28,9 +30,7 @@ fn agreed(index: u64) -> Entry {
         _ => {
             let (key, value) = (vec![index as u8 % 40].into(), vec![index as u8; 60].into());
             let write = Write {
-                session: SessionId(2),
-                sequence: index,
-                acked_below: index,
+                id: RequestId { session: SessionId(2), sequence: index, acked_below: index },
                 command: Command::Put { key, value },
             };
             command(Request::Write { owner: Owner::default(), write })

@@ -20,9 +20,9 @@ use super::hello::Hello;
 use super::members::{About, MemberRole, MemberStatus, Members};
 use super::peer::{self, Announcement};
 use crate::kv::{
-    Changed, Command, Condition, Follow, Followed, Keys, Living, Obstacle, Page, Pair, Reply, Scan, Select,
-    Selected, SessionId, Through, Transact, Transacted, Transaction, Undone, Versioned, Wanted, WantedKey,
-    Write,
+    Changed, Command, Condition, Follow, Followed, Keys, Living, Obstacle, Page, Pair, Reply, RequestId,
+    Scan, Select, Selected, SessionId, Through, Transact, Transacted, Transaction, Undone, Versioned, Wanted,
+    WantedKey, Write,
 };
 use crate::raft::roster::{Roster, SEATS_MAX};
 use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
@@ -320,7 +320,8 @@ fn requests() {
     check_request(Ask::Open, "0500");
     check_request(Ask::Close { session: SessionId(7) }, "050107");
     let command = Command::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") };
-    let write = Ask::Write(Write { session: SessionId(7), sequence: 2, acked_below: 1, command });
+    let write =
+        Ask::Write(Write { id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 }, command });
     check_request(write, "050207020100016b0176");
     check_request(Ask::Read(Query::Get { key: Bytes::from_static(b"k") }), "050300016b");
     let scan = Scan { keys: Keys::Prefix(Bytes::from_static(b"k")), after: None, limit: 10 };
@@ -397,7 +398,8 @@ fn responses() {
 #[test]
 fn transactions_and_reads_of_one_state() {
     let transaction = Transaction::new().when(Condition::at("k", 9)).put("k", "v");
-    let transact = Transact { session: SessionId(7), sequence: 2, acked_below: 1, transaction };
+    let transact =
+        Transact { id: RequestId { session: SessionId(7), sequence: 2, acked_below: 1 }, transaction };
     check_request(Ask::Transact(transact), "050c0702010100016b090100016b017600");
     let conditions = vec![Condition::present("k")];
     let keys = Wanted::Keys(vec![WantedKey(Bytes::from_static(b"k"))]);
@@ -510,7 +512,10 @@ fn following_and_reads_on_any_member() {
     check_response(Ok(Answer::Selected { index: Index(4), selected }), "05000e0404020101760201030000");
     let transaction = Transaction::new().replace("k", "v");
     check_request(
-        Ask::Transact(Transact { session: SessionId(2), sequence: 3, acked_below: 1, transaction }),
+        Ask::Transact(Transact {
+            id: RequestId { session: SessionId(2), sequence: 3, acked_below: 1 },
+            transaction,
+        }),
         "050c020301000107016b0176",
     );
 }

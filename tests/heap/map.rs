@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, Restore, SessionId, StateMachine, Write,
+    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, Restore, SessionId, StateMachine,
+    Write,
 };
 use raftmap::node::inbox::Bounds;
 use raftmap::node::open::Sizes;
@@ -52,8 +53,13 @@ fn open(map: &mut StateMachine) -> SessionId {
 /// The first request of its session, which nobody acknowledges: its reply is kept.
 fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: Command) {
     let owner: Owner = OWNER;
-    let outcome =
-        apply(map, Request::Write { owner, write: Write { session, sequence, acked_below: 1, command } });
+    let outcome = apply(
+        map,
+        Request::Write {
+            owner,
+            write: Write { id: RequestId { session, sequence, acked_below: 1 }, command },
+        },
+    );
     assert!(matches!(outcome, Outcome::Executed { .. }), "{outcome:?}");
 }
 
@@ -121,7 +127,7 @@ fn mem_put_many_clients() {
 /// A write whose predecessors are acknowledged.
 fn put(session: SessionId, sequence: u64, key: u64, value: Bytes) -> Proposal {
     let command = Command::Put { key: Bytes::from(format!("key-{key:012}")), value };
-    let write = Write { session, sequence, acked_below: sequence, command };
+    let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
     Proposal { at: LogTime(0), request: Request::Write { owner: OWNER, write } }
 }
 
@@ -215,7 +221,7 @@ fn server() -> World {
             &mut world,
             SCRIPT,
             at + 2,
-            Ask::Write(Write { session, sequence: at + 1, acked_below: 1, command }),
+            Ask::Write(Write { id: RequestId { session, sequence: at + 1, acked_below: 1 }, command }),
         );
         run(&mut world, 100);
         assert!(matches!(answer(&world, at + 2), Some(Ok(Answer::Written { .. }))), "put {at}");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quinn::Endpoint;
-use raftmap::kv::{Command, Keys, Scan, SessionId, Write};
+use raftmap::kv::{Command, Keys, RequestId, Scan, SessionId, Write};
 use raftmap::net::frame::{Decoder, Frame};
 use raftmap::net::{Authority, ClusterId, Limits, Role, identity};
 use raftmap::wire::client::{Ask, Query, Request, Response, decode_response, encode_request};
@@ -282,8 +282,9 @@ fn requests_that_never_end_hold_nothing_up() {
 fn absurd_requests() -> Vec<Ask> {
     let (key, value) = (Bytes::from_static(b"key"), Bytes::from_static(b"value"));
     let session = SessionId(u64::MAX);
-    let write =
-        |sequence, acked_below, command| Ask::Write(Write { session, sequence, acked_below, command });
+    let write = |sequence, acked_below, command| {
+        Ask::Write(Write { id: RequestId { session, sequence, acked_below }, command })
+    };
     let put = Command::Put { key: key.clone(), value: value.clone() };
     let compare = Command::CompareAndPut { key: key.clone(), version: u64::MAX, value };
     let scan = |keys, limit| Scan { keys, after: Some(key.clone()), limit };

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftmap::kv::{Command, Reply, Write};
+use raftmap::kv::{Command, Reply, RequestId, Write};
 use raftmap::node::replica::Input;
 use raftmap::storage::types::Index;
 use raftmap::wire::client::{Answer, Ask, Refusal, Request};
@@ -70,7 +70,8 @@ impl Lab {
         if command.key() == KEY {
             self.tokens.insert(sequence);
         }
-        let request = self.ask(at, Ask::Write(Write { session, sequence, acked_below, command }));
+        let request =
+            self.ask(at, Ask::Write(Write { id: RequestId { session, sequence, acked_below }, command }));
         self.asked.insert(request, sequence);
         Ticket { request, sequence }
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, SessionId, StateMachine, Write,
+    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
 };
 use raftmap_storage::types::Position;
 
@@ -20,8 +20,11 @@ fn run(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
     let (sequence, acked_below) = numbers;
     let (owner, session) = (Owner([3; 16]), SessionId(session));
     let command = Command::Delete { key: Bytes::from_static(b"k") };
-    let outcome =
-        apply(map, at, Request::Write { owner, write: Write { session, sequence, acked_below, command } });
+    let outcome = apply(
+        map,
+        at,
+        Request::Write { owner, write: Write { id: RequestId { session, sequence, acked_below }, command } },
+    );
     assert!(matches!(outcome, Outcome::Executed { .. }), "{outcome:?}");
 }
 

@@ -8,14 +8,14 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::{CallId, Ending, ServerId};
-use crate::clerk::numbers::Number;
+use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Answer, Ask, Query};
 
 #[derive(Debug)]
 pub(super) enum What {
     Write {
-        number: Option<Number>,
+        number: Option<RequestId>,
         change: Change,
     },
     Read {

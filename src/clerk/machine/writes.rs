@@ -3,7 +3,7 @@
 use super::calls::{Call, Change, State, What};
 use super::{CallId, Ending, Machine};
 use crate::error::Limit;
-use crate::kv::{Transact, Write};
+use crate::kv::{RequestId, Transact, Write};
 use crate::wire::client::{Ask, Refusal};
 
 impl Machine {
@@ -16,13 +16,10 @@ impl Machine {
             return None;
         };
         *number = Some(drawn);
-        let (session, sequence, acked_below) =
-            (drawn.session, drawn.sequence, self.numbers.acked_below(drawn));
+        let id = RequestId { acked_below: self.numbers.acked_below(drawn), ..drawn };
         Some(match change.clone() {
-            Change::Command(command) => Ask::Write(Write { session, sequence, acked_below, command }),
-            Change::Transaction(transaction) => {
-                Ask::Transact(Transact { session, sequence, acked_below, transaction })
-            }
+            Change::Command(command) => Ask::Write(Write { id, command }),
+            Change::Transaction(transaction) => Ask::Transact(Transact { id, transaction }),
         })
     }
 

@@ -107,7 +107,7 @@ fn what_is_stored_shares_no_memory_with_its_entry() {
     let mut log = Log::new(SMALL);
     let session = log.open(0, ALICE);
     for (sequence, command) in (1..).zip([put("a", "x"), compare_and_put("b", 0, "x"), append("c", "x")]) {
-        let write = Write { session, sequence, acked_below: 1, command };
+        let write = Write { id: RequestId { session, sequence, acked_below: 1 }, command };
         let request = Request::Write { owner: ALICE, write };
         let mut entry = Vec::new();
         Proposal { at: LogTime(0), request }.encode_into(&mut entry, &SMALL).unwrap();

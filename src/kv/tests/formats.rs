@@ -22,7 +22,10 @@ fn proposal(request: Request) -> Proposal {
 
 fn request(command: Command) -> Proposal {
     let (owner, session) = (Owner([0xA1; 16]), SessionId(300));
-    proposal(Request::Write { owner, write: Write { session, sequence: 7, acked_below: 5, command } })
+    proposal(Request::Write {
+        owner,
+        write: Write { id: RequestId { session, sequence: 7, acked_below: 5 }, command },
+    })
 }
 
 const OWNER: &str = "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1";
@@ -129,9 +132,7 @@ fn the_longest_proposal_fits_its_limit_and_one_byte_more_does_not() {
             request: Request::Write {
                 owner: ALICE,
                 write: Write {
-                    session: SessionId(u64::MAX),
-                    sequence: u64::MAX,
-                    acked_below: u64::MAX,
+                    id: RequestId { session: SessionId(u64::MAX), sequence: u64::MAX, acked_below: u64::MAX },
                     command: Command::CompareAndPut {
                         key: Bytes::from(vec![1; SMALL.key_bytes as usize]),
                         version: u64::MAX,

@@ -63,7 +63,10 @@ impl Log {
     ) -> Outcome {
         self.apply(
             at,
-            Request::Write { owner: ALICE, write: Write { session, sequence, acked_below, command } },
+            Request::Write {
+                owner: ALICE,
+                write: Write { id: RequestId { session, sequence, acked_below }, command },
+            },
         )
     }
 
@@ -88,7 +91,10 @@ impl Log {
 }
 
 fn transact(session: SessionId, (sequence, acked_below): (u64, u64), transaction: Transaction) -> Request {
-    Request::Transact { owner: ALICE, transact: Transact { session, sequence, acked_below, transaction } }
+    Request::Transact {
+        owner: ALICE,
+        transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
+    }
 }
 
 fn bytes(text: &str) -> Bytes {

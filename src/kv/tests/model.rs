@@ -44,12 +44,15 @@ fn request(rng: &mut Rng, model: &Model) -> Request {
                 let transaction = transaction(rng, model);
                 return Request::Transact {
                     owner,
-                    transact: Transact { session, sequence, acked_below, transaction },
+                    transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
                 };
             }
             Request::Write {
                 owner,
-                write: Write { session, sequence, acked_below, command: command(rng, model) },
+                write: Write {
+                    id: RequestId { session, sequence, acked_below },
+                    command: command(rng, model),
+                },
             }
         }
     }
@@ -194,9 +197,10 @@ fn no_request_makes_it_panic() {
             let request = match rng.below(6) {
                 0 | 1 => Request::Open { owner: ALICE },
                 2 => Request::Close { owner: ALICE, session },
-                _ => {
-                    Request::Write { owner: ALICE, write: Write { session, sequence, acked_below, command } }
-                }
+                _ => Request::Write {
+                    owner: ALICE,
+                    write: Write { id: RequestId { session, sequence, acked_below }, command },
+                },
             };
             log.apply(at, request);
         }

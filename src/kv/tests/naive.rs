@@ -79,13 +79,16 @@ impl Model {
                     Outcome::Closed
                 }
             },
-            Request::Write { owner, write: Write { session, sequence, acked_below, command } } => {
+            Request::Write {
+                owner,
+                write: Write { id: RequestId { session, sequence, acked_below }, command },
+            } => {
                 let asked = Asked::Command(command.clone());
                 self.execute(limits, *owner, session.0, (*sequence, *acked_below), asked)
             }
             Request::Transact {
                 owner,
-                transact: Transact { session, sequence, acked_below, transaction },
+                transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
             } => {
                 let asked = Asked::Transaction(transaction.clone());
                 self.execute(limits, *owner, session.0, (*sequence, *acked_below), asked)

@@ -177,7 +177,7 @@ fn a_session_is_its_owners() {
     let command = put("a", "bob");
     let request = |sequence| Request::Write {
         owner: BOB,
-        write: Write { session, sequence, acked_below: 1, command: command.clone() },
+        write: Write { id: RequestId { session, sequence, acked_below: 1 }, command: command.clone() },
     };
     let mut twin = Log { map: log.map.clone() };
     assert!(matches!(log.apply(999, request(1)), Outcome::Executed { .. }));

@@ -30,7 +30,8 @@ fn writes() -> Vec<Vec<u8>> {
     let commands = commands.into_iter().chain(swaps).zip(NUMBERS.into_iter().cycle());
     let write = |(command, number): (Command, u64)| {
         let (session, acked_below) = (SessionId(number), number / 2);
-        let write = Write { session, sequence: number.rotate_left(8), acked_below, command };
+        let write =
+            Write { id: RequestId { session, sequence: number.rotate_left(8), acked_below }, command };
         encoded(number, Request::Write { owner: ALICE, write })
     };
     commands.map(write).collect()
@@ -70,9 +71,7 @@ fn both_readers_refuse_the_same_bytes() {
 fn a_write_over_the_limit_is_refused_by_both() {
     let value = Bytes::from(vec![1; SMALL.proposal_bytes()]);
     let write = Write {
-        session: SessionId(1),
-        sequence: 1,
-        acked_below: 1,
+        id: RequestId { session: SessionId(1), sequence: 1, acked_below: 1 },
         command: Command::Put { key: bytes("k"), value },
     };
     let mut out = Vec::new();
@@ -89,8 +88,10 @@ fn an_entry_does_what_its_proposal_does() {
     assert_eq!(other.open(0, ALICE), session);
     let commands = [put("a", "x"), append("a", "yz"), compare_and_put("a", 3, "w"), delete("a"), delete("a")];
     for (sequence, command) in (1..).zip(commands) {
-        let request =
-            Request::Write { owner: ALICE, write: Write { session, sequence, acked_below: 1, command } };
+        let request = Request::Write {
+            owner: ALICE,
+            write: Write { id: RequestId { session, sequence, acked_below: 1 }, command },
+        };
         let expected = one.apply(sequence, request.clone());
         let next = other.next();
         assert_eq!(other.map.apply_bytes(next, &encoded(sequence, request), |_, _| {}), Ok(expected));

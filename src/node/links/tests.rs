@@ -9,7 +9,7 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Membership, Position, Term
 
 use super::*;
 use crate::kv::{
-    Command, KEY_BYTES_MAX, Limits, Page, Pair, SessionId, StateMachine, VALUE_BYTES_MAX, Write,
+    Command, KEY_BYTES_MAX, Limits, Page, Pair, RequestId, SessionId, StateMachine, VALUE_BYTES_MAX, Write,
 };
 use crate::node::fault::Fault;
 use crate::node::membership::tests::Plan;
@@ -221,7 +221,7 @@ fn the_largest_of_everything_fits_its_frame() {
 
     let command = Command::CompareAndPut { key: key.clone(), version: u64::MAX, value: value.clone() };
     let (session, last) = (SessionId(u64::MAX), u64::MAX);
-    let body = Ask::Write(Write { session, sequence: last, acked_below: last, command });
+    let body = Ask::Write(Write { id: RequestId { session, sequence: last, acked_below: last }, command });
     let request = encode_request(&Request { id: last, body }).unwrap();
     assert!(request.len() <= frames.request_frame, "{} bytes", request.len());
 

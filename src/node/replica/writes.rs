@@ -43,16 +43,8 @@ impl Replica {
             Some(NotServing::Initializing) => return Err(self.not_leader()),
             None => {}
         }
-        let write = match &request {
-            kv::Request::Write { owner, write } => {
-                Some((write.session, write.sequence, *owner, write.command.fingerprint()))
-            }
-            kv::Request::Transact { owner, transact } => {
-                let fingerprint = transact.transaction.fingerprint();
-                Some((transact.session, transact.sequence, *owner, fingerprint))
-            }
-            kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => None,
-        };
+        let write = request.id().zip(request.fingerprint());
+        let write = write.map(|((owner, id), fingerprint)| (id.session, id.sequence, owner, fingerprint));
         if write.is_some_and(|write| {
             !self.waiting.is_full_of_writes() && self.waiting.write_again(&write, client, id)
         }) {

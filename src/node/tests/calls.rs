@@ -57,8 +57,10 @@ fn a_transaction_is_refused_as_long_as_a_member_does_not_know_it() {
     let session = world.open(leader);
     let transaction = Transaction::new().add("k", 1);
     let before = world.nodes[leader].0.raft().status().last;
-    let refused =
-        world.call(leader, Ask::Transact(Transact { session, sequence: 1, acked_below: 1, transaction }));
+    let refused = world.call(
+        leader,
+        Ask::Transact(Transact { id: RequestId { session, sequence: 1, acked_below: 1 }, transaction }),
+    );
     assert!(matches!(refused, Err(Refusal::Wish(WishError::Older { .. }))), "{refused:?}");
     assert_eq!(world.nodes[leader].0.raft().status().last, before, "nothing is written");
 }
@@ -71,7 +73,9 @@ fn replies_name_the_command_they_answer() {
     let mut sequence = 0;
     let mut write = |world: &mut World, command: Command| {
         sequence += 1;
-        match world.call(0, Ask::Write(Write { session, sequence, acked_below: 1, command })) {
+        match world
+            .call(0, Ask::Write(Write { id: RequestId { session, sequence, acked_below: 1 }, command }))
+        {
             Ok(Answer::Written { index, reply }) => (index.0, reply),
             other => panic!("{other:?}"),
         }

@@ -89,8 +89,11 @@ fn an_empty_node_calls_no_write_too_large() {
     let (session, key, value) = (SessionId(1), Bytes::from(vec![b'k'; 5_000]), Bytes::new());
     let transaction = Transaction::new().put(key.clone(), "");
     for ask in [
-        Ask::Write(Write { session, sequence: 1, acked_below: 1, command: Command::Put { key, value } }),
-        Ask::Transact(Transact { session, sequence: 1, acked_below: 1, transaction }),
+        Ask::Write(Write {
+            id: RequestId { session, sequence: 1, acked_below: 1 },
+            command: Command::Put { key, value },
+        }),
+        Ask::Transact(Transact { id: RequestId { session, sequence: 1, acked_below: 1 }, transaction }),
     ] {
         assert_eq!(world.call(0, ask), Err(Refusal::NotLeader { leader: None }));
     }
@@ -102,7 +105,7 @@ fn members_that_all_know_of_transactions_carry_them_out() {
     let leader = world.leader();
     let session = world.open(leader);
     let transaction = Transaction::new().append("k", "a").add("n", 3);
-    let ask = Ask::Transact(Transact { session, sequence: 1, acked_below: 1, transaction });
+    let ask = Ask::Transact(Transact { id: RequestId { session, sequence: 1, acked_below: 1 }, transaction });
     let done = world.call(leader, ask.clone());
     assert!(
         matches!(done, Ok(Answer::Transacted { result: Ok(Transacted::Done { number: 3, .. }), .. })),
@@ -184,8 +187,9 @@ fn a_life_is_renewed_and_ended_by_entries_alone() {
     let mut world = founded();
     let (leader, life) = (world.leader(), Duration::from_secs(1));
     let session = world.open(leader);
-    let ask =
-        |sequence, transaction| Ask::Transact(Transact { session, sequence, acked_below: 1, transaction });
+    let ask = |sequence, transaction| {
+        Ask::Transact(Transact { id: RequestId { session, sequence, acked_below: 1 }, transaction })
+    };
     let copies =
         |world: &World| world.nodes.iter().filter(|(replica, _)| replica.map().get(b"k").is_some()).count();
     world.call(leader, ask(1, Transaction::new().put_for("k", "", life))).expect("done");
@@ -210,7 +214,10 @@ fn a_key_expires_though_no_leader_lasts_for_its_ttl() {
     let (session, transaction) =
         (world.open(leader), Transaction::new().put_for("k", "", Duration::from_secs(7)));
     world
-        .call(leader, Ask::Transact(Transact { session, sequence: 1, acked_below: 1, transaction }))
+        .call(
+            leader,
+            Ask::Transact(Transact { id: RequestId { session, sequence: 1, acked_below: 1 }, transaction }),
+        )
         .expect("done");
     for _ in 0..8 {
         world.run(300);

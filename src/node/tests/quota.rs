@@ -43,7 +43,10 @@ impl Writer {
 
     fn numbered(&mut self, command: Command) -> Ask {
         self.sequence += 1;
-        Ask::Write(Write { session: self.session, sequence: self.sequence, acked_below: 1, command })
+        Ask::Write(Write {
+            id: RequestId { session: self.session, sequence: self.sequence, acked_below: 1 },
+            command,
+        })
     }
 
     fn putting(&mut self, key: &str, length: usize) -> Ask {
@@ -57,8 +60,10 @@ impl Writer {
 
     fn commit(&mut self, transaction: Transaction) -> Result<Answer, Refusal> {
         self.sequence += 1;
-        let transact =
-            Transact { session: self.session, sequence: self.sequence, acked_below: 1, transaction };
+        let transact = Transact {
+            id: RequestId { session: self.session, sequence: self.sequence, acked_below: 1 },
+            transaction,
+        };
         self.world.call(self.leader, Ask::Transact(transact))
     }
 

@@ -50,7 +50,7 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
         for sequence in 1.. {
             let before = world.nodes[0].0.raft().raft_state_bytes();
             let command = Command::Put { key: "k".into(), value: "0123456789".into() };
-            let write = Write { session, sequence, acked_below: sequence, command };
+            let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
             world.call(0, Ask::Write(write)).expect("there is room");
             logged += world.nodes[0].0.raft().raft_state_bytes() - before;
             for job in std::mem::take(&mut world.nodes[0].1.jobs) {

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Keys, Limits, LogTime, Owner, PAGE_PAIRS, Page, Pair, Proposal, Reply, Request, Scan, SessionId,
-    Versioned, Write,
+    Command, Keys, Limits, LogTime, Owner, PAGE_PAIRS, Page, Pair, Proposal, Reply, Request, RequestId, Scan,
+    SessionId, Versioned, Write,
 };
 use raftmap::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::{Append, AppendOutcome, Body, Message, entry};
@@ -196,7 +196,10 @@ fn answers() {
         Scan { keys: Keys::Range { start: key.clone(), end: Some(value.clone()) }, after: None, limit: 9 };
     let asks = [
         ("open", Ask::Open),
-        ("write", Ask::Write(Write { session, sequence, acked_below, command: command.clone() })),
+        (
+            "write",
+            Ask::Write(Write { id: RequestId { session, sequence, acked_below }, command: command.clone() }),
+        ),
         ("get", Ask::Read(Query::Get { key: key.clone() })),
         ("scan", Ask::Stale(Query::Scan(scan))),
         ("status", Ask::Status),
@@ -224,7 +227,8 @@ fn answers() {
         );
     }
     let owner = Owner([3; 16]);
-    let request = Request::Write { owner, write: Write { session, sequence, acked_below, command } };
+    let request =
+        Request::Write { owner, write: Write { id: RequestId { session, sequence, acked_below }, command } };
     let mut proposal = Vec::new();
     Proposal { at: LogTime(1000), request }.encode_into(&mut proposal, &Limits::default()).unwrap();
     save("message", "proposal", &[&[9], &proposal]);

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use raftmap::kv::{
     Command, Condition, Keys, LimitError, Limits, LogTime, Obstacle, Outcome, Owner, PAGE_PAIRS, Proposal,
-    Reply, Request, Restore, Scan, SessionError, SessionId, StateMachine, Step, Transact, Transacted,
-    Transaction, Undone, Write,
+    Reply, Request, RequestId, Restore, Scan, SessionError, SessionId, StateMachine, Step, Transact,
+    Transacted, Transaction, Undone, Write,
 };
 use raftmap_storage::types::{Index, Position};
 
@@ -102,7 +102,10 @@ fn request(input: &mut Input<'_>, model: &Model) -> Request {
             };
             Request::Write {
                 owner,
-                write: Write { session, sequence, acked_below, command: command(input, model) },
+                write: Write {
+                    id: RequestId { session, sequence, acked_below },
+                    command: command(input, model),
+                },
             }
         }
     }

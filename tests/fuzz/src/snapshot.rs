@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use raftmap::kv::{
-    Command, Limits, LogTime, Owner, Proposal, Request, Restore, SessionId, StateMachine, Write,
+    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, Restore, SessionId, StateMachine, Write,
 };
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{ModelFs, SECTOR};
@@ -250,9 +250,11 @@ fn contents() -> &'static [Vec<u8>] {
                 _ => Request::Write {
                     owner,
                     write: Write {
-                        session: SessionId(1 + index % 3),
-                        sequence: index / 3,
-                        acked_below: 1,
+                        id: RequestId {
+                            session: SessionId(1 + index % 3),
+                            sequence: index / 3,
+                            acked_below: 1,
+                        },
                         command: Command::Put {
                             key: vec![index as u8; 3].into(),
                             value: vec![index as u8; 9].into(),

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Condition, Keys, LimitError, Page, Pair, Reply, Scan, SessionId, Transact, Transaction,
-    Versioned, Write,
+    Command, Condition, Keys, LimitError, Page, Pair, Reply, RequestId, Scan, SessionId, Transact,
+    Transaction, Versioned, Write,
 };
 use raftmap::wire::client::{Answer, Ask, NodeStatus, Query, Refusal, Request, Response};
 use raftmap_storage::types::{Index, NodeId, Term};
@@ -21,9 +21,11 @@ fn ask(input: &mut Input<'_>) -> Ask {
         0 => Ask::Open,
         1 => Ask::Close { session: SessionId(input.number()) },
         2 | 3 => Ask::Write(Write {
-            session: SessionId(input.number()),
-            sequence: input.number(),
-            acked_below: input.number(),
+            id: RequestId {
+                session: SessionId(input.number()),
+                sequence: input.number(),
+                acked_below: input.number(),
+            },
             command: command(input),
         }),
         4 => Ask::Read(query(input)),
@@ -31,9 +33,11 @@ fn ask(input: &mut Input<'_>) -> Ask {
         6 => Ask::Status,
         7 => Ask::Digest,
         _ => Ask::Transact(Transact {
-            session: SessionId(input.number()),
-            sequence: input.number(),
-            acked_below: input.number(),
+            id: RequestId {
+                session: SessionId(input.number()),
+                sequence: input.number(),
+                acked_below: input.number(),
+            },
             transaction: transaction(input),
         }),
     }

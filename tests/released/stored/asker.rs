@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raftmap::kv::{SessionId, Transact, Write};
+use raftmap::kv::{RequestId, SessionId, Transact, Write};
 use raftmap::net::{ClientConnection, ClientEndpoint, Identity, Limits, ReplyHandler};
 use raftmap::wire::client::{Answer, Ask, ClientHello, Refusal, Request, decode_response, encode_request};
 use raftmap::{Command, Condition, Transacted, Transaction, Undone};
@@ -53,14 +53,19 @@ impl<'a> Asker<'a> {
     pub(crate) async fn append(&mut self, append: &Append, acked_below: u64) -> Result<Answer, Refusal> {
         let Append { session, sequence, key, value, version: _, length: _ } = append.clone();
         let command = Command::Append { key: key.into(), value: value.into() };
-        self.ask(Ask::Write(Write { session: SessionId(session), sequence, acked_below, command })).await
+        self.ask(Ask::Write(Write {
+            id: RequestId { session: SessionId(session), sequence, acked_below },
+            command,
+        }))
+        .await
     }
 
     /// Sends `commit`'s transaction, executed now or before, and returns `commit` with the index and reply that came back.
     pub(crate) async fn commit(&mut self, commit: &Commit, acked_below: u64) -> Commit {
         let Commit { session, sequence, present, counter, index: _, reply: _ } = commit.clone();
         let transaction = Transaction::new().when(Condition::present(present)).add(counter, 7);
-        let transact = Transact { session: SessionId(session), sequence, acked_below, transaction };
+        let transact =
+            Transact { id: RequestId { session: SessionId(session), sequence, acked_below }, transaction };
         let answer = self.ask(Ask::Transact(transact)).await;
         let Ok(Answer::Transacted { index, result }) = answer else { panic!("{commit:?}: {answer:?}") };
         let reply = match result {

@@ -79,8 +79,8 @@ impl Tap {
     fn number(&self, entry: &Entry) -> Option<Number> {
         let body = command_body(&entry.payload)?;
         match Proposal::decode(&body, &self.limits).expect("it was proposed").request {
-            Request::Write { write, .. } => Some((write.session, write.sequence)),
-            Request::Transact { transact, .. } => Some((transact.session, transact.sequence)),
+            Request::Write { write, .. } => Some((write.id.session, write.id.sequence)),
+            Request::Transact { transact, .. } => Some((transact.id.session, transact.id.sequence)),
             Request::Open { .. } | Request::Close { .. } | Request::Tick => None,
         }
     }
