@@ -183,7 +183,7 @@ pub use crate::kv::{
     Undone, Versioned,
 };
 pub use crate::local::{free_addresses, local_cluster};
-pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError};
+pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError, StopReason};
 pub use crate::raft::roster::{Address, AddressError, ClusterUuid, ClusterUuidError};
 #[cfg(feature = "json")]
 pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedFollower, TypedMap};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap::net::IdentityError;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::quota::Quota;
-use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, redis};
+use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, StopReason, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::calls::parse_address;
@@ -251,7 +251,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
             while_gaining(async || node.wait_ready(READY_WAIT).await, async || gains(&node).await).await
         };
         let why = tokio::select! {
-            fault = node.stopped() => {
+            fault = node.stop_reason() => {
                 // The next start has it filled, or says why that cannot be.
                 if let Some(fault) = fault.as_ref().filter(|_| lacks_something(&config.dir)) {
                     tell(&format!("starts again: {fault}"));
@@ -288,7 +288,10 @@ fn lacks_something(dir: &Path) -> bool {
 async fn stop(node: Node, tell: impl Fn(&str)) -> Outcome {
     match tokio::time::timeout(STOP_MAX, node.shutdown()).await {
         Ok(Ok(())) => Ok(Exit::Done),
-        Ok(Err(fault)) => Err(stopped(Some(fault))),
+        Ok(Err(fault @ (Fault::Thread(_) | Fault::Network(_)))) => {
+            Err(Failure::not_done(format!("the node stopped: {fault}")))
+        }
+        Ok(Err(fault)) => Err(Failure::new(Exit::Storage, format!("the node stopped: {fault}"))),
         Err(_) => {
             // What is acknowledged is on disk; ending here is what SIGKILL would do.
             tell(&format!("does not come to an end within {STOP_MAX:?} and is cut off"));
@@ -367,16 +370,13 @@ fn refused(error: StartError) -> Failure {
     }
 }
 
-fn stopped(fault: Option<Fault>) -> Failure {
-    match fault {
-        Some(fault @ (Fault::Log(_) | Fault::Entry { .. })) => {
-            Failure::new(Exit::Storage, format!("the node stopped: {fault}"))
-        }
-        Some(fault @ (Fault::Thread(_) | Fault::Network(_))) => {
-            Failure::not_done(format!("the node stopped: {fault}"))
-        }
-        None => Failure::not_done("the node stopped without being asked to"),
-    }
+fn stopped(reason: Option<StopReason>) -> Failure {
+    let Some(reason) = reason else { return Failure::not_done("the node stopped without being asked to") };
+    let is_transient = matches!(reason, StopReason::Thread(_) | StopReason::Network(_));
+    Failure::new(
+        if is_transient { Exit::NotDone } else { Exit::Storage },
+        format!("the node stopped: {reason}"),
+    )
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
 use raftmap_storage::types::{ClusterId, NodeId, SnapshotId};
 
 use super::building::Building;
-use super::fault::{Fault, chain};
+use super::fault::{StopReason, chain};
 use super::host::Arrived;
 use super::jobs::{self, LoadError};
 use super::shared::lock;
@@ -56,7 +56,7 @@ pub struct Refused {
     /// In words for the sender.
     pub why: String,
     /// The disk itself has failed, what it holds is unknown, and the node must stop.
-    pub fault: Option<Fault>,
+    pub fault: Option<StopReason>,
 }
 
 impl From<String> for Refused {
@@ -68,7 +68,7 @@ impl From<String> for Refused {
 impl From<SnapshotError> for Refused {
     fn from(error: SnapshotError) -> Self {
         let why = chain(&error);
-        let fault = error.is_final().then(|| Fault::Log(why.clone()));
+        let fault = error.is_final().then(|| StopReason::Storage(why.clone()));
         Self { why, fault }
     }
 }

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle as Task;
 use super::arrivals::Arrivals;
 use super::ends::{Threads, outlive, watch_over};
 use super::error::StartError;
-use super::fault::Fault;
+use super::fault::StopReason;
 use super::inbox::Bounds;
 use super::jobs::Jobs;
 use super::links::{PeerInput, PeerOutput};
@@ -163,7 +163,7 @@ fn start_network<F: Fs>(
     };
     let shared = input.shared.clone();
     // A leader that cannot hear must not stay one.
-    let on_dead = Box::new(move |reason| shared.stop_for(Fault::Network(reason)));
+    let on_dead = Box::new(move |reason| shared.stop_for(StopReason::Network(reason)));
     let peers = Peers::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
     Ok(Arc::new(peers))
 }
@@ -172,7 +172,7 @@ fn start_replica<F: Fs>(
     replica: Replica,
     mut host: LiveHost<F>,
     runtime: &Handle,
-) -> Task<Result<(), Fault>> {
+) -> Task<Result<(), StopReason>> {
     runtime.spawn(async move {
         let shared = host.shared.clone();
         let _close = CloseOnDrop(shared.clone());

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::fault::Fault;
+use super::fault::StopReason;
 use super::inbox::Inbox;
 use super::replica::{Advanced, Host, Input, Replica};
 use crate::config::TICK;
@@ -17,7 +17,7 @@ pub async fn run(
     inbox: &Inbox,
     crashed: &AtomicBool,
     host: &mut impl Host,
-) -> Result<(), Fault> {
+) -> Result<(), StopReason> {
     let started = Instant::now();
     let result = work(&mut replica, started, inbox, crashed, host).await;
     if !crashed.load(Ordering::Acquire) {
@@ -35,7 +35,7 @@ async fn work(
     inbox: &Inbox,
     crashed: &AtomicBool,
     host: &mut impl Host,
-) -> Result<(), Fault> {
+) -> Result<(), StopReason> {
     let (mut ticker, mut advanced) = (Ticker::new(Duration::ZERO), Advanced::Wholly);
     loop {
         let wait = match advanced {

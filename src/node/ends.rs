@@ -8,13 +8,13 @@ use raftmap_storage::fs::Fs;
 use tokio::sync::watch;
 use tokio::task::JoinHandle as Task;
 
-use super::fault::Fault;
+use super::fault::StopReason;
 use super::log_threads::WriterThreads;
 use super::runtime::{GOODBYE, OwnRuntime};
 use super::shared::Shared;
 
 pub(super) struct Threads<F: Fs> {
-    pub(super) replica: Task<Result<(), Fault>>,
+    pub(super) replica: Task<Result<(), StopReason>>,
     pub(super) writer: WriterThreads<F>,
     pub(super) jobs: JoinHandle<()>,
 }
@@ -28,7 +28,7 @@ pub(super) fn watch_over<F: Fs>(
 ) -> std::io::Result<watch::Receiver<bool>> {
     let (ended, receiver) = watch::channel(false);
     std::thread::Builder::new().name("raftmap-watch".into()).spawn(move || {
-        let thread = |name: &str| Some(Fault::Thread(name.into()));
+        let thread = |name: &str| Some(StopReason::Thread(name.into()));
         let replica = runtime.handle().block_on(threads.replica);
         let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
         drop(threads.writer.stop);
@@ -70,7 +70,7 @@ impl StopOnDrop {
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
         let runtime_ended =
-            || Fault::Network("the tokio runtime on which the node was started has ended".into());
+            || StopReason::Network("the tokio runtime on which the node was started has ended".into());
         self.0.take().into_iter().for_each(|shared| shared.stop_for(runtime_ended()));
     }
 }

@@ -8,7 +8,7 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
-use super::fault::Fault;
+use super::fault::StopReason;
 use super::membership::files::{NotStored, StateFile};
 use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
 use super::older::Errand;
@@ -77,7 +77,7 @@ pub enum Input {
     /// Whether the disk has room for more log.
     NoSpace(bool),
     /// Something beside the replica has failed for good: the node must stop.
-    Fault(Fault),
+    Failed(StopReason),
     /// The node is asked to stop: a leader hands over first, see
     /// [`Replica::may_leave`](super::replica::Replica::may_leave).
     Leave,

@@ -17,7 +17,7 @@ use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
 use super::building::Building;
-use super::fault::{Fault, chain};
+use super::fault::{StopReason, chain};
 use super::images::Images;
 use super::inbox::{Inbox, Lane};
 use super::links;
@@ -229,7 +229,7 @@ pub fn roster_of(reader: &Reader) -> Result<Roster, RosterError> {
 /// unknown, and the node must stop.
 pub fn written(result: Result<SnapshotId, SnapshotError>) -> Input {
     match result {
-        Err(error) if error.is_final() => Input::Fault(Fault::Log(chain(&error))),
+        Err(error) if error.is_final() => Input::Failed(StopReason::Storage(chain(&error))),
         result => Input::SnapshotWritten(result),
     }
 }

@@ -198,7 +198,7 @@ impl<F: Fs> SnapshotWriter for IncomingSnapshot<F> {
 /// Hands a failed disk to the replica. Returns the words for the sender.
 fn report(inbox: &Inbox, refused: Refused) -> String {
     if let Some(fault) = refused.fault {
-        let _stopping = inbox.push(Lane::Own, Input::Fault(fault));
+        let _stopping = inbox.push(Lane::Own, Input::Failed(fault));
     }
     refused.why
 }

@@ -11,7 +11,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
 use raftmap_storage::{Chore, StoreError, Wal};
 
-use super::fault::Fault;
+use super::fault::StopReason;
 use super::inbox::Lane;
 use super::log_writer::{LogWriter, Order, Step, Turn};
 use super::replica::Input;
@@ -69,7 +69,7 @@ impl<F: Fs> Drop for StopOnDrop<F> {
 /// The two threads.
 pub struct WriterThreads<F: Fs> {
     /// Ends with the fault that stopped the log, if one did.
-    pub writer: JoinHandle<Option<Fault>>,
+    pub writer: JoinHandle<Option<StopReason>>,
     /// Ends after the writer.
     pub chores: JoinHandle<()>,
     /// Drop it before waiting for them.
@@ -100,7 +100,7 @@ pub fn start<F: Fs>(
     let handle = WriterHandle { orders: orders.clone(), writer: Arc::downgrade(&writer), submitted: None };
     let writer_thread = std::thread::Builder::new().name("raftmap-log".into()).spawn(move || {
         let _close = close;
-        work(&writer, &received).err().map(|error| Fault::Log(super::fault::chain(&error)))
+        work(&writer, &received).err().map(|error| StopReason::Storage(super::fault::chain(&error)))
     })?;
     let stop = StopOnDrop(orders);
     Ok((handle, WriterThreads { writer: writer_thread, chores: chores_thread, stop }))

@@ -101,7 +101,7 @@ use tokio::task::JoinError;
 
 use self::assemble::Network;
 pub use self::error::StartError;
-pub use self::fault::Fault;
+pub use self::fault::{Fault, StopReason};
 use self::inbox::Lane;
 use self::local::LocalClients;
 use self::open::Opened;
@@ -359,16 +359,21 @@ impl Node {
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// # async fn serve_requests(_: raftmap::Clerk) {}
     /// tokio::select! {
-    ///     Some(fault) = map.stopped() => return Err(fault.into()), // so must what depends on it
+    ///     Some(reason) = map.stop_reason() => return Err(reason.into()), // so must what depends on it
     ///     () = serve_requests(map.clerk()) => {}
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn stopped(&self) -> Option<Fault> {
+    pub async fn stop_reason(&self) -> Option<StopReason> {
         let mut ended = self.ended.clone();
         // The sender lives in the thread that sets it; if that is gone, the node is.
         let _gone = ended.wait_for(|ended| *ended).await;
         self.shared.fault()
+    }
+
+    /// As [`stop_reason`](Self::stop_reason), with the coarser type that [`shutdown`](Self::shutdown) returns.
+    pub async fn stopped(&self) -> Option<Fault> {
+        self.stop_reason().await.map(Fault::from)
     }
 
     /// Stops in order: hands over to another member if it leads, for half a second at most, answers everyone

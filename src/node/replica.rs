@@ -28,7 +28,7 @@ use self::quota::Accounting;
 pub use self::quota::automatic_quota;
 use self::snapshots::SnapshotState;
 use self::stages::Stages;
-use super::fault::{Fault, chain};
+use super::fault::{StopReason, chain};
 pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job};
 use super::log_time::LogClock;
 use super::membership::{Membership, PeerEvent};
@@ -79,7 +79,7 @@ pub struct Replica {
     disk_bytes: u64,
     log_bytes: u64,
     free_bytes: u64,
-    fault: Option<Fault>,
+    fault: Option<StopReason>,
     soft: SoftState,
     /// Where clients find who leads.
     leader_at: Option<SocketAddr>,
@@ -200,7 +200,7 @@ impl Replica {
                 self.raft.set_no_space(no_space);
                 self.make_room();
             }
-            Input::Fault(fault) => self.fault = Some(fault),
+            Input::Failed(fault) => self.fault = Some(fault),
             Input::Leave => {
                 self.write_log_time(now);
                 self.leaving = Some(if self.raft.hand_over() { LEAVE_TICKS } else { 0 });
@@ -218,12 +218,13 @@ impl Replica {
     ///
     /// # Errors
     /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
-    pub fn advance(&mut self, now: Duration, host: &mut impl Host) -> Result<Advanced, Fault> {
+    pub fn advance(&mut self, now: Duration, host: &mut impl Host) -> Result<Advanced, StopReason> {
         self.check_fault()?;
         self.answer_members(host);
         self.start_read_round(host);
         while self.raft.has_ready() {
-            let ready = self.raft.ready(&mut self.older).map_err(|error| Fault::Log(chain(&error)))?;
+            let ready =
+                self.raft.ready(&mut self.older).map_err(|error| StopReason::Storage(chain(&error)))?;
             self.carry_out(now, ready, host)?;
             self.check_fault()?;
             if self.raft.has_committed() {
@@ -240,12 +241,12 @@ impl Replica {
         Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
     }
 
-    fn check_fault(&self) -> Result<(), Fault> {
+    fn check_fault(&self) -> Result<(), StopReason> {
         self.fault.as_ref().or(self.membership.fault()).map_or(Ok(()), |fault| Err(fault.clone()))
     }
 
     /// The order is the protocol's: what may leave, what must be on disk, what is executed.
-    fn carry_out(&mut self, now: Duration, ready: Ready, host: &mut impl Host) -> Result<(), Fault> {
+    fn carry_out(&mut self, now: Duration, ready: Ready, host: &mut impl Host) -> Result<(), StopReason> {
         if let Some(Contradiction { leader, committed, shown }) = ready.contradiction {
             let why = format!(
                 "it has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: a member \
@@ -259,7 +260,7 @@ impl Replica {
             let why =
                 format!("an older copy, or its disk has lost something: {loss}, as node {by} remembers");
             host.forgot(&why);
-            return Err(Fault::Log(format!(
+            return Err(StopReason::StaleDirectory(format!(
                 "it is {why}; start the node again, and the others fill it anew"
             )));
         }
@@ -356,7 +357,7 @@ impl Replica {
                 tracing::warn!(entry = %from, error = chain(&error), "who needs an old entry gets a snapshot instead");
                 self.forget_trailing();
             }
-            Err(Unreadable { error, .. }) => return self.fault = Some(Fault::Log(chain(&error))),
+            Err(Unreadable { error, .. }) => return self.fault = Some(StopReason::Storage(chain(&error))),
         }
         self.raft.older_here();
         self.membership.compare_commit_marks(&self.raft, &mut self.older, host);

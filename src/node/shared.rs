@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::clients::Clients;
-use super::fault::Fault;
+use super::fault::StopReason;
 use super::inbox::{Bounds, Inbox};
 use super::membership::Admission;
 use crate::raft::roster::ClusterUuid;
@@ -26,7 +26,7 @@ pub struct Shared {
     pub crashed: AtomicBool,
     /// Why this start quarantined the log.
     pub about: Mutex<About>,
-    fault: Mutex<Option<Fault>>,
+    fault: Mutex<Option<StopReason>>,
     admission: Mutex<Option<Arc<Admission>>>,
 }
 
@@ -51,12 +51,12 @@ impl Shared {
     }
 
     /// Remembers why the node stops by itself. The first reason counts.
-    pub fn set_fault(&self, fault: Fault) {
+    pub fn set_fault(&self, fault: StopReason) {
         lock(&self.fault).get_or_insert(fault);
     }
 
     /// Stops the node for this reason, once everyone who waits is answered.
-    pub fn stop_for(&self, fault: Fault) {
+    pub fn stop_for(&self, fault: StopReason) {
         self.set_fault(fault);
         self.inbox.close();
     }
@@ -82,7 +82,7 @@ impl Shared {
     }
 
     /// Why the node stopped by itself, if it did.
-    pub fn fault(&self) -> Option<Fault> {
+    pub fn fault(&self) -> Option<StopReason> {
         lock(&self.fault).clone()
     }
 }

@@ -443,7 +443,7 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     cluster.spawn(3);
     let replaced = |members: &Members| settled(&[1, 2, 3])(members) && disk(members) != disk(&before);
     wait(&cluster, &clerk, "node 3 filled anew", replaced).await;
-    says(&cluster, "starts again: the log: it is an older copy").await;
+    says(&cluster, "starts again: it is an older copy").await;
     let status = shown(&cluster, cluster.addresses[&3]);
     assert!(status["forgot"].to_string().contains("an older copy"), "{status}");
     writer.check(&clerk).await;

@@ -11,7 +11,7 @@ use super::*;
 use crate::kv::{
     Command, KEY_BYTES_MAX, Limits, Page, Pair, RequestId, SessionId, StateMachine, VALUE_BYTES_MAX, Write,
 };
-use crate::node::fault::Fault;
+use crate::node::fault::StopReason;
 use crate::node::membership::tests::Plan;
 use crate::raft::Append;
 use crate::raft::{Body, Message};
@@ -193,10 +193,10 @@ fn a_disk_that_fails_under_a_transfer_stops_the_node() {
     ] {
         let fs = ModelFs::new(5);
         let input = peer_input(&fs);
-        fs.fail(model::Fault { on: Some(on), after: 0, effect, lasting: false });
+        fs.fail(model::StopReason { on: Some(on), after: 0, effect, lasting: false });
         assert!(receive(&input, &offer, &body).is_err(), "{on:?}");
         let inputs = input.shared.inbox.drain().unwrap();
-        assert!(matches!(inputs.front(), Some(Input::Fault(Fault::Log(_)))), "{on:?}: {inputs:?}");
+        assert!(matches!(inputs.front(), Some(Input::Failed(StopReason::Storage(_)))), "{on:?}: {inputs:?}");
     }
 }
 

@@ -36,7 +36,12 @@ struct Bench {
 impl Bench {
     /// The next such sync fails, and what it should have written is gone.
     fn drop_next(&self, op: Op) {
-        self.fs.fail(model::Fault { on: Some(op), after: 0, effect: Effect::SyncDropped, lasting: false });
+        self.fs.fail(model::StopReason {
+            on: Some(op),
+            after: 0,
+            effect: Effect::SyncDropped,
+            lasting: false,
+        });
     }
 
     fn new() -> Self {

@@ -26,7 +26,7 @@ use super::admission::Admission;
 use super::files::{ClusterRecord, NotStored, StateFile};
 use super::peers::Contact;
 use crate::config::ticks;
-use crate::node::fault::{Fault, chain};
+use crate::node::fault::{StopReason, chain};
 use crate::node::host::Host;
 use crate::raft::Raft;
 use crate::raft::entry::Bootstrap;
@@ -149,7 +149,7 @@ impl Membership {
         self.bootstraps_at = None;
         self.bootstrapped_alone = voters.len() == 1;
         if let Err(error) = raft.found(&Bootstrap { voters, ..self.bootstrap.clone() }) {
-            self.fault = Some(Fault::Log(chain(&error)));
+            self.fault = Some(StopReason::Storage(chain(&error)));
         }
         // Peers do not remember an empty directory. Without new handshakes this node could be emptied and bootstrap again.
         self.look_at_raft(raft, host);
@@ -194,7 +194,7 @@ impl Membership {
             Ok(()) => self.record = Some(record),
             Err(NotStored::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
             Err(NotStored::Failed(why)) => {
-                self.fault = Some(Fault::Log(why.clone()));
+                self.fault = Some(StopReason::Storage(why.clone()));
                 return Err(why);
             }
         }

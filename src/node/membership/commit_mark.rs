@@ -9,7 +9,7 @@ use raftmap_storage::types::{Entry, NodeId, Term};
 
 use super::Membership;
 use super::files::StateFile;
-use crate::node::fault::{Fault, chain};
+use crate::node::fault::{StopReason, chain};
 use crate::node::host::Host;
 use crate::raft::{Body, Lookup, Message, OlderEntries, Raft, RoleKind, Seat};
 use crate::wire::cluster::CommitMark;
@@ -122,7 +122,7 @@ impl Membership {
                 Ok(Lookup::Entry(checksum)) => checksum != mark.checksum,
                 Ok(Lookup::Absent) => true,
                 Ok(Lookup::Compacted) => false,
-                Err(error) => return self.fault = Some(Fault::Log(chain(&error))),
+                Err(error) => return self.fault = Some(StopReason::Storage(chain(&error))),
             };
             let state = raft.soft_state();
             let leads = (state.role == RoleKind::Leader).then_some(state.term);

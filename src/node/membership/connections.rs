@@ -8,7 +8,7 @@ use super::admission::{Cause, Refusal};
 use super::files::{Incarnation, StateFile};
 use super::peers::{Connection, Contact, Peer};
 use super::{Membership, legacy};
-use crate::node::fault::Fault;
+use crate::node::fault::StopReason;
 use crate::node::host::Host;
 use crate::raft::{Message, OlderEntries, Raft, Seat};
 use crate::wire::handshake::Note;
@@ -189,7 +189,7 @@ impl Membership {
             Cause::Incompatible | Cause::StandsBack => {}
             Cause::Fenced => self.fence(&words, host),
             Cause::Successor if !self.admission.log.has_leader => self.fence(&words, host),
-            Cause::Indistinguishable => self.fault = Some(Fault::Log(words)),
+            Cause::Indistinguishable => self.fault = Some(StopReason::WrongCluster(words)),
             Cause::OtherCluster | Cause::Successor | Cause::SecondProcess => self.log_error(contact, words),
         }
     }

@@ -11,7 +11,7 @@ use raftmap_storage::types::NodeId;
 use super::Membership;
 use super::admission::Cause;
 use super::peers::Peer;
-use crate::node::fault::Fault;
+use crate::node::fault::StopReason;
 use crate::node::host::Host;
 use crate::raft::roster::{FIRST_LEVEL, GONE, Role};
 use crate::raft::{Raft, RoleKind};
@@ -285,7 +285,7 @@ impl Membership {
                 return self.join.log(now, Topic::Trouble, format!("node {id} is not let in yet: {error}"));
             }
         };
-        self.fault = Some(Fault::Log(over));
+        self.fault = Some(StopReason::Removed(over));
     }
 
     /// Whether members of another cluster answer in place of so many voters that the rest are no quorum.
@@ -298,7 +298,7 @@ impl Membership {
     }
 
     fn stop_among_strangers(&mut self) {
-        self.fault = Some(Fault::Log(format!(
+        self.fault = Some(StopReason::WrongCluster(format!(
             "{} belongs to another cluster than the nodes at the addresses that this one was given, and nothing was touched: keep \
              the directory until you know which of the two is the right one",
             self.dir

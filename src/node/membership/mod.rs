@@ -47,7 +47,7 @@ pub use self::join::{LeaderAnswer, Question};
 pub use self::peers::Contact;
 use self::peers::{Peer, Peers};
 pub use self::repair::{Whereabouts, check_repair};
-use super::fault::Fault;
+use super::fault::StopReason;
 use super::host::Host;
 use crate::kv::StateMachine;
 use crate::raft::entry::Bootstrap;
@@ -140,7 +140,7 @@ pub struct Membership {
     has_advised_join: bool,
     join: Join,
     marks: CommitMarks,
-    fault: Option<Fault>,
+    fault: Option<StopReason>,
 }
 
 impl Membership {
@@ -200,7 +200,7 @@ impl Membership {
     }
 
     /// Why the node must stop, if it must.
-    pub fn fault(&self) -> Option<&Fault> {
+    pub fn fault(&self) -> Option<&StopReason> {
         self.fault.as_ref()
     }
 
@@ -365,7 +365,7 @@ impl Membership {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
         };
-        self.fault = Some(Fault::Log(format!(
+        self.fault = Some(StopReason::Fenced(format!(
             "{why}. This node is fenced: its log is kept, raftmap restore can read it, and {outcome}"
         )));
     }
@@ -408,7 +408,7 @@ impl Membership {
             Ok(()) => self.is_unrecorded = false,
             // A full disk is no reason to stop: the log has the same id.
             Err(NotStored::NoSpace) => {}
-            Err(NotStored::Failed(why)) => self.fault = Some(Fault::Log(why)),
+            Err(NotStored::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
         }
     }
 

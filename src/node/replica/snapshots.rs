@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Index, Position, SnapshotId};
 
-use super::super::fault::{Fault, chain};
+use super::super::fault::{StopReason, chain};
 use super::{Arrived, Host, Job, Replica};
 use crate::kv::Image;
 use crate::raft::roster::{ANY_DISK, FIRST_LEVEL, Roster};
@@ -259,10 +259,13 @@ impl Replica {
         host.start(Job::SendSnapshot { peer, term: self.soft.term, snapshot, roster });
     }
 
-    pub(super) fn restore(&mut self, snapshot: SnapshotId, host: &mut impl Host) -> Result<(), Fault> {
+    pub(super) fn restore(&mut self, snapshot: SnapshotId, host: &mut impl Host) -> Result<(), StopReason> {
         let found = self.arrived.iter().position(|arrived| arrived.snapshot == snapshot);
         let Some(arrived) = found.map(|at| self.arrived.swap_remove(at)) else {
-            return Err(Fault::Log(format!("snapshot {} was accepted but never arrived", snapshot.position)));
+            return Err(StopReason::Storage(format!(
+                "snapshot {} was accepted but never arrived",
+                snapshot.position
+            )));
         };
         self.followers.wake_all(self.map.applied().index.0);
         self.history.begin_at(snapshot.position.index.0);

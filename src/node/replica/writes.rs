@@ -6,7 +6,7 @@ use raftmap_storage::types::{Entry, Position};
 
 use super::{ClientId, Host, Replica};
 use crate::kv::{self, LogTime, Proposal};
-use crate::node::fault::Fault;
+use crate::node::fault::StopReason;
 use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::{self, Kind};
 use crate::raft::roster::FIRST_LEVEL;
@@ -160,7 +160,7 @@ impl Replica {
         now: Duration,
         committed: Vec<Entry>,
         host: &mut impl Host,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StopReason> {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.stages.committed(last, now);
         let (begun, mut answers) = (host.time(), Vec::new());
@@ -182,9 +182,10 @@ impl Replica {
         entry: &Entry,
         host: &mut impl Host,
         answers: &mut Vec<(ClientId, Response)>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), StopReason> {
         let position = entry.position;
-        let undecodable = |what: String| Fault::Entry { index: position.index, term: position.term, what };
+        let undecodable =
+            |what: String| StopReason::Entry { index: position.index, term: position.term, what };
         match entry::kind(&entry.payload).map_err(|error| undecodable(error.to_string()))? {
             Kind::NoOp => {
                 self.map.skip(position);

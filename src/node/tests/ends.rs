@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 
 use super::*;
 use crate::node::driver;
-use crate::node::fault::Fault;
+use crate::node::fault::StopReason;
 use crate::node::inbox::{Inbox, Lane, Refused};
 use crate::node::shared::Shared;
 
@@ -33,7 +33,7 @@ async fn a_fault_ends_the_task_and_answers_everyone() {
     let request = Request { id: 77, body: append(session, 1, "x") };
     let ask = Input::Client { client: CLIENT, owner: OWNER, request };
     inbox.push(Lane::Own, ask).expect("open");
-    inbox.push(Lane::Own, Input::Fault(Fault::Log("broken".into()))).expect("open");
+    inbox.push(Lane::Own, Input::Failed(StopReason::Storage("broken".into()))).expect("open");
     let ended = driver::run(replica, &inbox, &AtomicBool::new(false), &mut tray).await;
     let fault = ended.expect_err("it cannot go on");
     assert!(fault.to_string().contains("broken"));
@@ -51,13 +51,13 @@ async fn a_dead_network_ends_the_task_too_and_is_why() {
     let shared = Shared::default();
     let request = Request { id: 77, body: append(session, 1, "x") };
     shared.inbox.push(Lane::Own, Input::Client { client: CLIENT, owner: OWNER, request }).expect("open");
-    shared.stop_for(Fault::Network("a task panicked".into()));
-    shared.stop_for(Fault::Network("another one did, for that".into()));
+    shared.stop_for(StopReason::Network("a task panicked".into()));
+    shared.stop_for(StopReason::Network("another one did, for that".into()));
     let ended = driver::run(replica, &shared.inbox, &shared.crashed, &mut tray).await;
     ended.expect("it ends as if asked to");
     assert!(tray.replies.iter().any(|response| response.id == 77), "{:?}", tray.replies);
     let fault = shared.fault().expect("it has a reason");
-    assert!(matches!(&fault, Fault::Network(why) if why == "a task panicked"), "{fault}");
+    assert!(matches!(&fault, StopReason::Network(why) if why == "a task panicked"), "{fault}");
     assert_eq!(shared.inbox.push(Lane::Own, Input::Tick), Err(Refused::Closed));
 }
 
@@ -80,7 +80,7 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     node.shared.inbox.push(Lane::Own, Input::Client { client, owner: OWNER, request }).expect("open");
     assert!(node.put("behind", "it").await.is_err());
     let fault = node.stopped().await;
-    assert!(matches!(&fault, Some(Fault::Thread(name)) if &**name == "the replica"), "{fault:?}");
+    assert!(matches!(&fault, Some(StopReason::Thread(name)) if &**name == "the replica"), "{fault:?}");
     drop(node);
     let node = start().await.expect("it starts again");
     assert_eq!(node.get("k").await.expect("it serves").expect("it is there").value, "once");

@@ -180,6 +180,6 @@ impl World {
 
     fn refused_snapshot(&mut self, at: usize, refused: Refused) {
         self.trace.sometimes("a snapshot could not be received");
-        refused.fault.into_iter().for_each(|fault| self.push(at, Input::Fault(fault)));
+        refused.fault.into_iter().for_each(|fault| self.push(at, Input::Failed(fault)));
     }
 }
