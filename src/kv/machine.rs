@@ -250,6 +250,11 @@ impl StateMachine {
         self.pairs.lives.next().map(|(end, _)| *end)
     }
 
+    /// Whether more keys have expired than the entries so far could remove.
+    pub fn has_expired_keys(&self) -> bool {
+        self.next_end().is_some_and(|end| end <= self.log_time)
+    }
+
     /// What is left of this key's TTL at the last entry's log time.
     pub(crate) fn ttl(&self, key: &[u8]) -> Option<std::time::Duration> {
         let end = self.pairs.lives.ends.get(key)?;

@@ -25,7 +25,6 @@
 //! | `host`        | what goes into a replica, and what it acts through                   |
 //! | `replica`     | carries out each `Ready` in its order, through a `Host`              |
 //! | `waiting`     | everyone who waits for the log; each gets one answer                 |
-//! | `log_time`    | the leader's stamp                                                   |
 //! | `images`      | the map held still for backups, and given out in parts               |
 //! | `inbox`       | everything that may happen to a replica, bounded by kind             |
 //! | `driver`      | the replica's task: inputs, then the tick, then what came of them    |
@@ -64,7 +63,6 @@ pub mod links;
 mod live;
 mod local;
 pub mod log_threads;
-pub mod log_time;
 pub mod log_writer;
 pub mod membership;
 mod memory;

@@ -3,6 +3,7 @@
 //! through a [`Host`], in the order that safety needs. The node's thread drives it over real disks and
 //! networks, a simulated world over made-up ones.
 
+mod expiry;
 mod followers;
 mod following;
 mod members;
@@ -22,7 +23,8 @@ use std::time::Duration;
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
-use self::followers::Followers;
+use self::expiry::Expiry;
+use self::following::Watches;
 use self::members::MemberRequests;
 use self::quota::Accounting;
 pub use self::quota::automatic_quota;
@@ -30,12 +32,11 @@ use self::snapshots::SnapshotState;
 use self::stages::Stages;
 use super::fault::{StopReason, chain};
 pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job};
-use super::log_time::LogClock;
 use super::membership::{Membership, PeerEvent};
 use super::older::{Older, Unreadable};
 use super::sync_times::SyncTimes;
 use super::waiting::Waiting;
-use crate::kv::{History, LogTime, StateMachine};
+use crate::kv::StateMachine;
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
@@ -64,21 +65,16 @@ pub struct Replica {
     membership: Membership,
     older: Older,
     config: ReplicaConfig,
-    clock: LogClock,
+    expiry: Expiry,
     waiting: Waiting,
-    history: History,
-    followers: Followers,
+    watches: Watches,
     member_requests: MemberRequests,
     accounting: Accounting,
     snapshot: SnapshotState,
     /// Snapshots that arrived since the last `advance`, or while nobody leads. The core takes one at most.
     arrived: Vec<Arrived>,
-    syncs: SyncTimes,
+    disk: DiskStats,
     stages: Stages,
-    log_counters: Counters,
-    disk_bytes: u64,
-    log_bytes: u64,
-    free_bytes: u64,
     fault: Option<StopReason>,
     soft: SoftState,
     /// Where clients find who leads.
@@ -89,14 +85,20 @@ pub struct Replica {
     found: Index,
     /// The latest term in which this node has proposed the cluster id.
     proposed_id_in: Term,
-    /// The log time at which this node's latest term as the leader began.
-    led_from: LogTime,
-    /// Ticks until log time may be moved on again.
-    expiring: u32,
     /// The node is asked to stop, and waits so many more ticks for another leader.
     leaving: Option<u32>,
     /// Members that lost acknowledged entries: how many since the start, and the latest.
     regressions: (u64, Option<Regression>),
+}
+
+/// What the log writer has last reported.
+#[derive(Default)]
+struct DiskStats {
+    syncs: SyncTimes,
+    counters: Counters,
+    disk_bytes: u64,
+    log_bytes: u64,
+    free_bytes: u64,
 }
 
 /// How many things a replica keeps for others at the moment.
@@ -136,37 +138,29 @@ impl Replica {
         latest: Option<SnapshotId>,
         config: ReplicaConfig,
     ) -> Self {
-        let clock = LogClock::new(map.log_time());
+        let expiry = Expiry::new(map.log_time());
         let (soft, found) = (raft.soft_state(), raft.status().last.index);
-        let mut history = History::new(config.history_bytes / 4);
-        history.begin_at(map.applied().index.0);
+        let watches = Watches::new(config.history_bytes, map.applied().index.0);
         let mut replica = Self {
             raft,
             map,
             membership,
-            history,
-            followers: Followers::default(),
+            watches,
             member_requests: MemberRequests::default(),
             accounting: Accounting::default(),
             older: Older::new(sealed),
             waiting: Waiting::new(config.waiting_max),
             config,
-            clock,
+            expiry,
             snapshot: SnapshotState::new(latest),
             arrived: Vec::new(),
-            syncs: SyncTimes::default(),
+            disk: DiskStats { free_bytes: u64::MAX, ..DiskStats::default() },
             stages: Stages::default(),
-            log_counters: Counters::default(),
-            disk_bytes: 0,
-            log_bytes: 0,
-            free_bytes: u64::MAX,
             fault: None,
             soft,
             leader_at: None,
             found,
             proposed_id_in: Term(0),
-            led_from: LogTime::default(),
-            expiring: 0,
             leaving: None,
             regressions: (0, None),
         };
@@ -208,7 +202,7 @@ impl Replica {
             Input::Stop => {
                 self.membership.stop(&self.raft, host);
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
-                self.refuse_followers(&Refusal::Stopping, host);
+                self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
                 self.member_requests.refuse_all(&Refusal::Stopping, host);
             }
         }
@@ -237,7 +231,7 @@ impl Replica {
         self.discard_late(host);
         self.maybe_snapshot(host);
         self.answer_reads(host);
-        let has_more = self.waiting.has_readable() || self.followers.has_woken();
+        let has_more = self.waiting.has_readable() || self.watches.has_woken();
         Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
     }
 
@@ -330,12 +324,12 @@ impl Replica {
     }
 
     fn on_durable(&mut self, now: Duration, durable: Durable) {
-        self.syncs.record(durable.took);
+        self.disk.syncs.record(durable.took);
         durable.through.into_iter().for_each(|through| self.stages.durable(through, now));
-        self.log_counters = durable.counters;
-        self.disk_bytes = durable.disk_bytes;
-        self.log_bytes = durable.log_bytes;
-        self.free_bytes = durable.free_bytes;
+        self.disk.counters = durable.counters;
+        self.disk.disk_bytes = durable.disk_bytes;
+        self.disk.log_bytes = durable.log_bytes;
+        self.disk.free_bytes = durable.free_bytes;
         match durable.through {
             Some(through) => self.raft.on_durable(through),
             None => self.raft.disk_answered(),
@@ -371,14 +365,14 @@ impl Replica {
         }
         if is_held || self.raft.waits_in_vain() {
             self.waiting.fail_starting(&self.not_leader(), host);
-            self.refuse_followers(&self.not_leader(), host);
+            self.watches.refuse_all(self.map.applied().index.0, &self.not_leader(), host);
         }
-        self.followers.tick(self.map.applied().index.0);
+        self.watches.tick(self.map.applied().index.0);
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.tend_quota();
         self.snapshot.tick();
-        self.expiring = self.expiring.saturating_sub(1);
+        self.expiry.tick();
         self.leaving = self.leaving.map(|ticks| ticks.saturating_sub(1));
         self.expire(now);
     }
@@ -408,7 +402,7 @@ impl Replica {
         self.accounting.release(Index(u64::MAX));
         self.leader_at = state.leader.and_then(|id| self.address_of(id, host));
         if state.role == RoleKind::Leader {
-            self.clock.lead_from(now, self.map.log_time());
+            self.expiry.lead_from(now, self.map.log_time());
         } else if was_leader {
             // Entries of ours may still commit under the next leader: nobody can say yet.
             self.waiting.fail_all(&Refusal::Lost, &self.not_leader(), host);
@@ -433,7 +427,7 @@ impl Replica {
         if is_quiet
             && self.member_requests.is_empty()
             && self.soft.leader.is_some()
-            && !self.has_lives_to_end()
+            && !self.map.has_expired_keys()
         {
             self.raft.acts_in()
         } else {

@@ -230,7 +230,6 @@ const PURE: &[&str] = &[
     "src/clerk/following.rs",
     "src/clerk/leasing.rs",
     "src/clerk/numbers.rs",
-    "src/node/log_time.rs",
     "src/node/log_writer.rs",
     "src/node/host.rs",
     "src/node/membership",

@@ -2,6 +2,7 @@
 
 use raftmap_storage::types::Index;
 
+use super::following::Source;
 use super::{Asker, Host, Replica};
 use crate::kv::{PAGE_BYTES, Through};
 use crate::node::membership::NotServing;
@@ -43,7 +44,7 @@ impl Replica {
                     && follow.through == Through::All
                     && follow.wait_ms > 0 =>
             {
-                self.follow_later(asker, follow, host);
+                self.watches.answer_later(asker, follow, host);
             }
             _ if applied < at_least.max(self.found) || !self.has_cluster() => self.queue_read(read, host),
             _ if self.waiting.is_full_of_reads() => {
@@ -87,11 +88,12 @@ impl Replica {
             cost += self.answer(read, host);
         }
         // A share of their own, so that neither kind starves the other.
-        let mut cost = 0;
+        let (mut cost, is_leader) = (0, self.soft.role == RoleKind::Leader);
+        let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };
         while cost < READS_AT_ONCE
-            && let Some(parked) = self.followers.next_woken()
+            && let Some(one) = self.watches.answer_woken(&source, host)
         {
-            cost += self.answer_woken(parked, host);
+            cost += one;
         }
     }
 
@@ -105,14 +107,18 @@ impl Replica {
             Query::Select(select) => {
                 let leads = self.soft.role == RoleKind::Leader;
                 let selected =
-                    self.map.select(&select, if leads { self.clock.latest() } else { self.map.log_time() });
+                    self.map.select(&select, if leads { self.expiry.latest() } else { self.map.log_time() });
                 let pages = selected.bytes() * PAGE_COST / PAGE_BYTES as usize;
                 (1 + select.cost() + pages, Answer::Selected { index, selected })
             }
-            Query::Follow(follow) => return self.follow(Asker { client, id }, follow, host),
+            Query::Follow(follow) => {
+                let is_leader = self.soft.role == RoleKind::Leader;
+                let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };
+                return self.watches.answer(Asker { client, id }, follow, source, host);
+            }
             Query::Entry { follow, skip } => (
                 2 * PAGE_COST,
-                Answer::Followed(Box::new(self.map.follow_entry(&self.history, &follow, skip))),
+                Answer::Followed(Box::new(self.map.follow_entry(self.watches.history(), &follow, skip))),
             ),
         };
         host.reply(client, Response { id, body: Ok(answer) });

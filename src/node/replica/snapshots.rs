@@ -93,7 +93,7 @@ impl Replica {
     /// Whether the disk has room for the next snapshot, which may be twice as large as the latest, beside a log
     /// that goes on growing.
     fn has_room_to_grow(&self) -> bool {
-        self.snapshot.latest.is_none_or(|latest| self.free_bytes / 2 > latest.length)
+        self.snapshot.latest.is_none_or(|latest| self.disk.free_bytes / 2 > latest.length)
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
@@ -129,7 +129,7 @@ impl Replica {
         // On a full disk a snapshot pays as soon as a segment may go.
         let most = if self.raft.no_space() { least / 4 } else { most };
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
-        let near = self.raft.raft_state_bytes() >= most || self.log_bytes >= frames;
+        let near = self.raft.raft_state_bytes() >= most || self.disk.log_bytes >= frames;
         // After a snapshot that found no room others are tried: nothing else shows that there is some again.
         let near = near || self.snapshot.no_space;
         if !self.snapshot.may_begin() || !near {
@@ -267,8 +267,7 @@ impl Replica {
                 snapshot.position
             )));
         };
-        self.followers.wake_all(self.map.applied().index.0);
-        self.history.begin_at(snapshot.position.index.0);
+        self.watches.skip_to(self.map.applied().index.0, snapshot.position.index.0);
         let old = std::mem::replace(&mut self.map, arrived.map);
         host.start(Job::Discard { map: old });
         self.snapshot.latest = Some(snapshot);

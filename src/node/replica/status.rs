@@ -9,7 +9,7 @@ impl Replica {
     /// How this node is.
     pub fn status(&self) -> NodeStatus {
         let raft = self.raft.status();
-        let (fsync_p50_us, fsync_p99_us) = self.syncs.percentiles();
+        let (fsync_p50_us, fsync_p99_us) = self.disk.syncs.percentiles();
         NodeStatus {
             id: raft.id,
             role: role_name(raft.role).into(),
@@ -21,11 +21,11 @@ impl Replica {
             durable: raft.durable,
             raft_state_bytes: raft.raft_state_bytes,
             max_raft_state: self.log_bound(),
-            disk_bytes: self.disk_bytes,
+            disk_bytes: self.disk.disk_bytes,
             snapshot: raft.snapshot,
             fsync_p50_us,
             fsync_p99_us,
-            syncs: self.syncs.count(),
+            syncs: self.disk.syncs.count(),
             pairs: self.map.len() as u64,
             sessions: self.map.sessions_len() as u64,
             no_space: self.is_disk_full(),
@@ -58,15 +58,15 @@ impl Replica {
         let own = [
             ("map_used_bytes_now", quota.used),
             ("raft_regressions", self.regressions.0),
-            ("map_followers_now", self.followers.len() as u64),
+            ("map_followers_now", self.watches.len() as u64),
             ("map_lives_now", self.map.lives_len() as u64),
-            ("map_history_since", self.history.since()),
+            ("map_history_since", self.watches.history().since()),
         ];
         let own = own
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
             .chain(self.stages.named());
-        own.chain(self.log_counters.named()).chain(host.counters()).collect()
+        own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Entry, Position};
 
 use super::{ClientId, Host, Replica};
-use crate::kv::{self, LogTime, Proposal};
+use crate::kv::{self, Proposal};
 use crate::node::fault::StopReason;
 use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::{self, Kind};
@@ -16,16 +16,6 @@ use crate::wire::client::{Refusal, Response, answer_to};
 /// Bytes that a payload needs beside key and value, at most. What it has room for stays in memory as long as the
 /// entry does.
 const PAYLOAD_ROOM: usize = 64;
-
-/// Ticks between two entries that only move log time on.
-const EXPIRY_PAUSE_TICKS: u32 = 100;
-/// The same while there are keys that go by themselves.
-const ENDS_PAUSE_TICKS: u32 = 10;
-/// Log time that passes without an entry while there are such keys. The next leader goes on from the last entry, so
-/// a change of leader makes a life this much longer.
-const UNWRITTEN_MS_MAX: u64 = 5_000;
-/// The same at the beginning of a term. It doubles from there, so that short terms count for half of their time at least.
-const UNWRITTEN_MS_MIN: u64 = 250;
 
 impl Replica {
     pub(super) fn propose(
@@ -86,7 +76,7 @@ impl Replica {
 
     /// One entry, stamped with log time.
     fn append(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
-        let at = self.clock.stamp(now);
+        let at = self.expiry.stamp(now);
         self.append_proposal(Proposal { at, request })
     }
 
@@ -116,36 +106,16 @@ impl Replica {
         })
     }
 
-    /// Whether more lives are over than the entries so far could end.
-    pub(super) fn has_lives_to_end(&self) -> bool {
-        self.map.next_end().is_some_and(|end| end <= self.map.log_time())
-    }
-
-    /// Sessions and keys go by log time. It stands still where nobody writes, unless the leader moves it on.
+    /// Proposes an entry that only advances log time, if one is due.
     pub(super) fn expire(&mut self, now: Duration) {
-        // On a full disk nobody can use a session or renew a key, so none ages.
-        if self.soft.role != RoleKind::Leader || self.is_disk_full() {
-            return;
+        // On a full disk no client can use a session or renew a TTL, so none expires.
+        if self.soft.role == RoleKind::Leader
+            && !self.is_disk_full()
+            && self.expiry.is_entry_due(now, &self.map)
+        {
+            sometimes!("a leader moved log time on where nobody wrote");
+            let _retried_after_the_pause = self.append(now, kv::Request::Tick);
         }
-        let (now_logged, end) = (self.clock.stamp(now), self.map.next_end());
-        let logged = self.map.log_time().0;
-        let unwritten = logged.saturating_sub(self.led_from.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
-        let noted = end.map(|_| LogTime(logged.saturating_add(unwritten)));
-        let due = [end, noted, self.map.next_expiry()].into_iter().flatten().min();
-        if end.is_some() {
-            self.expiring = self.expiring.min(ENDS_PAUSE_TICKS);
-        }
-        if self.expiring > 0 || due.is_none_or(|due| due > now_logged) {
-            return;
-        }
-        sometimes!("a leader moved log time on where nobody wrote");
-        // Refused at a bound: the next pause is over soon enough.
-        self.expiring = match end {
-            Some(_) if self.has_lives_to_end() => 1,
-            Some(_) => ENDS_PAUSE_TICKS,
-            None => EXPIRY_PAUSE_TICKS,
-        };
-        let _position = self.append(now, kv::Request::Tick);
     }
 
     /// A leader that is about to stop or hand over writes its log time, from which the next one goes on.
@@ -191,8 +161,7 @@ impl Replica {
                 self.map.skip(position);
                 if self.soft.role == RoleKind::Leader && position.term == self.soft.term {
                     // Everything of earlier terms is applied: log time goes on from the latest of it.
-                    self.clock.lead_from(now, self.map.log_time());
-                    self.led_from = self.map.log_time();
+                    self.expiry.lead_from(now, self.map.log_time());
                 }
             }
             Kind::Bootstrap | Kind::Roster => self.map.skip(position),
@@ -200,8 +169,7 @@ impl Replica {
                 self.membership.before_command(entry, &self.map, &mut self.raft, host);
                 let body = entry.payload.get(1..).unwrap_or_default();
                 let outcome = self.map.apply_bytes(position, body, |key, effect| {
-                    self.history.note(position.index.0, key, effect);
-                    self.followers.changed(position.index.0, key);
+                    self.watches.changed(position.index.0, key, effect)
                 });
                 let body = answer_to(outcome.map_err(|error| undecodable(error.to_string()))?);
                 let askers = self.waiting.take_write(position, host);

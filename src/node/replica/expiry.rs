@@ -4,15 +4,25 @@
 
 use std::time::Duration;
 
-use crate::kv::LogTime;
+use crate::kv::{LogTime, StateMachine};
 
 /// Most time that counts between two looks at the clock. A leader looks at each tick; where more time has
 /// gone by, its process was stopped, and perhaps all others with it.
 const STEP_MAX: Duration = Duration::from_secs(1);
 
-/// The leader's stamp for the entries it makes.
+/// Ticks between two entries that only advance log time.
+const PAUSE_TICKS: u32 = 100;
+/// The same while there are keys with a TTL.
+const TTL_PAUSE_TICKS: u32 = 10;
+/// Log time that may pass without an entry while there are such keys. The next leader continues from the last entry, so a leader
+/// change extends a TTL by this much at most.
+const UNWRITTEN_MS_MAX: u64 = 5_000;
+/// The same at the beginning of a term. It doubles from there, so that short terms count for half of their time at least.
+const UNWRITTEN_MS_MIN: u64 = 250;
+
+/// The leader's clock: it stamps entries, and decides when sessions and TTLs need an entry in order to expire.
 #[derive(Debug)]
-pub struct LogClock {
+pub(super) struct Expiry {
     /// Where this reign began.
     base: LogTime,
     /// Time that has counted since.
@@ -20,33 +30,59 @@ pub struct LogClock {
     /// The host's clock at the latest look.
     seen: Duration,
     latest: LogTime,
+    /// Ticks until the next such entry may be proposed.
+    pause: u32,
 }
 
-impl LogClock {
+impl Expiry {
     /// Goes on from `latest`.
-    pub fn new(latest: LogTime) -> Self {
-        Self { base: latest, led: Duration::ZERO, seen: Duration::ZERO, latest }
+    pub(super) fn new(latest: LogTime) -> Self {
+        Self { base: latest, led: Duration::ZERO, seen: Duration::ZERO, latest, pause: 0 }
     }
 
     /// This node leads from `now` on, over a log that has come to `latest`. Log time that an earlier reign of
     /// this node counted and never wrote is void: others have led since, and went on from what was written.
-    pub fn lead_from(&mut self, now: Duration, latest: LogTime) {
+    pub(super) fn lead_from(&mut self, now: Duration, latest: LogTime) {
         (self.base, self.latest) = (latest, latest);
         (self.led, self.seen) = (Duration::ZERO, now);
     }
 
     /// The latest stamp.
-    pub fn latest(&self) -> LogTime {
+    pub(super) fn latest(&self) -> LogTime {
         self.latest
     }
 
     /// The time of an entry made `now`. To be called at each tick too.
-    pub fn stamp(&mut self, now: Duration) -> LogTime {
+    pub(super) fn stamp(&mut self, now: Duration) -> LogTime {
         self.led += now.saturating_sub(self.seen).min(STEP_MAX);
         self.seen = self.seen.max(now);
         let led = u64::try_from(self.led.as_millis()).unwrap_or(u64::MAX);
         self.latest = self.latest.max(LogTime(self.base.0.saturating_add(led)));
         self.latest
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.pause = self.pause.saturating_sub(1);
+    }
+
+    /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
+    pub(super) fn is_entry_due(&mut self, now: Duration, map: &StateMachine) -> bool {
+        let (now, key_expiry, logged) = (self.stamp(now), map.next_end(), map.log_time().0);
+        let unwritten = logged.saturating_sub(self.base.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
+        let checkpoint = key_expiry.map(|_| LogTime(logged.saturating_add(unwritten)));
+        let due = [key_expiry, checkpoint, map.next_expiry()].into_iter().flatten().min();
+        if key_expiry.is_some() {
+            self.pause = self.pause.min(TTL_PAUSE_TICKS);
+        }
+        if self.pause > 0 || due.is_none_or(|due| due > now) {
+            return false;
+        }
+        self.pause = match key_expiry {
+            Some(_) if map.has_expired_keys() => 1,
+            Some(_) => TTL_PAUSE_TICKS,
+            None => PAUSE_TICKS,
+        };
+        true
     }
 }
 
@@ -56,7 +92,7 @@ mod tests {
 
     #[test]
     fn runs_with_the_leader_and_never_goes_back_within_a_reign() {
-        let mut clock = LogClock::new(LogTime(1_000));
+        let mut clock = Expiry::new(LogTime(1_000));
         clock.lead_from(Duration::from_secs(50), LogTime(1_000));
         assert_eq!(clock.stamp(Duration::from_millis(50_250)), LogTime(1_250));
         assert_eq!(
@@ -69,7 +105,7 @@ mod tests {
     /// Fifty-five idle minutes, a second under another leader who writes, and this one again.
     #[test]
     fn what_an_idle_reign_counted_does_not_come_back_at_once() {
-        let (mut clock, idle) = (LogClock::new(LogTime(1_000)), 55 * 60);
+        let (mut clock, idle) = (Expiry::new(LogTime(1_000)), 55 * 60);
         clock.lead_from(Duration::ZERO, LogTime(1_000));
         assert_eq!(
             (1..=idle).map(|second| clock.stamp(Duration::from_secs(second))).max(),
@@ -82,7 +118,7 @@ mod tests {
 
     #[test]
     fn a_process_that_stood_still_ages_nothing() {
-        let mut clock = LogClock::new(LogTime(0));
+        let mut clock = Expiry::new(LogTime(0));
         clock.lead_from(Duration::from_secs(10), LogTime(0));
         assert_eq!(clock.stamp(Duration::from_millis(10_500)), LogTime(500));
         assert_eq!(clock.stamp(Duration::from_secs(86_400)), LogTime(1_500));
@@ -91,7 +127,7 @@ mod tests {
 
     #[test]
     fn the_time_without_a_leader_does_not_count() {
-        let mut clock = LogClock::new(LogTime(7));
+        let mut clock = Expiry::new(LogTime(7));
         clock.lead_from(Duration::from_secs(86_400), LogTime(7));
         assert_eq!(clock.stamp(Duration::from_secs(86_400)), LogTime(7));
     }
