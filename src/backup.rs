@@ -23,7 +23,7 @@ use crate::admin::{self, Conversation};
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::error::Error;
 use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
-use crate::raft::roster::{ClusterUuid, FIRST_LEVEL, Roster};
+use crate::raft::roster::{ClusterUuid, Roster};
 use crate::wire::client::{Answer, Ask};
 
 /// Between two questions to a member that is behind, or has too many backups under way.
@@ -166,7 +166,7 @@ impl Target {
             Err(Error::Unsupported(_)) => return Ok(Self::default()),
             members => members?,
         };
-        let id = match members.level > FIRST_LEVEL {
+        let id = match members.version().has_dynamic_membership() {
             true => Some(ClusterUuid::of_origin(&members.origin)),
             false => clerk.reported_cluster_id().await?,
         };
@@ -480,7 +480,7 @@ mod tests {
         let roster = |id: ClusterUuid| {
             let member = Member { disk: DiskId([1; 16]), role: Role::Voter, address: "a:1".parse().ok() };
             let members = [(NodeId(1), member)].into();
-            Roster { level: 2, origin: id.origin(None), members, ..Roster::first(&[].into()) }
+            Roster { level: Version::V2, origin: id.origin(None), members, ..Roster::first(&[].into()) }
                 .encode()
                 .unwrap()
         };

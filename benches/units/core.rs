@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use divan::Bencher;
+use raftmap::raft::Version;
 use raftmap::raft::entry::{Bootstrap, command};
 use raftmap::raft::roster::ANY_DISK;
 use raftmap::raft::{Config, OlderEntries, Raft, ReadError, Restored, RoleKind, Seat};
@@ -91,7 +92,7 @@ fn config(id: u64) -> Config {
         start: raftmap::raft::Start::default(),
         id: NodeId(id),
         disk: ANY_DISK,
-        speaks: 1,
+        speaks: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),

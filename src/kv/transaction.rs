@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::command::{Fingerprint, SessionId};
+use super::command::Fingerprint;
 use super::limits::{LimitError, Limits};
 use super::scan::Keys;
 use crate::codec::{self, octets};

@@ -62,7 +62,7 @@ fn assemble<F: Fs>(
     shared: &Arc<Shared>,
 ) -> Result<Node, StartError> {
     let Opened { wal, replica, hello, files } = opened;
-    let options = options.speak(hello.protocol_max);
+    let options = options.speak(hello.protocol_max.0);
     let config = &options.config;
     let Network { port, identity } = network;
     let (cluster, guard) = (hello.cluster, wal.guard());

@@ -27,7 +27,7 @@ use super::replica::{Input, Job};
 use super::shared::{CloseOnDrop, Shared, lock};
 use super::state_files::StateFiles;
 use crate::kv::{Image, RestoreError, StateMachine};
-use crate::raft::roster::{FIRST_LEVEL, Roster, RosterError};
+use crate::raft::roster::{Roster, RosterError};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::peer::Announcement;
 
@@ -211,7 +211,7 @@ pub fn write<F: Fs>(
 /// # Errors
 /// No such roster may be written.
 pub fn roster_bytes(roster: &Roster) -> Result<Bytes, RosterError> {
-    if roster.level == FIRST_LEVEL { Ok(Bytes::new()) } else { roster.encode() }
+    if roster.level.has_static_membership() { Ok(Bytes::new()) } else { roster.encode() }
 }
 
 /// The roster at a snapshot's position.
@@ -342,7 +342,7 @@ mod tests {
         let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
         fs.create_dir_all(dir).unwrap();
         let first = Roster::first(&[NodeId(1), NodeId(2)].into());
-        let mut named = Roster { level: 2, ..first.clone() };
+        let mut named = Roster { level: Version::V2, ..first.clone() };
         for Member { disk, address, .. } in named.members.values_mut() {
             (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
         }

@@ -23,7 +23,6 @@ use super::shared::{Connected, Shared, lock};
 use crate::raft::Seat;
 use crate::raft::roster::ANY_DISK;
 use crate::wire::handshake::{Handshake, Note};
-use crate::wire::hello::PROTOCOL;
 use crate::wire::peer::{self};
 use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
 
@@ -116,7 +115,8 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
 
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
         let from = NodeId(offer.peer);
-        let is_old = self.shared.connected(from).is_some_and(|connected| connected.speaks == PROTOCOL);
+        let is_old =
+            self.shared.connected(from).is_some_and(|connected| connected.speaks.has_static_membership());
         let is_empty = self.admission().era().is_none();
         if is_old && is_empty {
             return Err("this disk has no vote before all members speak protocol 2".into());

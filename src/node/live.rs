@@ -145,7 +145,7 @@ impl<F: Fs> Host for LiveHost<F> {
         let Progress { here, of } = self.progress.read().unwrap_or_default();
         counters.extend([
             ("node_boot", self.hello.boot),
-            ("node_speaks", self.hello.protocol_max.into()),
+            ("node_speaks", self.hello.protocol_max.0.into()),
             ("node_filled_bytes_now", here),
             ("node_fill_bytes_now", of),
         ]);

@@ -22,12 +22,13 @@ use super::state_files::{self, StateFiles};
 use super::{StartError, jobs, memory, repair};
 use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{Limits, StateMachine};
+use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
-use crate::raft::roster::{ClusterUuid, FIRST_LEVEL, LEVEL, ROSTER_BYTES_MAX, Roster};
+use crate::raft::roster::{ClusterUuid, ROSTER_BYTES_MAX, Roster};
 use crate::raft::{Config, Raft, Restored, Start};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::Process;
-use crate::wire::hello::{Hello, PROTOCOL};
+use crate::wire::hello::Hello;
 use crate::wire::peer::ENTRIES_MAX;
 
 /// Sizes that are not settings: what suits every node in production. A simulated world draws smaller ones.
@@ -173,7 +174,7 @@ pub fn open_sized<F: Fs>(
         false => restore(fs, config, cluster, &recovered)?,
     };
     let membership = first_roster.membership();
-    if let Some(snapshot) = recovered.snapshot.filter(|_| first_roster.level > FIRST_LEVEL) {
+    if let Some(snapshot) = recovered.snapshot.filter(|_| first_roster.level.has_dynamic_membership()) {
         rosters.insert(0, (snapshot.position.index, first_roster));
     }
     // The handshake says how the log began, whatever the command line has become since.
@@ -191,7 +192,7 @@ pub fn open_sized<F: Fs>(
     let mut hello = hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark);
     if waits && options.founders().is_none() {
         // Nobody can take it in by protocol 1, and no founder may take it for one of them.
-        hello.protocol_min = LEVEL.into();
+        hello.protocol_min = Version::V2;
     }
     let process = Process { id: process, address: options.address() };
     let settings = Settings {
@@ -255,16 +256,16 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
 /// A log whose rosters name disks is shared only with members that understand them, whatever this one was
 /// told to speak; and only those can fill a log that `awaits_leader`.
 fn at_level(options: &NodeOptions, rosters: &[(Index, Arc<Roster>)], awaits_leader: bool) -> NodeOptions {
-    let least = if awaits_leader { LEVEL.into() } else { PROTOCOL };
-    let level = rosters.last().map_or(least, |(_, roster)| roster.level.into());
-    options.clone().speak(options.speaks.max(level))
+    let least = if awaits_leader { Version::V2 } else { Version::V1 };
+    let level = rosters.last().map_or(least, |(_, roster)| roster.level);
+    options.clone().speak(options.speaks.max(level).0)
 }
 
 /// Whether an empty log waits for what others say of it. Before protocol 2 founders do not ask.
 fn asks_others(options: &NodeOptions) -> bool {
-    options
-        .founders()
-        .is_none_or(|founders| options.speaks > 1 && (founders.len() > 1 || options.is_open_to_others()))
+    options.founders().is_none_or(|founders| {
+        options.speaks.has_dynamic_membership() && (founders.len() > 1 || options.is_open_to_others())
+    })
 }
 
 /// Where members are called, of those that have numbers.
@@ -429,7 +430,7 @@ fn hello<F: Fs>(
     limits: &Limits,
 ) -> Result<Hello, StartError> {
     Ok(Hello {
-        protocol_min: PROTOCOL,
+        protocol_min: Version::V1,
         protocol_max: options.speaks,
         features: 0,
         cluster: begun.cluster,
@@ -455,7 +456,7 @@ fn raft_config(
         id: NodeId(config.id),
         disk,
         start,
-        speaks: options.speaks as u16, // at most the newest
+        speaks: options.speaks, // at most the newest
         addresses: options.members(),
         tick_ms: TICK.as_millis() as u64,
         election_ticks: (election_min, election_max),

@@ -8,10 +8,10 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use crate::config::{ConfigError, NodeConfig};
+use crate::raft::Version;
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::roster::Address;
 use crate::raft::wishes::Seeks;
-use crate::wire::hello::{NEWEST, SPOKEN};
 
 /// Everything that a node can be told. [`Node::start`](crate::Node::start) takes a [`NodeConfig`] where that
 /// says enough.
@@ -39,7 +39,7 @@ pub struct NodeOptions {
     pub(crate) seeks: Seeks,
     pub(crate) repair: Repair,
     pub(crate) roll_call: Duration,
-    pub(crate) speaks: u32,
+    pub(crate) speaks: Version,
     pub(crate) log_follows_map: bool,
     pub(crate) memory: Option<u64>,
 }
@@ -104,7 +104,7 @@ impl NodeOptions {
             seeks: Seeks::Vote { instead_of: None },
             repair: Repair::default(),
             roll_call: Duration::ZERO,
-            speaks: SPOKEN,
+            speaks: Version::NEWEST,
             log_follows_map: false,
             memory: None,
         }
@@ -124,7 +124,7 @@ impl NodeOptions {
     #[must_use]
     pub fn join(self, members: impl IntoIterator<Item = Address>) -> Self {
         let join: Vec<Address> = members.into_iter().collect();
-        let speaks = if join.is_empty() { self.speaks } else { self.speaks.max(NEWEST) };
+        let speaks = if join.is_empty() { self.speaks } else { self.speaks.max(Version::NEWEST) };
         Self { join, speaks, ..self }
     }
 
@@ -184,7 +184,7 @@ impl NodeOptions {
     /// to the version before; members can only be added, removed and replaced when all speak 2.
     #[must_use]
     pub fn speak(self, protocol: u32) -> Self {
-        Self { speaks: protocol, ..self }
+        Self { speaks: Version(protocol), ..self }
     }
 
     /// Checks every setting against its range and its neighbours.
@@ -213,10 +213,10 @@ impl NodeOptions {
                 return Err(OptionsError::SameAddress { address: address.clone(), ids: (other, *id) });
             }
         }
-        if !(1..=NEWEST).contains(&self.speaks) {
-            return Err(OptionsError::Protocol { asked: self.speaks, newest: NEWEST });
+        if !(Version::V1..=Version::NEWEST).contains(&self.speaks) {
+            return Err(OptionsError::Protocol { asked: self.speaks.0, newest: Version::NEWEST.0 });
         }
-        if !self.join.is_empty() && self.speaks < 2 {
+        if !self.join.is_empty() && self.speaks.has_static_membership() {
             return Err(OptionsError::JoinsByTwo);
         }
         match self.address().socket() {

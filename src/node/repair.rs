@@ -46,11 +46,12 @@ pub(super) async fn who_fills<F: Fs>(
 ) -> Option<Vec<Address>> {
     let damage = damage(error)?;
     let (node, dir) = (options.config.id, options.config.dir.display());
-    if options.repair == Repair::Never || options.speaks < 2 {
+    if options.repair == Repair::Never || options.speaks.has_static_membership() {
         return None;
     }
     let others = whom_to_ask(fs, options).await;
-    let Some((members, cluster_id)) = ask(&others, identity).await.filter(|(members, _)| members.level > 1)
+    let Some((members, cluster_id)) =
+        ask(&others, identity).await.filter(|(members, _)| members.version().has_dynamic_membership())
     else {
         let asked = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
         tracing::warn!(

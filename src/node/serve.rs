@@ -289,7 +289,7 @@ mod tests {
     use raftmap_storage::types::DiskId;
 
     use super::*;
-    use crate::raft::Seat;
+    use crate::raft::{Seat, Version};
     use crate::wire::members::Seeks;
 
     #[test]
@@ -311,7 +311,7 @@ mod tests {
     fn a_node_joins_under_its_own_id_alone() {
         let seat = Seat { id: NodeId(2), disk: DiskId([2; 16]) };
         let (address, seeks) = ("a:1".parse().unwrap(), Seeks::Copy);
-        let join = Ask::Wish(Wish::Join(Joiner { seat, speaks: 2, address, seeks, origin: None }));
+        let join = Ask::Wish(Wish::Join(Joiner { seat, speaks: Version::V2, address, seeks, origin: None }));
         let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
         assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
     }

@@ -10,6 +10,7 @@ use super::clients::Clients;
 use super::fault::StopReason;
 use super::inbox::{Bounds, Inbox};
 use super::membership::Admission;
+use crate::raft::Version;
 use crate::raft::roster::ClusterUuid;
 use crate::wire::members::About;
 
@@ -36,7 +37,7 @@ pub struct Connected {
     /// From which disk it speaks.
     pub disk: DiskId,
     /// The newest protocol that it speaks.
-    pub speaks: u32,
+    pub speaks: Version,
 }
 
 impl Shared {

@@ -15,6 +15,7 @@ use super::membership::PeerEvent;
 use super::membership::tests::Plan;
 use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, Replica, ReplicaConfig};
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
+use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
 use crate::raft::roster::{ANY_DISK, Roster};
 use crate::raft::{
@@ -277,7 +278,7 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
         id: NodeId(id),
         disk: ANY_DISK,
         start: Start::default(),
-        speaks: 1,
+        speaks: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),

@@ -9,11 +9,12 @@
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::ChangeError;
+use super::Version;
 use super::core::Core;
 use super::leader::{Leader, window};
 use super::progress::Progress;
 use super::quorum;
-use super::roster::{FIRST_LEVEL, LEVEL, Role, Roster, Seat};
+use super::roster::{Role, Roster, Seat};
 use super::wishes::WishError;
 
 /// Rosters.
@@ -37,7 +38,7 @@ impl Leader {
         if !enters && !next.voters().any(|voter| voter == core.seat()) {
             return Err(ChangeError::LeaderLeaves);
         }
-        let position = if core.roster().level == FIRST_LEVEL {
+        let position = if core.roster().level.has_static_membership() {
             // An entry of an earlier leader may carry the cluster id: the host knows it once that entry is applied.
             if core.applied < self.first {
                 return Err(ChangeError::UnderWay);
@@ -78,8 +79,8 @@ impl Leader {
             return;
         }
         let next = match core.roster().level {
-            FIRST_LEVEL if !self.is_upgraded(core) => None,
-            FIRST_LEVEL => self.with_disks(core, &self.never_came(core)).ok(),
+            Version::V1 if !self.is_upgraded(core) => None,
+            Version::V1 => self.with_disks(core, &self.never_came(core)).ok(),
             _ => self.next_roster(core),
         };
         let Some(next) = next else { return };
@@ -94,7 +95,7 @@ impl Leader {
 
     /// Whether the newest roster is of this version's level; otherwise why not.
     pub(super) fn is_raised(&self, core: &Core) -> Result<(), WishError> {
-        if core.roster().level >= LEVEL {
+        if core.roster().level.has_transactions() {
             return Ok(());
         }
         self.with_disks(core, &[])?;
@@ -114,7 +115,7 @@ impl Leader {
         let heard = |id| self.peers.get(&id).and_then(Progress::heard_at);
         let patience = u64::from(core.config.patience());
         let is_here = |id| heard(id).is_some_and(|at| core.now.saturating_sub(at) <= patience);
-        core.config.speaks >= LEVEL
+        core.config.speaks.has_dynamic_membership()
             && is_long(0)
             && core.other_voters().into_iter().all(|id| speaks(id) && is_here(id) || absent.contains(&id))
     }

@@ -10,7 +10,7 @@ use super::entry::{self, Kind};
 use super::greeting::Greeting;
 use super::known::Known;
 use super::message::{Append, AppendOutcome, Body, INDEX_MAX, Message, TERM_JUMP_MAX, TERM_MAX};
-use super::roster::{FIRST_LEVEL, Roster, SEATS_MAX, Seat};
+use super::roster::{Roster, SEATS_MAX, Seat};
 
 /// Whether `message` from `from` is worth a look.
 pub(super) fn is_plausible(core: &Core, from: Seat, message: &Message) -> bool {
@@ -36,8 +36,8 @@ pub(super) fn is_plausible(core: &Core, from: Seat, message: &Message) -> bool {
         Body::Heartbeat { commit, round: _ } => *commit <= INDEX_MAX,
         Body::InstallSnapshot { snapshot, roster } => {
             // An empty log takes none that could mean another disk by this node.
-            let is_known =
-                roster.level > FIRST_LEVEL || core.has_begun() && roster.disk_of(core.id()).is_some();
+            let is_known = roster.level.has_dynamic_membership()
+                || core.has_begun() && roster.disk_of(core.id()).is_some();
             snapshot.position.index > Index(0)
                 && is_place(snapshot.position, term)
                 && (1..=SEATS_MAX).contains(&roster.voters().count())
@@ -95,9 +95,11 @@ fn is_heard(core: &Core, from: Seat, body: &Body) -> bool {
     };
     // A founder may have missed the very first roster that names disks.
     let may_be_newer = || {
-        let both_speak =
-            core.met.get(&from.id).is_some_and(|met| met.speaks.min(core.config.speaks) > FIRST_LEVEL);
-        core.roster().level > FIRST_LEVEL || !core.has_begun() || both_speak
+        let both_speak = core
+            .met
+            .get(&from.id)
+            .is_some_and(|met| met.speaks.min(core.config.speaks).has_dynamic_membership());
+        core.roster().level.has_dynamic_membership() || !core.has_begun() || both_speak
     };
     core.roster().names(from) || asks && may_be_newer()
 }

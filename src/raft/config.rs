@@ -7,6 +7,7 @@ use raftmap_storage::types::{
     DiskId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, SnapshotId,
 };
 
+use super::Version;
 use super::entry::VOTERS_MAX;
 use super::known::Start;
 use super::roster::{Address, Roster};
@@ -22,7 +23,7 @@ pub struct Config {
     /// This start from there.
     pub start: Start,
     /// The newest level that it understands.
-    pub speaks: u16,
+    pub speaks: Version,
     /// Where those are reached whom the first roster names: it has no addresses.
     pub addresses: BTreeMap<NodeId, Address>,
     /// Milliseconds of a tick, to tell people how long something took.

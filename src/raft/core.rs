@@ -8,6 +8,7 @@ use raftmap_storage::types::{
     DiskId, Entry, FRAME_ALIGN, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, Term, frame_len,
 };
 
+use super::Version;
 use super::config::{Config, Restored};
 use super::disk::Disk;
 use super::entry::{self, Kind};
@@ -15,7 +16,7 @@ use super::greeting::Greetings;
 use super::log::{Limits, Log};
 use super::message::{Body, Message, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
-use super::roster::{ClusterUuid, FIRST_LEVEL, Roster, SEATS_MAX, Seat};
+use super::roster::{ClusterUuid, Roster, SEATS_MAX, Seat};
 use super::rosters::Rosters;
 use super::timer::{Random, Timer};
 use super::{OlderEntries, ReadError};
@@ -85,7 +86,7 @@ pub(super) struct Acquaintance {
     /// The disk that it ran on last.
     pub(super) disk: DiskId,
     /// The newest level that it understands.
-    pub(super) speaks: u16,
+    pub(super) speaks: Version,
     /// The tick since which it does.
     pub(super) since: u64,
     /// Where it is connected.
@@ -158,7 +159,7 @@ impl Core {
     /// disk of the same node never got it.
     pub(super) fn has_our_vote(&self, candidate: Seat) -> bool {
         self.hard_state.vote == Some(candidate.id)
-            && (self.roster().level == FIRST_LEVEL || self.voted_for == Some(candidate))
+            && (self.roster().level.has_static_membership() || self.voted_for == Some(candidate))
     }
 
     /// Whether this node is a majority by itself.
@@ -353,8 +354,8 @@ impl Core {
         self.disk.hold_back(Outbound { to, message });
     }
 
-    pub(super) fn met(&mut self, seat: Seat, speaks: u16, address: SocketAddr) {
-        self.is_new &= speaks > FIRST_LEVEL;
+    pub(super) fn met(&mut self, seat: Seat, speaks: Version, address: SocketAddr) {
+        self.is_new &= speaks.has_dynamic_membership();
         let before = self.met.get(&seat.id).filter(|before| before.speaks == speaks);
         let since = before.map_or(self.now, |before| before.since);
         if self.met.len() < SEATS_MAX || self.met.contains_key(&seat.id) {
@@ -370,7 +371,7 @@ impl Core {
         }
         self.rosters.reset(Index(0), Arc::new(roster));
         self.log.append(bootstrap);
-        self.is_new = self.met.values().all(|met| met.speaks > FIRST_LEVEL);
+        self.is_new = self.met.values().all(|met| met.speaks.has_dynamic_membership());
     }
 
     /// The log has one more entry. A roster counts from here on, committed or not (thesis 4.1).

@@ -7,12 +7,11 @@
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::ChangeError;
+use super::Version;
 use super::core::Core;
 use super::leader::Leader;
 use super::progress::{Progress, Sending};
-use super::roster::{
-    ANY_DISK, Address, BARRED_MAX, FIRST_LEVEL, GONE, LEVEL, Member, Role, Roster, SEATS_MAX,
-};
+use super::roster::{ANY_DISK, Address, BARRED_MAX, GONE, Member, Role, Roster, SEATS_MAX};
 use super::wishes::{Joiner, Seeks, Wish, WishError};
 
 /// How long answers wait for a wish to be repeated. A node without a vote repeats its own every ten seconds.
@@ -34,7 +33,9 @@ impl Leader {
             Wish::Allow(id) => differing(core.roster(), |next| _ = next.closed.remove(id)),
             Wish::Lead(to) => return self.let_lead(core, *to),
             Wish::Revoke(key) => self.with_revoked(core, *key)?,
-            Wish::Quota(Some(_)) if core.roster().level == FIRST_LEVEL => Some(self.with_disks(core, &[])?),
+            Wish::Quota(Some(_)) if core.roster().level.has_static_membership() => {
+                Some(self.with_disks(core, &[])?)
+            }
             Wish::Quota(bytes) => differing(core.roster(), |next| next.quota = *bytes),
         };
         match wanted {
@@ -92,7 +93,7 @@ impl Leader {
 
     fn with_revoked(&self, core: &Core, key: [u8; 32]) -> Result<Option<Roster>, WishError> {
         let roster = core.roster();
-        if roster.level == FIRST_LEVEL {
+        if roster.level.has_static_membership() {
             return self.with_disks(core, &[]).map(Some);
         }
         if roster.revoked.len() == BARRED_MAX && !roster.revoked.contains(&key) {
@@ -109,7 +110,7 @@ impl Leader {
         if roster.voters().all(|voter| voter.id == id) {
             return Err(WishError::LastVoter);
         }
-        if roster.level == FIRST_LEVEL {
+        if roster.level.has_static_membership() {
             return roster.members.contains_key(&id).then(|| self.with_disks(core, &[id])).transpose();
         }
         if roster.closed.len() == BARRED_MAX && !roster.closed.contains(&id) {
@@ -126,10 +127,10 @@ impl Leader {
     /// The newest roster with a seat for who asks for one.
     fn with_joiner(&self, core: &Core, joiner: &Joiner) -> Result<Option<Roster>, WishError> {
         let (roster, seat) = (core.roster(), joiner.seat);
-        if joiner.speaks < LEVEL {
+        if joiner.speaks.has_static_membership() {
             return Err(WishError::Older { ids: vec![seat.id] });
         }
-        if roster.level == FIRST_LEVEL {
+        if roster.level.has_static_membership() {
             if joiner.origin.is_some() {
                 return if roster.names(seat) { Ok(None) } else { Err(WishError::Foreign) };
             }
@@ -193,8 +194,8 @@ impl Leader {
     pub(super) fn with_disks(&self, core: &Core, lost: &[NodeId]) -> Result<Roster, WishError> {
         let voters = core.roster().members.keys().copied();
         let is_older = |id: &NodeId| match core.met.get(id) {
-            _ if *id == core.id() => core.config.speaks < LEVEL,
-            known => known.is_some_and(|known| known.speaks < LEVEL),
+            _ if *id == core.id() => core.config.speaks.has_static_membership(),
+            known => known.is_some_and(|known| known.speaks.has_static_membership()),
         };
         let is_lost = |id: &NodeId| lost.contains(id) && self.is_silent(core, *id);
         let older: Vec<NodeId> = voters.filter(|id| is_older(id) && !is_lost(id)).collect();
@@ -202,7 +203,7 @@ impl Leader {
             return Err(WishError::Older { ids: older });
         }
         let mut next = core.roster().clone();
-        next.level = LEVEL;
+        next.level = Version::V2;
         for (id, member) in &mut next.members {
             let disk = self.first_disk(core, *id);
             let gone = || is_lost(id).then_some(GONE);

@@ -7,12 +7,13 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
+use super::Version;
 use super::core::Core;
 use super::known::{Known, Memories, Shown, Start};
 use super::message::Body;
 use super::ready::Forgot;
 use super::roll_call::RollCall;
-use super::roster::{FIRST_LEVEL, LEVEL, Seat};
+use super::roster::Seat;
 use super::{Next, Raft, Role};
 
 /// The answer to a call.
@@ -44,7 +45,9 @@ pub(super) struct Greetings {
 impl Core {
     /// Only who speaks the second protocol can be greeted, and a node alone has nobody to ask.
     pub(super) fn begin_roll_call(&mut self) {
-        let asks = self.config.speaks >= LEVEL && self.has_begun() && !self.other_voters().is_empty();
+        let asks = self.config.speaks.has_dynamic_membership()
+            && self.has_begun()
+            && !self.other_voters().is_empty();
         self.greetings.roll_call = asks.then(|| RollCall::new(self.config.roll_call()));
     }
 
@@ -75,12 +78,16 @@ impl Core {
 
     /// How far heartbeats tell of commits. Followers remember that of this disk, so it must be on it.
     pub(super) fn vouches_for(&self, committed: Index) -> Index {
-        if self.config.speaks >= LEVEL { committed.min(self.disk.durable()) } else { committed }
+        if self.config.speaks.has_dynamic_membership() {
+            committed.min(self.disk.durable())
+        } else {
+            committed
+        }
     }
 
     /// A leader's heartbeat has told of `commit`. At the first level it may be one that does not vouch for that.
     pub(super) fn remember_leader(&mut self, leader: Seat, commit: Index) {
-        if self.rosters.settled(self.committed).level > FIRST_LEVEL {
+        if self.rosters.settled(self.committed).level.has_dynamic_membership() {
             self.memories_with(leader).led(leader, commit);
         }
     }
@@ -106,7 +113,7 @@ impl Core {
 
     /// Whether a node greets those who call it.
     fn greets(&self, id: NodeId) -> bool {
-        self.met.get(&id).is_none_or(|met| met.speaks >= LEVEL)
+        self.met.get(&id).is_none_or(|met| met.speaks.has_dynamic_membership())
     }
 }
 
@@ -116,7 +123,7 @@ impl Raft {
     ///
     /// No [`Body::Call`] of an earlier connection may be stepped after this. Starts on a full disk count alike, so
     /// a dead one's call would pass for a copy's, and the living one would be filled anew for nothing.
-    pub fn met(&mut self, seat: Seat, speaks: u16, address: SocketAddr) {
+    pub fn met(&mut self, seat: Seat, speaks: Version, address: SocketAddr) {
         self.remember_followers();
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&seat.id)
@@ -126,7 +133,7 @@ impl Raft {
         let core = &mut self.core;
         core.met(seat, speaks, address);
         core.greetings.others.connected(seat);
-        if core.config.speaks >= LEVEL
+        if core.config.speaks.has_dynamic_membership()
             && core.has_begun()
             && core.met.contains_key(&seat.id)
             && core.greets(seat.id)
@@ -144,7 +151,7 @@ impl Raft {
     pub(super) fn greet(&mut self, from: Seat, start: Start) {
         self.remember_followers();
         let core = &mut self.core;
-        let can_be_filled = core.rosters.settled(core.committed).level > FIRST_LEVEL;
+        let can_be_filled = core.rosters.settled(core.committed).level.has_dynamic_membership();
         let known = core.greetings.others.of(from, start).filter(|_| can_be_filled);
         let roster = core.rosters.newest().1;
         core.greetings.others.called(from, start, |id| roster.disk_of(id).is_some());

@@ -14,7 +14,7 @@ use super::message::{Append, AppendOutcome, Body};
 use super::progress::{Progress, Rejection};
 use super::reads::{READS_MAX, Reads};
 use super::ready::{ReadId, Regression};
-use super::roster::{ANY_DISK, FIRST_LEVEL, Seat};
+use super::roster::{ANY_DISK, Seat};
 use super::{Next, OlderEntries, ProposeError, ReadError, ReadIndexError};
 
 #[derive(Debug)]
@@ -322,7 +322,7 @@ impl Leader {
     /// log and no seat; and not before rosters name disks, or its log could mean another one by its node.
     fn fill(&mut self, core: &mut Core, seat: Seat) {
         let (index, roster) = core.rosters.newest();
-        if roster.level == FIRST_LEVEL || core.committed < index {
+        if roster.level.has_static_membership() || core.committed < index {
             return;
         }
         let Some(peer) = self.peers.get_mut(&seat.id) else { return };

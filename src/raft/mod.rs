@@ -93,6 +93,7 @@ mod status;
 mod tests;
 mod timer;
 mod tolerance;
+mod version;
 pub mod wishes;
 
 use std::sync::Arc;
@@ -110,6 +111,7 @@ pub use self::ready::{BatchNumber, Contradiction, Forgot, ReadId, Ready, Regress
 pub use self::roster::Seat;
 pub use self::status::{PeerState, PeerStatus, Status};
 pub use self::tolerance::{Tolerance, VoterCheck};
+pub use self::version::Version;
 
 use self::candidate::Campaign;
 use self::core::Core;

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftmap_storage::types::{DiskId, Membership, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::Version;
 use super::entry::VOTERS_MAX;
 use super::quorum;
 
@@ -26,11 +27,7 @@ pub const SEATS_MAX: usize = VOTERS_MAX;
 /// Closed ids, and revoked keys, that a roster names at most.
 pub const BARRED_MAX: usize = 256;
 
-/// The level of logs whose only roster is their bootstrap entry: it names voters and no disks.
-pub const FIRST_LEVEL: u16 = 1;
-/// The level that this version raises a cluster to: its rosters name disks, and may change.
-pub const LEVEL: u16 = 2;
-/// Stands for whatever disk a node has, in rosters of [`FIRST_LEVEL`] alone.
+/// Stands for whatever disk a node has, in rosters of [`Version::V1`] alone.
 pub const ANY_DISK: DiskId = DiskId([0; 16]);
 /// Stands for the disk of a node that was lost before anybody named it: nobody has this one.
 pub const GONE: DiskId = DiskId([0xFF; 16]);
@@ -48,7 +45,7 @@ pub struct Seat {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     /// What every member must understand. Never goes back.
-    pub level: u16,
+    pub level: Version,
     /// Counts the times that the cluster was restored from a copy.
     pub era: u32,
     /// Drawn at random for each era: logs of different origins have nothing in common.
@@ -72,7 +69,7 @@ pub struct Member {
     pub disk: DiskId,
     /// Whether it votes.
     pub role: Role,
-    /// Where it is reached; unknown in rosters of [`FIRST_LEVEL`] alone.
+    /// Where it is reached; unknown in rosters of [`Version::V1`] alone.
     pub address: Option<Address>,
 }
 
@@ -107,7 +104,7 @@ impl Roster {
     pub fn first(voters: &BTreeSet<NodeId>) -> Self {
         let member = Member { disk: ANY_DISK, role: Role::Voter, address: None };
         Self {
-            level: FIRST_LEVEL,
+            level: Version::V1,
             era: 0,
             origin: [0; 32],
             members: voters.iter().map(|id| (*id, member.clone())).collect(),
@@ -118,7 +115,7 @@ impl Roster {
         }
     }
 
-    /// The voters from this roster on, as snapshots of [`FIRST_LEVEL`] name them.
+    /// The voters from this roster on, as snapshots of [`Version::V1`] name them.
     pub fn membership(&self) -> Membership {
         Membership { voters: self.voter_ids() }
     }
@@ -229,7 +226,7 @@ impl Roster {
     }
 
     fn stays_this_cluster(&self, before: &Self) -> Result<(), &'static str> {
-        let is_first = before.level == FIRST_LEVEL; // the roster that follows is the first to have an origin
+        let is_first = before.level.has_static_membership(); // the roster that follows is the first to have an origin
         if self.level < before.level {
             Err("the level goes back")
         } else if self.era != before.era || self.origin != before.origin && !is_first {

@@ -6,6 +6,7 @@
 use raftmap_storage::types::{DiskId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::Version;
 use super::roster::{Address, Seat};
 
 /// What shall be true of the members.
@@ -31,7 +32,7 @@ pub struct Joiner {
     /// The node on its disk.
     pub seat: Seat,
     /// The newest level that it understands.
-    pub speaks: u16,
+    pub speaks: Version,
     /// Where others reach it.
     pub address: Address,
     /// What it wants to be.

@@ -16,6 +16,7 @@ use crate::kv::{
 };
 use crate::node::membership::{files, id_entry};
 use crate::node::state_files::cluster_id_of;
+use crate::raft::Version;
 use crate::raft::entry::{self, Bootstrap};
 use crate::wire::cluster::CommitMark;
 
@@ -65,7 +66,9 @@ impl Log {
     fn configuration(self, origin: [u8; 32], disk: DiskId) -> Self {
         let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
         let members = [(NodeId(1), member)].into();
-        self.push(Roster { level: 2, origin, members, ..Roster::first(&[].into()) }.encode().unwrap())
+        self.push(
+            Roster { level: Version::V2, origin, members, ..Roster::first(&[].into()) }.encode().unwrap(),
+        )
     }
 
     /// The configuration of a cluster that shares no data directory with another one.

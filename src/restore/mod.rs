@@ -59,8 +59,9 @@ use self::left::Left;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
 use crate::node::state_files::StateFiles;
 use crate::node::{NodeOptions, OptionsError, StartError, jobs, open};
+use crate::raft::Version;
 use crate::raft::entry::ROSTER;
-use crate::raft::roster::{Address, ClusterUuid, FIRST_LEVEL, Member, Role, Roster};
+use crate::raft::roster::{Address, ClusterUuid, Member, Role, Roster};
 
 /// Places in the log that the new cluster leaves out. Versions and sessions are named by them, and those that the lost members
 /// may have given after what is left must never come again with another meaning.
@@ -347,7 +348,7 @@ fn next_era(
     let failed = |source| OpenError::Io { op: "draw a cluster id for", path: dir.to_path_buf(), source };
     let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).origin(None);
     let mut roster = Roster {
-        level: before.level.max(FIRST_LEVEL + 1),
+        level: before.level.max(Version::V2),
         era: before.era.saturating_add(1),
         origin,
         members: [(node, seat)].into(),

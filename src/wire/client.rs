@@ -12,7 +12,6 @@ use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position, Ter
 
 use super::WireError;
 use super::cluster::{ClusterInfo, ClusterUuid, Init};
-use super::hello::PROTOCOL;
 use super::members::{About, Members};
 use super::quota::Quota;
 use crate::codec::{self, named_numbers, octets, text};
@@ -33,6 +32,8 @@ pub const PART_BYTES: usize = 1 << 20;
 
 /// Most bytes of either hello.
 const HELLO_MAX: usize = 16 * 1024;
+/// The first protocol of clients.
+const PROTOCOL: u32 = 1;
 /// The protocol of clients that are told a node's era. Its requests and responses are those of [`PROTOCOL`].
 const WITH_ERA: u32 = 2;
 /// The protocol of clients that are also told a node's cluster id: in the welcome, and in a notice when it changes.

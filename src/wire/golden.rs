@@ -24,6 +24,7 @@ use crate::kv::{
     Scan, Select, Selected, SessionId, Through, Transact, Transacted, Transaction, Undone, Versioned, Wanted,
     WantedKey, Write,
 };
+use crate::raft::Version;
 use crate::raft::roster::{Roster, SEATS_MAX};
 use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
 use crate::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Seat, Start};
@@ -141,8 +142,8 @@ fn what_stays_in_a_node_is_not_sent() {
 
 fn hello() -> Hello {
     Hello {
-        protocol_min: 1,
-        protocol_max: 1,
+        protocol_min: Version::V1,
+        protocol_max: Version::V1,
         features: 0,
         cluster: ClusterId([1; 16]),
         node: NodeId(2),
@@ -335,7 +336,7 @@ fn requests() {
     check_request(Ask::Members, "050a");
     let joiner = Joiner {
         seat: Seat { id: NodeId(3), disk: DiskId([0xd3; 16]) },
-        speaks: 2,
+        speaks: Version::V2,
         address: "a:1".parse().expect("an address"),
         seeks: Seeks::Vote { instead_of: Some(NodeId(1)) },
         origin: None,

@@ -10,14 +10,9 @@ use raftmap_storage::types::{ClusterId, DiskId, NodeId};
 
 use super::WireError;
 use crate::codec::{self, text};
+use crate::raft::Version;
 use crate::raft::roster::{ClusterUuid, Roster};
 
-/// The protocol of clients, and of members that were told nothing else.
-pub const PROTOCOL: u32 = 1;
-/// The newest protocol of members that a node says by default.
-pub const SPOKEN: u32 = 2;
-/// The newest protocol of members that this version can speak.
-pub const NEWEST: u32 = 2;
 /// The bit in [`Hello::features`] of a log that has begun.
 const BEGUN: u64 = 1;
 /// The bits in [`Hello::features`] that tell origins apart; 0: none.
@@ -31,9 +26,9 @@ pub(super) const HELLO_MAX: usize = 64 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The oldest protocol it understands.
-    pub protocol_min: u32,
+    pub protocol_min: Version,
     /// The newest protocol it understands.
-    pub protocol_max: u32,
+    pub protocol_max: Version,
     /// Bit 0: the sender's log has begun. Where protocol 2 is spoken, bits 1 to 19: a part of its roster's origin, or 0;
     /// bits 20 to 31: drawn at each start. In the upper half the [`DiskMark`] by which the sender knows the receiver, or 0.
     /// Version 0.1.0 sets none.
@@ -88,7 +83,7 @@ impl Hello {
     /// The same, of a log whose `newest` roster counts, committed or not, and whose `settled` one cannot be taken
     /// back.
     pub fn of_log(self, newest: &Roster, settled: &Roster) -> Self {
-        let level = u32::from(settled.level);
+        let level = settled.level;
         let begun = if newest.members.is_empty() { 0 } else { BEGUN };
         let origin = settled.cluster_id().map_or(0, mark_of);
         Self {
@@ -101,8 +96,11 @@ impl Hello {
 
     /// The same, from a start with this mark. Protocol 1 has none.
     pub fn marked(self, mark: u16) -> Self {
-        let mark =
-            if self.protocol_max == PROTOCOL { 0 } else { u64::from(mark) << MARK.trailing_zeros() & MARK };
+        let mark = if self.protocol_max.has_static_membership() {
+            0
+        } else {
+            u64::from(mark) << MARK.trailing_zeros() & MARK
+        };
         Self { features: self.features & !MARK | mark, ..self }
     }
 
@@ -113,17 +111,18 @@ impl Hello {
 
     /// Whether its sender's log has an entry. Who speaks protocol 1 alone writes the first one before it speaks.
     pub fn has_begun(&self) -> bool {
-        self.protocol_max == PROTOCOL || self.features & BEGUN != 0
+        self.protocol_max.has_static_membership() || self.features & BEGUN != 0
     }
 
     /// Whether its sender would say so if it had met the receiver. Version 0.1.0 remembers nobody.
     pub fn remembers(&self) -> bool {
-        self.protocol_max > PROTOCOL || self.features & BEGUN != 0
+        self.protocol_max.has_dynamic_membership() || self.features & BEGUN != 0
     }
 
     /// What stands for the origin of its sender's log, if that has one.
     pub fn origin(&self) -> Option<u64> {
-        Some(self.features & ORIGIN).filter(|origin| self.protocol_max != PROTOCOL && *origin != 0)
+        Some(self.features & ORIGIN)
+            .filter(|origin| self.protocol_max.has_dynamic_membership() && *origin != 0)
     }
 
     /// Whether its sender's origin begins like this cluster id.
@@ -179,8 +178,8 @@ mod tests {
 
     fn hello() -> Hello {
         Hello {
-            protocol_min: 1,
-            protocol_max: 2,
+            protocol_min: Version::V1,
+            protocol_max: Version::V2,
             features: 0,
             cluster: ClusterId([1; 16]),
             node: NodeId(2),
@@ -204,8 +203,8 @@ mod tests {
     fn whoever_differs_is_told_how() {
         assert_eq!(hello().check(&hello(), NodeId(2)), Ok(()));
         refuse(|theirs| theirs.node = NodeId(3), &["certificate of node 2", "hello of node 3"]);
-        refuse(|theirs| theirs.protocol_min = 3, &["1 to 2", "speaks 3 to"]);
-        refuse(|theirs| theirs.protocol_max = 0, &["1 to 2", "to 0"]);
+        refuse(|theirs| theirs.protocol_min = Version(3), &["1 to 2", "speaks 3 to"]);
+        refuse(|theirs| theirs.protocol_max = Version(0), &["1 to 2", "to 0"]);
         refuse(|theirs| theirs.cluster = ClusterId([9; 16]), &["0101", "0909"]);
         refuse(|theirs| theirs.group = 4, &["group 0", "of 4"]);
     }
@@ -222,14 +221,14 @@ mod tests {
     /// A log of level 2 that began with these bytes.
     fn of_origin(hello: Hello, origin: u8) -> Hello {
         let first = Roster::first(&[NodeId(1), NodeId(2)].into());
-        let roster = Roster { level: 2, origin: [origin; 32], ..first };
+        let roster = Roster { level: Version::V2, origin: [origin; 32], ..first };
         hello.of_log(&roster, &roster)
     }
 
     #[test]
     fn protocol_2_says_whether_the_log_has_begun_and_where() {
         let (none, first) = (Roster::first(&[].into()), Roster::first(&[NodeId(1)].into()));
-        let old = Hello { protocol_max: 1, ..hello() };
+        let old = Hello { protocol_max: Version::V1, ..hello() };
         assert!(old.has_begun() && !old.remembers());
         let held_back = old.clone().of_log(&first, &first);
         assert_eq!(held_back, Hello { features: 1, ..old.clone() });
@@ -237,9 +236,12 @@ mod tests {
         let empty = hello().of_log(&none, &none);
         assert_eq!((empty.features, empty.has_begun(), empty.origin()), (0, false, None));
         let begun = hello().knowing(Some(DiskId([0xAB; 16]))).of_log(&first, &first);
-        assert_eq!((begun.features, begun.protocol_min, begun.has_begun()), (0xABAB_ABAB_0000_0001, 1, true));
+        assert_eq!(
+            (begun.features, begun.protocol_min.0, begun.has_begun()),
+            (0xABAB_ABAB_0000_0001, 1, true)
+        );
         let named = of_origin(old, 7);
-        assert_eq!((named.features, named.protocol_min, named.protocol_max), (0x0007_0707, 2, 2));
+        assert_eq!((named.features, named.protocol_min.0, named.protocol_max.0), (0x0007_0707, 2, 2));
         assert_eq!(of_origin(hello(), 0).features, 3, "an origin of zeros is one");
         let refusal = named.check(&held_back, NodeId(2)).unwrap_err();
         assert!(refusal.contains("upgrade the older one"), "{refusal}");
@@ -247,7 +249,8 @@ mod tests {
 
     #[test]
     fn a_newer_member_that_still_speaks_ours_is_welcome() {
-        let theirs = Hello { protocol_min: 2, protocol_max: 9, features: 1 << 60, ..hello() };
+        let theirs =
+            Hello { protocol_min: Version::V2, protocol_max: Version(9), features: 1 << 60, ..hello() };
         assert_eq!(hello().check(&theirs, NodeId(2)), Ok(()));
     }
 }

@@ -99,6 +99,10 @@ pub enum MemberRole {
 }
 
 impl Members {
+    pub(crate) fn version(&self) -> crate::raft::Version {
+        crate::raft::Version(self.level.into())
+    }
+
     /// The member with this id.
     pub fn get(&self, id: u64) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.id == id)

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
+use raftmap::raft::Version;
 use raftmap::raft::{Append, AppendOutcome, Body, Message};
 use raftmap::wire::cluster::CommitMark;
 use raftmap::wire::handshake::{Handshake, Note};
@@ -62,8 +63,8 @@ fn hello(arena: &Arena) -> Hello {
     let bootstrap =
         raftmap::raft::entry::Bootstrap { cluster: ClusterId(cluster.0), voters: members, limits };
     Hello {
-        protocol_min: 1,
-        protocol_max: 1,
+        protocol_min: Version::V1,
+        protocol_max: Version::V1,
         features: 0,
         cluster: ClusterId(cluster.0),
         node: NodeId(1),
@@ -132,7 +133,10 @@ fn a_hello_that_does_not_fit_is_refused_in_words() {
             ("certificate of node 1, hello of node 2", Hello { node: NodeId(2), ..sound.clone() }),
             ("node 1 is of 0909", Hello { cluster: ClusterId([9; 16]), ..sound.clone() }),
             ("different terms", Hello { bootstrap: [9; 32], ..sound.clone() }),
-            ("upgrade the older one", Hello { protocol_min: 7, protocol_max: u32::MAX, ..sound.clone() }),
+            (
+                "upgrade the older one",
+                Hello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() },
+            ),
             ("we are group 0", Hello { group: u64::MAX, ..sound }),
         ];
         for (words, hello) in cases {

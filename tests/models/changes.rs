@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raftmap::raft::roster::{FIRST_LEVEL, Member, Role as Seated, Roster, Seat};
+use raftmap::raft::Version;
+use raftmap::raft::roster::{Member, Role as Seated, Roster, Seat};
 
 use super::disk::{DISKS, Disk, Life, Role, disk_of, first_seat, seat};
 use super::rules::Rule;
@@ -23,7 +24,7 @@ impl World {
             return;
         }
         let is_new = |disk: &usize| match before.level {
-            FIRST_LEVEL => next.names(seat(*disk)) && first_seat(seat(*disk).id) != seat(*disk),
+            Version::V1 => next.names(seat(*disk)) && first_seat(seat(*disk).id) != seat(*disk),
             _ => next.names(seat(*disk)) && !before.names(seat(*disk)),
         };
         // Of the first roster with disks several may be new.
@@ -57,15 +58,15 @@ impl World {
         }
         let voters = |roster: &Roster| roster.voters().collect::<BTreeSet<_>>();
         let moved = voters(next).symmetric_difference(&voters(before)).count();
-        let one_at_a_time = moved <= 1 || before.level == FIRST_LEVEL;
+        let one_at_a_time = moved <= 1 || before.level.has_static_membership();
         enough && next.outgoing.is_empty() && next.voters().next().is_some() && one_at_a_time
     }
 
     /// Another roster, which does something for or against `disk`.
     fn draw_roster(&mut self, at: usize, disk: Seat, before: &Roster) -> Roster {
         let mut next = before.left();
-        if before.level == FIRST_LEVEL {
-            next.level += 1;
+        if before.level.has_static_membership() {
+            next.level = Version::V2;
             next.members.iter_mut().for_each(|(id, member)| member.disk = first_seat(*id).disk);
             // A founder's disk may have been lost by now, and another one says hello in its place.
             if let Some(member) = next.members.get_mut(&disk.id).filter(|_| self.random.one_in(2)) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftmap::raft::roster::{FIRST_LEVEL, Roster, Seat};
+use raftmap::raft::roster::{Roster, Seat};
 use raftmap::storage::types::Index;
 
 use super::disk::{DISKS, Disk, Entry, Life, Role, is_of, seat};
@@ -47,7 +47,7 @@ impl World {
     pub(super) fn fill(&mut self, at: usize, to: usize) {
         let leader = &self.disks[at];
         let names_disks =
-            |entry: &Entry| entry.roster.as_ref().is_some_and(|roster| roster.level > FIRST_LEVEL);
+            |entry: &Entry| entry.roster.as_ref().is_some_and(|roster| roster.level.has_dynamic_membership());
         let least = match self.holds(Rule::FilledWithDisks) {
             true => leader.log.iter().position(names_disks).map(|first| first + 1),
             false => Some(1),

@@ -12,9 +12,10 @@ use raftmap_storage::types::{NodeId, Position};
 use super::legacy;
 use super::peers::{Contact, Peer, Peers};
 use crate::raft::Seat;
+use crate::raft::Version;
 use crate::raft::roster::{ANY_DISK, Address, ClusterUuid, Roster};
 use crate::wire::handshake::{Extension, Handshake, IdSource, Process, Receiver};
-use crate::wire::hello::{DiskMark, Hello, NEWEST, PROTOCOL};
+use crate::wire::hello::{DiskMark, Hello};
 
 /// What stays the same for one run of a node.
 #[derive(Clone, Debug)]
@@ -135,7 +136,7 @@ impl Admission {
         let mut hello = self.own.hello.clone().of_log(&self.log.newest, &self.log.settled);
         if self.log.awaits_leader {
             // No peer may count this node among those that bootstrap with it.
-            hello.protocol_min = hello.protocol_min.max(NEWEST);
+            hello.protocol_min = hello.protocol_min.max(Version::NEWEST);
         }
         let named = self.log.newest.disk_of(peer).filter(|disk| *disk != ANY_DISK);
         hello.knowing(named.or_else(|| Some(self.peers.get(peer)?.incarnation?.disk)))
@@ -168,7 +169,7 @@ impl Admission {
 
     /// A node that is held at protocol 1 behaves as version 0.1.0 does.
     pub fn speaks_extension(&self) -> bool {
-        self.own.hello.protocol_max > PROTOCOL
+        self.own.hello.protocol_max.has_dynamic_membership()
     }
 
     /// Whether members may change: the node speaks protocol 2, or its log needs it.
@@ -281,7 +282,7 @@ impl Admission {
     pub fn displaces(&self, standing: &Contact, newer: &Contact) -> Result<bool, String> {
         let (peer, at, disk) = (standing.id, standing.socket, DiskMark::of(standing.hello().disk));
         // Protocol 1 knows members by their ids alone.
-        let by_id_alone = self.own.hello.protocol_max == PROTOCOL;
+        let by_id_alone = self.own.hello.protocol_max.has_static_membership();
         if standing.seat() != newer.seat() {
             let names = |contact: &Contact| self.log.newest.names(contact.seat());
             if by_id_alone || names(newer) && !names(standing) {

@@ -29,11 +29,11 @@ use crate::config::ticks;
 use crate::node::fault::{StopReason, chain};
 use crate::node::host::Host;
 use crate::raft::Raft;
+use crate::raft::Version;
 use crate::raft::entry::Bootstrap;
-use crate::raft::roster::LEVEL;
 use crate::raft::wishes::{Joiner, Seeks, Wish};
 use crate::wire::cluster::{BootstrapState, Init};
-use crate::wire::hello::{DiskMark, PROTOCOL};
+use crate::wire::hello::DiskMark;
 
 /// Longest election timeouts for which the initial members wait for one that does not come: 5 s by default. Programs that
 /// start a majority wait 10 s for a leader.
@@ -69,11 +69,12 @@ pub(super) fn verdict(admission: &Admission, bootstrap: &Bootstrap, is_late: boo
     let contacts = || admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
     // A node that only joins does not speak for the initial member whose id it has.
     let bootstraps = |contact: &&Contact| {
-        bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min == PROTOCOL
+        bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min.has_static_membership()
     };
     let founders = || contacts().filter(bootstraps);
-    let names_directories =
-        |contact: &Contact| contact.hello().has_begun() && contact.hello().protocol_min > PROTOCOL;
+    let names_directories = |contact: &Contact| {
+        contact.hello().has_begun() && contact.hello().protocol_min.has_dynamic_membership()
+    };
     let knows_another =
         |contact: &Contact| contact.hello().knows().is_some_and(|disk| disk != DiskMark::of(own.disk));
     if contacts().any(names_directories) || founders().any(knows_another) {
@@ -98,7 +99,10 @@ pub(super) fn verdict(admission: &Admission, bootstrap: &Bootstrap, is_late: boo
 /// The peers that speak protocol 1 alone: they cannot fill an empty log.
 fn older(admission: &Admission) -> Vec<NodeId> {
     let contacts = admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
-    contacts.filter(|contact| contact.hello().protocol_max == PROTOCOL).map(|contact| contact.id).collect()
+    contacts
+        .filter(|contact| contact.hello().protocol_max.has_static_membership())
+        .map(|contact| contact.id)
+        .collect()
 }
 
 impl Membership {
@@ -229,8 +233,13 @@ impl Membership {
         let missing = init.members.iter().find(|member| !raft.roster().names(member.seat)).cloned();
         if let Some(member) = missing.filter(|_| self.record_own_address(raft).is_ok()) {
             let seeks = Seeks::Vote { instead_of: None };
-            let joiner =
-                Joiner { seat: member.seat, speaks: LEVEL, address: member.address, seeks, origin: None };
+            let joiner = Joiner {
+                seat: member.seat,
+                speaks: Version::V2,
+                address: member.address,
+                seeks,
+                origin: None,
+            };
             let _asked_again_at_the_next_tick = raft.wish(&Wish::Join(joiner));
         }
     }

@@ -12,7 +12,6 @@ use crate::node::fault::StopReason;
 use crate::node::host::Host;
 use crate::raft::{Message, OlderEntries, Raft, Seat};
 use crate::wire::handshake::Note;
-use crate::wire::hello::PROTOCOL;
 
 /// Ticks for which a refusal counts without another handshake. The longest pause between two dials is 16 s.
 const REFUSAL_LASTS: u64 = 2_000;
@@ -73,7 +72,7 @@ impl Membership {
 
     fn connected(&mut self, contact: Contact, raft: &mut Raft, host: &mut impl Host) {
         let (id, hello) = (contact.id, contact.hello());
-        let speaks = u16::try_from(hello.protocol_max).unwrap_or(u16::MAX);
+        let speaks = hello.protocol_max;
         let peer = self.row(id);
         (peer.connection, peer.has_commit_mark, peer.asks_about) = (Connection::Down, false, None);
         if !self.admit(&contact, host) {
@@ -178,7 +177,8 @@ impl Membership {
         }
         match cause {
             Cause::Incompatible
-                if self.admission.log.awaits_leader && contact.hello().protocol_max == PROTOCOL =>
+                if self.admission.log.awaits_leader
+                    && contact.hello().protocol_max.has_static_membership() =>
             {
                 let words = format!(
                     "the log is empty, and the cluster has one: this node is filled once node {} is upgraded",

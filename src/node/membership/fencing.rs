@@ -5,7 +5,7 @@
 
 use super::admission::{Admission, Cause, Refusal};
 use super::peers::Contact;
-use crate::raft::roster::{FIRST_LEVEL, GONE};
+use crate::raft::roster::GONE;
 use crate::wire::hello::DiskMark;
 
 impl Admission {
@@ -63,7 +63,7 @@ impl Admission {
             self.peers.get(contact.id).is_some_and(|peer| peer.incarnation.is_some() && !peer.is_unconfirmed)
         };
         let is_missing = match roster.disk_of(contact.id) {
-            Some(_) if roster.level == FIRST_LEVEL => !was_met(),
+            Some(_) if roster.level.has_static_membership() => !was_met(),
             disk => disk == Some(GONE),
         };
         let expects_this_node = match contact.extension() {

@@ -13,7 +13,7 @@ use super::admission::Cause;
 use super::peers::Peer;
 use crate::node::fault::StopReason;
 use crate::node::host::Host;
-use crate::raft::roster::{FIRST_LEVEL, GONE, Role};
+use crate::raft::roster::{GONE, Role};
 use crate::raft::{Raft, RoleKind};
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskMark;
@@ -157,7 +157,7 @@ impl Membership {
             }
             return self.ask_leader(None, host);
         }
-        let is_due = (raft.roster().level == FIRST_LEVEL || standing == Standing::Learner)
+        let is_due = (raft.roster().level.has_static_membership() || standing == Standing::Learner)
             && self.join.looks.is_multiple_of(SELDOM);
         // A node in its startup check may yet turn out to be a copy.
         let has_moved = self.admission.has_moved() && !raft.is_in_roll_call();
@@ -190,7 +190,7 @@ impl Membership {
     fn joiner(&self, raft: &Raft) -> Joiner {
         Joiner {
             seat: self.admission.seat(),
-            speaks: u16::try_from(self.admission.own.hello.protocol_max).unwrap_or(u16::MAX),
+            speaks: self.admission.own.hello.protocol_max,
             address: self.admission.own.process.address.clone(),
             seeks: self.join.seeks,
             origin: raft.has_begun().then(|| raft.roster().origin),
@@ -246,7 +246,7 @@ impl Membership {
                 return self.join.log(now, Topic::Waits, words);
             }
             // Such a log does not say whose it is.
-            WishError::Retired { .. } if raft.roster().level == FIRST_LEVEL => format!(
+            WishError::Retired { .. } if raft.roster().level.has_static_membership() => format!(
                 "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
                  in place of {dir}"
             ),

@@ -12,14 +12,14 @@ use raftmap_storage::types::Index;
 
 use super::admission::{Admission, Cause, Refusal};
 use super::files::{Incarnation, Incarnations};
-use crate::raft::roster::{FIRST_LEVEL, GONE};
+use crate::raft::roster::GONE;
 use crate::raft::{Raft, Seat};
-use crate::wire::hello::{DiskMark, Hello, PROTOCOL};
+use crate::wire::hello::{DiskMark, Hello};
 
 /// Whether both logs may be of one cluster.
 pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Result<(), Refusal> {
     let (peer, log) = (theirs.node, &admission.log);
-    let only_joins = |hello: &Hello| !hello.has_begun() && hello.protocol_min > PROTOCOL;
+    let only_joins = |hello: &Hello| !hello.has_begun() && hello.protocol_min.has_dynamic_membership();
     match (ours.origin(), theirs.origin()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
         (Some(_), Some(_)) => {
@@ -60,8 +60,9 @@ pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Resu
 /// Whether an initial member has begun a second log in another directory, while no configuration names directories yet. By
 /// protocol 2 a directory in place of another gets such a log in no other way.
 fn has_begun_anew(before: Option<Incarnation>, ours: &Hello, theirs: &Hello) -> bool {
-    let is_level_1 =
-        |hello: &Hello| hello.protocol_max > PROTOCOL && hello.has_begun() && hello.origin().is_none();
+    let is_level_1 = |hello: &Hello| {
+        hello.protocol_max.has_dynamic_membership() && hello.has_begun() && hello.origin().is_none()
+    };
     let has_moved = before.is_some_and(|before| before.disk != theirs.disk);
     is_level_1(ours) && is_level_1(theirs) && theirs.knows().is_none() && has_moved
 }
@@ -122,7 +123,10 @@ pub(super) fn changed(before: Incarnation, ours: &Hello, theirs: &Hello) -> Opti
 /// version 0.1.0.
 pub(super) fn inherit(remembered: Incarnations, has_cluster_id: bool, raft: &Raft) -> Incarnations {
     let (roster, status) = (raft.roster(), raft.status());
-    if !remembered.is_empty() || has_cluster_id || roster.level > FIRST_LEVEL || status.last.index <= Index(1)
+    if !remembered.is_empty()
+        || has_cluster_id
+        || roster.level.has_dynamic_membership()
+        || status.last.index <= Index(1)
     {
         return remembered;
     }

@@ -13,8 +13,9 @@ use super::*;
 use crate::kv::Limits;
 use crate::node::host::{ClientId, Job};
 use crate::node::older::Older;
+use crate::raft::Version;
 use crate::raft::entry::no_op;
-use crate::raft::roster::{FIRST_LEVEL, GONE, LEVEL, Member, Role, Roster};
+use crate::raft::roster::{GONE, Member, Role, Roster};
 use crate::raft::{BatchNumber, Body, Config, Greeting, Message, Outbound, Restored, Seat, SoftState, Start};
 use crate::wire::client::Response;
 use crate::wire::handshake::{Handshake, Note, Process};
@@ -53,7 +54,7 @@ fn named(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Roster {
         (NodeId(id), Member { disk: disk(on), role: Role::Voter, address: Some(address(id)) })
     };
     let members = voters.iter().map(member).collect();
-    Roster { level: LEVEL, origin: cluster.origin(None), members, ..Roster::first(&[].into()) }
+    Roster { level: Version::V2, origin: cluster.origin(None), members, ..Roster::first(&[].into()) }
 }
 
 /// A node's command line and data directory.
@@ -64,7 +65,7 @@ pub(in crate::node) struct Plan {
     boot: u64,
     process: u64,
     address: Address,
-    speaks: u32,
+    speaks: Version,
     peers: BTreeMap<NodeId, Address>,
     joins: bool,
     /// Stands for the hash of its bootstrap entry.
@@ -89,7 +90,7 @@ impl Plan {
             boot: 1,
             process: id,
             address: address(id),
-            speaks: LEVEL.into(),
+            speaks: Version::V2,
             peers: BTreeMap::new(),
             joins: false,
             terms: 0,
@@ -127,7 +128,7 @@ impl Plan {
     }
 
     pub(in crate::node) fn speaking(self, speaks: u32) -> Self {
-        Self { speaks, ..self }
+        Self { speaks: Version(speaks), ..self }
     }
 
     fn at_boot(self, boot: u64) -> Self {
@@ -164,7 +165,7 @@ impl Plan {
     /// The membership of this node over a core and a map of the caller's.
     pub(in crate::node) fn membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
         let hello = Hello {
-            protocol_min: if self.joins { LEVEL.into() } else { 1 },
+            protocol_min: if self.joins { Version::V2 } else { Version::V1 },
             protocol_max: self.speaks,
             features: 0,
             cluster: ClusterId([9; 16]),
@@ -194,7 +195,7 @@ impl Plan {
         }
         let (membership, mut rosters, mut tail) = (self.committed.membership(), Vec::new(), Vec::new());
         let snapshot = SnapshotId { position: self.snapshot, length: 1, digest: [0; 32] };
-        let snapshot = (self.committed.level > FIRST_LEVEL).then_some(snapshot);
+        let snapshot = (self.committed.level.has_dynamic_membership()).then_some(snapshot);
         match snapshot {
             Some(_) => rosters.push((self.snapshot.index, Arc::new(self.committed.clone()))),
             None => tail.push(self.bootstrap(membership.voters.clone()).entry().unwrap()),
@@ -223,7 +224,7 @@ impl Plan {
             id: NodeId(self.id),
             disk: self.disk,
             start: Start::default(),
-            speaks: self.speaks as u16,
+            speaks: self.speaks,
             addresses: self.peers.clone(),
             ..crate::node::tests::raft_config(self.id, None)
         };

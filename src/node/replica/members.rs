@@ -99,7 +99,7 @@ impl Replica {
         Members {
             node: status.id.0,
             leader: status.leader.map(|leader| leader.0),
-            level: roster.level,
+            level: roster.level.short(),
             era: roster.era,
             origin: roster.origin,
             index: status.roster.0,

@@ -8,7 +8,7 @@ use raftmap_storage::types::{Index, Position, SnapshotId};
 use super::super::fault::{StopReason, chain};
 use super::{Arrived, Host, Job, Replica};
 use crate::kv::Image;
-use crate::raft::roster::{ANY_DISK, FIRST_LEVEL, Roster};
+use crate::raft::roster::{ANY_DISK, Roster};
 use crate::raft::{Body, Message, RoleKind, Seat, SoftState};
 
 /// Where our own snapshots stand.
@@ -241,7 +241,8 @@ impl Replica {
     /// Whether a snapshot of everything up to `index` could fill an empty log: where rosters name disks, its
     /// roster must, or the log could mean another disk by its own node.
     fn fills(&self, index: Index) -> bool {
-        self.roster_at(index).level > FIRST_LEVEL || self.raft.roster().level == FIRST_LEVEL
+        self.roster_at(index).level.has_dynamic_membership()
+            || self.raft.roster().level.has_static_membership()
     }
 
     /// Sends the latest snapshot, or one that is taken for this member.

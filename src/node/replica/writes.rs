@@ -9,7 +9,6 @@ use crate::kv::{self, Proposal};
 use crate::node::fault::StopReason;
 use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::{self, Kind};
-use crate::raft::roster::FIRST_LEVEL;
 use crate::raft::{ProposeError, RoleKind};
 use crate::wire::client::{Refusal, Response, answer_to};
 
@@ -66,7 +65,7 @@ impl Replica {
         };
         let is_due = self.map.applied().term == self.soft.term && self.proposed_id_in < self.soft.term;
         if is_due
-            && self.raft.roster().level == FIRST_LEVEL
+            && self.raft.roster().level.has_static_membership()
             && self.append_proposal(id_entry::proposal(id)).is_ok()
         {
             sometimes!("a cluster id was proposed at level 1");

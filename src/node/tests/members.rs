@@ -5,7 +5,6 @@ use raftmap_storage::types::SnapshotId;
 use super::*;
 use crate::kv::{Image, Restore, Select, Selected, Transact, Transacted, Transaction, Wanted, WantedKey};
 use crate::node::replica::Arrived;
-use crate::raft::roster::LEVEL;
 use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
 
 /// A node whose log is empty, and which may begin a cluster of three.
@@ -13,7 +12,7 @@ fn empty(id: u64, disk: u8) -> (Replica, Tray) {
     let (plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
-    let raft = Config { disk, speaks: LEVEL, addresses, ..raft_config(id, None) };
+    let raft = Config { disk, speaks: Version::V2, addresses, ..raft_config(id, None) };
     let raft = Raft::new(raft, Restored::default()).expect("valid");
     let replica = replica_of(&plan, raft, Limits::default(), replica_config(&membership, None));
     (replica, Tray { disk, ..Tray::default() })
@@ -38,7 +37,7 @@ impl World {
         for job in std::mem::take(&mut self.nodes[at].1.jobs) {
             match job {
                 Job::WriteSnapshot { image, roster } => {
-                    assert_eq!(roster.level, LEVEL, "no other fills an empty log");
+                    assert_eq!(roster.level, Version::V2, "no other fills an empty log");
                     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
                     self.nodes[at].1.written = Some((image, roster));
                     self.step(at, Input::SnapshotWritten(Ok(snapshot)));
@@ -135,7 +134,7 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
     world.connect(lost);
     let joiner = Joiner {
         seat: world.seat(lost),
-        speaks: LEVEL,
+        speaks: Version::V2,
         address: address(member(lost).id).into(),
         seeks: Seeks::Vote { instead_of: None },
         origin: None,

@@ -22,7 +22,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::super::entry::ROSTER;
-use super::{ANY_DISK, Address, BARRED_MAX, FIRST_LEVEL, Member, Role, Roster, SEATS_MAX};
+use super::{ANY_DISK, Address, BARRED_MAX, Member, Role, Roster, SEATS_MAX};
+use crate::raft::Version;
 
 const WITHOUT_QUOTA: u8 = 1;
 const VERSION: u8 = 2;
@@ -55,7 +56,7 @@ impl Roster {
         self.check()?;
         let mut bytes = BytesMut::new();
         bytes.put_slice(&[ROSTER, if self.quota.is_some() { VERSION } else { WITHOUT_QUOTA }]);
-        bytes.put_u16_le(self.level);
+        bytes.put_u16_le(self.level.short());
         bytes.put_u32_le(self.era);
         bytes.put_slice(&self.origin);
         put_count(&mut bytes, self.members.len());
@@ -98,7 +99,8 @@ impl Roster {
         if !(WITHOUT_QUOTA..=VERSION).contains(&version) {
             return Err(RosterError::Version(version));
         }
-        let (level, era) = (u16::from_le_bytes(input.array()?), u32::from_le_bytes(input.array()?));
+        let (level, era) =
+            (Version(u16::from_le_bytes(input.array()?).into()), u32::from_le_bytes(input.array()?));
         let origin = input.array()?;
         let members = input.rising(SEATS_MAX, |input| Ok((input.id()?, input.member()?)))?;
         let roster = Self {
@@ -126,7 +128,7 @@ impl Roster {
             voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
         };
         let rules = [
-            (self.level > FIRST_LEVEL, "the first level has its bootstrap entry alone"),
+            (self.level.has_dynamic_membership(), "the first level has its bootstrap entry alone"),
             (named().count() <= SEATS_MAX, "more nodes than can be members"),
             (
                 self.closed.len() <= BARRED_MAX && self.revoked.len() <= BARRED_MAX,
@@ -235,7 +237,7 @@ mod tests {
     /// One voter, and nothing else.
     fn one() -> Roster {
         Roster {
-            level: 2,
+            level: Version::V2,
             era: 0,
             origin: [7; 32],
             members: [(NodeId(1), member(0xd1, Role::Voter, "a:1"))].into(),
@@ -249,7 +251,7 @@ mod tests {
     /// Something in every part.
     fn full() -> Roster {
         let joining = |id| Role::Joining { instead_of: Some(NodeId(id)) };
-        let mut roster = Roster { level: 3, era: 1, ..one() };
+        let mut roster = Roster { level: Version(3), era: 1, ..one() };
         roster.members.insert(NodeId(2), member(0xd2, Role::Learner, "b:2"));
         roster.members.insert(NodeId(0x0303), member(0xd3, joining(1), "c:3"));
         roster.outgoing = roster.voting();
@@ -314,7 +316,7 @@ mod tests {
             change(&mut roster);
             assert_eq!(roster.encode(), Err(Malformed(expected)));
         };
-        check(|roster| roster.level = 1, "the first level has its bootstrap entry alone");
+        check(|roster| roster.level = Version::V1, "the first level has its bootstrap entry alone");
         check(
             |roster| {
                 roster.members.remove(&NodeId(1));

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{FIRST_LEVEL, Roster};
+use super::Roster;
 
 /// The cluster id. It is drawn at random and committed before the cluster accepts its first write; a restored
 /// cluster gets a new one. Versions and fencing tokens compare only within one id.
@@ -78,7 +78,7 @@ impl FromStr for ClusterUuid {
 impl Roster {
     /// The cluster id in this configuration. At level 1 a configuration has none: the id is in a log entry.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        (self.level > FIRST_LEVEL).then(|| ClusterUuid::of_origin(&self.origin))
+        (self.level.has_dynamic_membership()).then(|| ClusterUuid::of_origin(&self.origin))
     }
 
     /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
@@ -115,7 +115,7 @@ mod tests {
         let (id, parent) = (ClusterUuid([1; 16]), ClusterUuid([2; 16]));
         let first = Roster::first(&[].into());
         let read = |era, origin| {
-            let roster = Roster { level: 2, era, origin, ..first.clone() };
+            let roster = Roster { level: Version::V2, era, origin, ..first.clone() };
             (roster.cluster_id(), roster.parent_id(), roster.replaces_cluster_id())
         };
         assert_eq!(first.cluster_id(), None);

@@ -1,4 +1,5 @@
 use super::*;
+use crate::raft::Version;
 
 fn disk(number: u8) -> DiskId {
     DiskId([number; 16])
@@ -14,7 +15,7 @@ fn roster(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Roster {
     let voters = voters.iter().map(|voter| member(*voter, Role::Voter));
     let learners = learners.iter().map(|learner| member(*learner, Role::Learner));
     Roster {
-        level: 2,
+        level: Version::V2,
         era: 0,
         origin: [7; 32],
         members: voters.chain(learners).collect(),

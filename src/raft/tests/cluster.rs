@@ -10,9 +10,10 @@ use raftmap_storage::types::{
 };
 
 use super::files::{Disk, Queue, frames};
+use crate::raft::Version;
 use crate::raft::log::Limits;
 use crate::raft::message::AppendOutcome;
-use crate::raft::roster::{ANY_DISK, Address, FIRST_LEVEL, Roster};
+use crate::raft::roster::{ANY_DISK, Address, Roster};
 use crate::raft::{
     Body, Config, Message, Outbound, Raft, ReadId, ReadIndexError, Ready, Restored, RoleKind, Seat, Start,
     entry,
@@ -80,7 +81,7 @@ pub(super) fn config(id: NodeId) -> Config {
         id,
         disk: disk_id(id, 1),
         start: Start::default(),
-        speaks: 1,
+        speaks: Version::V1,
         addresses: (1..=9).map(|id| (NodeId(id), address(NodeId(id)))).collect(),
         tick_ms: 10,
         election_ticks: (10, 20),
@@ -451,7 +452,7 @@ impl Cluster {
         }
         for raft in rafts {
             let (seat, last) = (raft.core.seat(), raft.core.log.last());
-            let had_vote = raft.roster().level == FIRST_LEVEL || self.voters.contains(&seat);
+            let had_vote = raft.roster().level.has_static_membership() || self.voters.contains(&seat);
             assert!(had_vote || last.index.0 <= self.chosen.len() as u64, "14: {seat:?} holds {last}");
         }
         for member in self.members.values() {

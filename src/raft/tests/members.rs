@@ -7,7 +7,8 @@ use raftmap_storage::types::{NodeId, Position};
 
 use super::cluster::{Cluster, address};
 use super::dice::Dice;
-use crate::raft::roster::{FIRST_LEVEL, Member, Role, Roster};
+use crate::raft::Version;
+use crate::raft::roster::{Member, Role, Roster};
 use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
 use crate::raft::{ChangeError, Seat};
 
@@ -20,12 +21,12 @@ pub(super) fn member(seat: Seat, role: Role) -> Member {
 pub(super) fn joiner(cluster: &Cluster, id: NodeId, seeks: Seeks) -> Joiner {
     let roster = cluster.members[&id].raft.as_ref().unwrap().roster();
     let origin = (!roster.members.is_empty()).then_some(roster.origin);
-    Joiner { seat: cluster.seat(id), speaks: 2, address: address(id), seeks, origin }
+    Joiner { seat: cluster.seat(id), speaks: Version::V2, address: address(id), seeks, origin }
 }
 
 /// The second roster of a log: the first with disks.
 pub(super) fn name_disks(cluster: &Cluster, roster: &mut Roster) {
-    (roster.level, roster.origin) = (FIRST_LEVEL + 1, [7; 32]);
+    (roster.level, roster.origin) = (Version::V2, [7; 32]);
     for (id, named) in &mut roster.members {
         *named = member(cluster.seat(*id), named.role);
     }
@@ -93,7 +94,7 @@ pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let seat = cluster.seat(id);
     let seats: Vec<Seat> = cluster.ids().into_iter().map(|id| cluster.seat(id)).collect();
     let raft = cluster.raft(leader).unwrap();
-    if raft.roster().level == FIRST_LEVEL {
+    if raft.roster().level.has_static_membership() {
         let others = seats.into_iter().filter(|seat| seat.id != leader);
         others.for_each(|seat| raft.met(seat, 2, ([127, 0, 0, 1], 7000).into()));
         let _under_way = raft.wish(&Wish::Revoke([1; 32]));
@@ -115,8 +116,8 @@ pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
 /// Whether a member's snapshot can fill an empty log: its roster names disks, where any does.
 pub(super) fn fills(cluster: &Cluster, id: NodeId) -> bool {
     let level = |roster: &Roster| roster.level;
-    let in_force = cluster.members[&id].raft.as_ref().map_or(FIRST_LEVEL, |raft| level(raft.roster()));
-    level(&cluster.snapshot_roster(id)) > FIRST_LEVEL || in_force == FIRST_LEVEL
+    let in_force = cluster.members[&id].raft.as_ref().map_or(Version::V1, |raft| level(raft.roster()));
+    level(&cluster.snapshot_roster(id)).has_dynamic_membership() || in_force.has_static_membership()
 }
 
 /// Whether everybody votes, and nobody is on the way out.

@@ -9,6 +9,7 @@ use raftmap_storage::types::{Index, NodeId, frame_len};
 use super::cluster::{Cluster, config};
 use super::dice::Dice;
 use super::members;
+use crate::raft::Version;
 use crate::raft::{RoleKind, entry};
 
 const WORLDS: u64 = 100;
@@ -84,7 +85,7 @@ fn build(dice: &mut Dice, seed: u64) -> Cluster {
     let mut cluster = Cluster::new(size, |id| {
         let mut config = config(id);
         config.seed = seed;
-        config.speaks = 2;
+        config.speaks = Version::V2;
         config.append_entries_max = entries;
         config.inflight_appends_max = window;
         config.append_bytes_max = 200;

@@ -52,6 +52,7 @@ use super::cluster::{Cluster, Envelope, address, config, disk_id};
 use super::files::{Disk, Queue};
 use super::members::{ask_for, joiner, member, name_disks};
 use super::trace::{describe, describe_roster, role};
+use crate::raft::Version;
 use crate::raft::entry;
 use crate::raft::message::AppendOutcome;
 use crate::raft::roster::{Role, Roster};
@@ -119,8 +120,8 @@ impl<'a> Words<'a> {
     }
 
     /// The newest level that somebody understands.
-    fn speaks(&self) -> u16 {
-        self.named.get("speaks").map_or(2, |level| level.parse().unwrap())
+    fn speaks(&self) -> Version {
+        Version(self.named.get("speaks").map_or(2, |level| level.parse().unwrap()))
     }
 
     fn has(&self, word: &str) -> bool {
@@ -259,7 +260,7 @@ fn start_cluster(cluster: &mut Cluster, words: &Words<'_>) {
                 "uncommitted" => config.uncommitted_bytes_max = value as u64,
                 "log_bytes" => config.log_bytes_max = Some(value as u64),
                 "tail" => config.tail_bytes = value,
-                "speaks" => config.speaks = value as u16,
+                "speaks" => config.speaks = Version(value as u32),
                 "tick_ms" => config.tick_ms = value as u64,
                 unknown => panic!("knob: {unknown}"),
             }

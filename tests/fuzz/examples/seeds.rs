@@ -10,6 +10,7 @@ use raftmap::kv::{
     Command, Keys, Limits, LogTime, Owner, PAGE_PAIRS, Page, Pair, Proposal, Reply, Request, RequestId, Scan,
     SessionId, Versioned, Write,
 };
+use raftmap::raft::Version;
 use raftmap::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::{Append, AppendOutcome, Body, Message, entry};
 use raftmap::wire::client::{
@@ -122,8 +123,8 @@ fn messages() {
     let announcement = Announcement { term: Term(3), snapshot, membership: membership.clone() };
     save("message", "announcement", &[&[1], &announcement.encode().unwrap()]);
     let hello = Hello {
-        protocol_min: 1,
-        protocol_max: 1,
+        protocol_min: Version::V1,
+        protocol_max: Version::V1,
         features: 0,
         cluster: ClusterId([1; 16]),
         node: NodeId(2),

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use raftmap::kv::StateMachine;
 use raftmap::node::membership::{Admission, Found, Membership, Own, Settings};
+use raftmap::raft::Version;
 use raftmap::raft::entry::Bootstrap;
-use raftmap::raft::roster::{ClusterUuid, LEVEL, Roster};
+use raftmap::raft::roster::{ClusterUuid, Roster};
 use raftmap::raft::wishes::Seeks;
 use raftmap::raft::{Raft, Restored};
 use raftmap::wire::handshake::{Handshake, Process};
@@ -164,8 +165,8 @@ fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 /// Two members meet. Input: the numbers of the first, and in what the second differs.
 fn hellos(mut input: Input<'_>) {
     let ours = Hello {
-        protocol_min: input.below(4) as u32,
-        protocol_max: input.below(4) as u32,
+        protocol_min: Version(input.below(4) as u32),
+        protocol_max: Version(input.below(4) as u32),
         features: input.number(),
         cluster: ClusterId([input.byte(); 16]),
         node: NodeId(input.number()),
@@ -190,14 +191,15 @@ fn hellos(mut input: Input<'_>) {
         theirs.group ^= u64::from(flip);
     }
     if differs & 8 != 0 {
-        (theirs.protocol_min, theirs.protocol_max) = (input.number() as u32, input.number() as u32);
+        (theirs.protocol_min, theirs.protocol_max) =
+            (Version(input.number() as u32), Version(input.number() as u32));
     }
     theirs.features = input.number();
     let bytes = theirs.encode().unwrap();
     assert_eq!(Hello::decode(&bytes).as_ref(), Ok(&theirs));
     let admission = admission(&ours, authenticated);
     let ours = admission.hello(authenticated);
-    let only_joins = |hello: &Hello| !hello.has_begun() && hello.protocol_min > 1;
+    let only_joins = |hello: &Hello| !hello.has_begun() && hello.protocol_min > Version::V1;
     let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // Logs that name their origins are told apart by those; the others by the entry that they began with.
     let same_log = match (ours.origin(), theirs.origin()) {
@@ -217,7 +219,7 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
     let roster = hello.origin().map(|mark| {
         let mut origin = [0; 32];
         origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
-        (Index(0), Arc::new(Roster { level: LEVEL, origin, ..Roster::first(&[peer].into()) }))
+        (Index(0), Arc::new(Roster { level: Version::V2, origin, ..Roster::first(&[peer].into()) }))
     });
     let restored = Restored { rosters: roster.into_iter().collect(), ..Restored::default() };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();

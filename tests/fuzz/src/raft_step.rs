@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftmap::raft::Version;
 use raftmap::raft::message::{INDEX_MAX, TERM_JUMP_MAX, TERM_MAX};
 use raftmap::raft::roster::ANY_DISK;
 use raftmap::raft::{
@@ -55,7 +56,7 @@ pub(crate) fn config(input: &mut Input<'_>) -> Config {
         id: ME,
         disk: ANY_DISK,
         start: raftmap::raft::Start { count: 1, mark: 0 },
-        speaks: 1,
+        speaks: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (10, 20),

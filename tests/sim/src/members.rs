@@ -10,7 +10,7 @@ use raftmap::node::membership::Question;
 use raftmap::node::replica::{ClientId, automatic_quota};
 use raftmap::node::serve::submit;
 use raftmap::raft::Seat;
-use raftmap::raft::roster::{Address, FIRST_LEVEL, Role, Roster};
+use raftmap::raft::roster::{Address, Role, Roster};
 use raftmap::raft::wishes::{Seeks, Wish, WishError};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId};
@@ -177,8 +177,11 @@ impl World {
 
     /// The newest roster that is known to be committed: the last one of the watch.
     fn any_voter(&mut self) -> Option<usize> {
-        let roster =
-            self.watch.roster().filter(|roster| roster.level > FIRST_LEVEL && !roster.is_joint())?.clone();
+        let roster = self
+            .watch
+            .roster()
+            .filter(|roster| roster.level.has_dynamic_membership() && !roster.is_joint())?
+            .clone();
         let machines: Vec<usize> = self.machines().collect();
         let votes = |at: &usize| roster.voters().any(|seat| self.nodes[*at].has_seat(seat));
         let voters: Vec<usize> = machines.into_iter().filter(votes).collect();
@@ -213,9 +216,9 @@ impl World {
                 other != at && node.has_seat(seat) && node.shadow.durable.holds(index, *mark)
             })
         };
-        self.machines()
-            .filter_map(|other| self.nodes[other].roster.as_ref())
-            .all(|roster| roster.level > FIRST_LEVEL && roster.agrees(holds) && entered(roster).agrees(holds))
+        self.machines().filter_map(|other| self.nodes[other].roster.as_ref()).all(|roster| {
+            roster.level.has_dynamic_membership() && roster.agrees(holds) && entered(roster).agrees(holds)
+        })
     }
 
     fn add_any(&mut self) {
@@ -447,7 +450,7 @@ impl World {
         let all = voters.len() == others.len()
             && voters.iter().all(|seat| others.iter().any(|node| seats::is(*seat, node.seat())))
             && learners.iter().all(|node| roster.names(node.seat()));
-        if all && !roster.is_joint() && roster.level > FIRST_LEVEL {
+        if all && !roster.is_joint() && roster.level.has_dynamic_membership() {
             return Ok(());
         }
         let machines: Vec<Seat> = machines.iter().map(|node| node.seat()).collect();

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap::kv::{
     Command, Condition, Keys, LimitError, Limits, LogTime, Obstacle, Outcome, Owner, PAGE_PAIRS, Proposal,
-    Reply, Request, Scan, SessionError, SessionId, StateMachine, Step, Transact, Transacted, Transaction,
-    Undone, Versioned, Write,
+    Reply, Request, RequestId, Scan, SessionError, SessionId, StateMachine, Step, Transact, Transacted,
+    Transaction, Undone, Versioned, Write,
 };
 use raftmap::raft::entry::{Kind, kind};
 use raftmap::storage::types::{Entry, Index};

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use raftmap::ClusterUuid;
 use raftmap::node::membership::files::decode_commit;
-use raftmap::raft::roster::{FIRST_LEVEL, Roster};
+use raftmap::raft::roster::Roster;
 use raftmap::raft::{AppendOutcome, Body, Outbound};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
@@ -193,7 +193,7 @@ impl World {
         let node = &mut self.nodes[at];
         let Some(life) = &mut node.life else { return };
         let roster = life.replica.raft().roster();
-        let has_bootstrapped = roster.level == FIRST_LEVEL;
+        let has_bootstrapped = roster.level.has_static_membership();
         life.run.has_bootstrapped_alone = has_bootstrapped && roster.members.len() == 1;
         let had_log = !self.ledger.had_log.insert(NodeId(node.config.id));
         node.volume.has_begun = true;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::node::membership::{Contact, Whereabouts, check_repair};
 use raftmap::raft::Body;
-use raftmap::raft::roster::{FIRST_LEVEL, GONE};
+use raftmap::raft::roster::GONE;
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
 
@@ -66,14 +66,15 @@ impl World {
             && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == node.id());
         let is_here = listed.and_then(|member| member.address.as_ref()?.socket()) == Some(address(at));
 
-        let lacks_founder =
-            roster.disk_of(peer.id()).is_some_and(|disk| disk == GONE || roster.level == FIRST_LEVEL);
+        let lacks_founder = roster
+            .disk_of(peer.id())
+            .is_some_and(|disk| disk == GONE || roster.level.has_static_membership());
         let never_met = node.disk_id.is_some_and(|disk| !self.ledger.has_met.contains(&(disk, peer.id())));
         let their_writes = their_id.and_then(|id| self.ledger.clusters[&id].acknowledged.first());
         let has_writes = their_writes.is_some_and(|first| *first <= theirs.replica.map().applied_index());
         let expects = listed.is_some() || theirs.line.0.contains_key(&node.config.id);
         let has_another_disk = listed.is_some_and(|member| Some(member.disk) != node.disk_id)
-            && their_raft.roster().level > FIRST_LEVEL;
+            && their_raft.roster().level.has_dynamic_membership();
         let end = |position: raftmap::storage::types::Position| (position.term, position.index);
         let has_grown = their_raft.settled_roster().voters().count() > 1
             && end(their_raft.roster_positions()[1]) > end(raft.roster_positions()[0]);
@@ -149,8 +150,10 @@ impl World {
             "a copy takes the connection of node {}, whose first process is still connected",
             peer.id()
         );
-        let names_directories =
-            peer.life.as_ref().is_some_and(|life| life.replica.raft().settled_roster().level > FIRST_LEVEL);
+        let names_directories = peer
+            .life
+            .as_ref()
+            .is_some_and(|life| life.replica.raft().settled_roster().level.has_dynamic_membership());
         if let Some(disk) = node.disk_id.filter(|_| peer.volume.has_begun) {
             self.ledger.has_met.insert((disk, peer.id()));
         }
@@ -293,7 +296,7 @@ impl World {
             let (roster, cluster_id) = (life.replica.raft().roster(), life.replica.membership().cluster_id());
             let address = roster.member(node.id()).and_then(|member| member.address.as_ref());
             let listed = Whereabouts { disk: roster.disk_of(node.id()), address, cluster_id };
-            let agrees = roster.level > FIRST_LEVEL && check_repair(found, listed).is_ok();
+            let agrees = roster.level.has_dynamic_membership() && check_repair(found, listed).is_ok();
             self.leads(*leader) && self.answers(*leader) && agrees
         };
         let Some(leader) = (0..self.nodes.len()).find(confirms) else {

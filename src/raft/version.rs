@@ -1,0 +1,47 @@
+//! Versions: the one place that knows what each of them allows.
+//!
+//! A member has a range of protocol versions. A cluster has one cluster version, which its leader raises once all members support
+//! the next one, and which never falls. The two count alike: cluster version 2 needs protocol version 2.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A protocol version of members, or a cluster version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version(pub u32);
+
+impl Version {
+    /// Release 0.1.0. Every new log begins at this cluster version.
+    pub const V1: Self = Self(1);
+    /// Releases 0.2.0 and later.
+    pub const V2: Self = Self(2);
+    /// The newest version that this build supports.
+    pub const NEWEST: Self = Self::V2;
+
+    /// Whether the bootstrap entry is the only configuration: it names node ids, and no data directories.
+    pub fn has_static_membership(self) -> bool {
+        self < Self::V2
+    }
+
+    /// Whether configurations name data directories and may change, so that a member can be replaced or rebuilt.
+    pub fn has_dynamic_membership(self) -> bool {
+        !self.has_static_membership()
+    }
+
+    /// Whether entries may hold transactions, and so TTLs and locks.
+    pub fn has_transactions(self) -> bool {
+        self >= Self::V2
+    }
+
+    /// The number in the two bytes that configurations and [`Members`](crate::Members) have for it.
+    pub fn short(self) -> u16 {
+        u16::try_from(self.0).unwrap_or(u16::MAX)
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
