@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 
 pub use self::init::{InitError, Initialized, init, init_with_progress};
 use crate::clerk::ConnectOptions;
-use crate::clerk::link::{Connector, Handed, Link, Listener};
-use crate::clerk::servers::Cause;
-use crate::error::{Error, Result};
+use crate::clerk::connection::link::{Connector, Handed, Link, Listener};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::machine::servers::Cause;
 use crate::wire::WireError;
 use crate::wire::client::{Answer, Ask, Figures, NodeStatus, Request, Response};
 use crate::wire::cluster::ClusterInfo;

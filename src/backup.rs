@@ -20,10 +20,10 @@ use raftmap_storage::types::Index;
 use tokio::time::Instant;
 
 use crate::admin::{self, Conversation};
+use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
-use crate::error::Error;
 use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
-use crate::raft::roster::{ClusterUuid, Roster};
+use crate::raft::membership::configuration::{ClusterUuid, Roster};
 use crate::wire::client::{Answer, Ask};
 
 /// Between two questions to a member that is behind, or has too many backups under way.
@@ -475,14 +475,19 @@ mod tests {
     fn an_image_counts_only_with_the_id_of_the_cluster() {
         use raftmap_storage::types::{DiskId, NodeId};
 
-        use crate::raft::roster::{Member, Role};
+        use crate::raft::membership::configuration::{Member, Role};
         let [ours, theirs] = [1, 2].map(|byte| ClusterUuid::from_bytes([byte; 16]));
         let roster = |id: ClusterUuid| {
             let member = Member { disk: DiskId([1; 16]), role: Role::Voter, address: "a:1".parse().ok() };
             let members = [(NodeId(1), member)].into();
-            Roster { level: Version::V2, origin: id.origin(None), members, ..Roster::first(&[].into()) }
-                .encode()
-                .unwrap()
+            Roster {
+                level: crate::raft::Version::V2,
+                origin: id.origin(None),
+                members,
+                ..Roster::first(&[].into())
+            }
+            .encode()
+            .unwrap()
         };
         let (known, unknown) = (Target { id: Some(ours), ..Target::default() }, Target::default());
         assert!(known.owns(&roster(ours), None) && !known.owns(&roster(theirs), None));

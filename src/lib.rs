@@ -109,27 +109,6 @@
 //!
 //! The manual, in `docs/` of the repository, has every guarantee in full, and how to operate a cluster.
 
-// | file        | its job                                                 |
-// |-------------|---------------------------------------------------------|
-// | `config`    | `NodeConfig`, checked at the door                       |
-// | `error`     | what a call can end with, apart from its result         |
-// | `local`     | a whole cluster in one process                          |
-// | `admin`     | `init`; one server's status, counters and digest        |
-// | `backup`    | a running cluster's map in one file                     |
-// | `restore`   | a cluster begun anew from what is left of one           |
-// | `mapreduce` | files mapped and reduced in parallel                    |
-// | `redis`     | a listener for clients of Redis                         |
-// | `typed`     | maps whose keys and values have types                   |
-// | `raft`      | the protocol                                            |
-// | `kv`        | the map and its sessions                                |
-// | `node`      | a member: what connects protocol, map, disk and network |
-// | `clerk`     | the client                                              |
-// | `wire`      | what members and clients say to each other, in bytes    |
-// | `codec`     | serde and bincode, under limits                         |
-// | `check`     | whether what clients saw can be true                    |
-// | `lines`     | files of JSON lines: histories, and the pairs of a map  |
-// | `cli`       | the command, which `main` runs                          |
-
 // Re-exported here, for its macros.
 #[macro_use(sometimes)]
 pub extern crate raftmap_storage as storage;
@@ -137,7 +116,6 @@ pub extern crate raftmap_storage as storage;
 pub mod admin;
 pub mod backup;
 mod config;
-mod error;
 mod local;
 #[cfg(feature = "mapreduce")]
 pub mod mapreduce;
@@ -168,6 +146,9 @@ pub mod wire;
 
 pub use raftmap_net as net;
 
+#[doc(hidden)]
+pub use crate::clerk::error::chain;
+pub use crate::clerk::error::{Error, Limit, Result};
 pub use crate::clerk::{
     Attempt, Change, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Event, Follower, Lease,
     Lock, MemberError, Pending, Reads, Registration, Update, View, Watch, Written,
@@ -175,16 +156,13 @@ pub use crate::clerk::{
 pub use crate::config::{
     ConfigError, Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, NodeConfig, Timing,
 };
-#[doc(hidden)]
-pub use crate::error::chain;
-pub use crate::error::{Error, Limit, Result};
 pub use crate::kv::{
     Command, Condition, Keys, LimitError, Living, Obstacle, Page, Pair, Reply, Scan, Transacted, Transaction,
     Undone, Versioned,
 };
 pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError, StopReason};
-pub use crate::raft::roster::{Address, AddressError, ClusterUuid, ClusterUuidError};
+pub use crate::raft::membership::configuration::{Address, AddressError, ClusterUuid, ClusterUuidError};
 #[cfg(feature = "json")]
 pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedFollower, TypedMap};
 pub use crate::wire::client::{Figures, NodeStatus};

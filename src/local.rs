@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use crate::config::NodeConfig;
-use crate::node::fault::chain;
+use crate::node::stop::chain;
 use crate::node::{Node, StartError};
 
 /// How long [`local_cluster`] waits for each node.

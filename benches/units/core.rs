@@ -7,7 +7,7 @@ use bytes::Bytes;
 use divan::Bencher;
 use raftmap::raft::Version;
 use raftmap::raft::entry::{Bootstrap, command};
-use raftmap::raft::roster::ANY_DISK;
+use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::raft::{Config, OlderEntries, Raft, ReadError, Restored, RoleKind, Seat};
 use raftmap::storage::types::{ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Term};
 

@@ -19,18 +19,6 @@
 //! # Ok(())
 //! # }
 //! ```
-//!
-//! | file                                       | its job                                                                  |
-//! |--------------------------------------------|--------------------------------------------------------------------------|
-//! | `peers`                                    | one port; accepting, dialling, one peer's life, snapshots                |
-//! | `server`, `client`                         | the two ends of a client's connection                                    |
-//! | `frame`, `stream`, `queue`                 | bytes of a frame; frames on a stream; frames that wait, bounded in bytes |
-//! | `tls`                                      | certificates on both sides                                               |
-//! | `identity`                                 | who somebody is, and the files that say so                               |
-//! | `trust`                                    | whom this side believes, also while a connection stands                  |
-//! | `relay`                                    | a bad network without privileges, for tests                              |
-//! | `endpoint`, `limits`, `stats`, `supervise` | the socket; every number; counters; tasks whose panic is noticed         |
-//! | `socket`                                   | counts the packets that leave                                            |
 #![forbid(unsafe_code)]
 
 mod client;

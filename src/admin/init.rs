@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::init_plan::{self, Inspected, Step};
+use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
-use crate::error::{Error, chain};
 use crate::wire::client::{Answer, Ask};
 use crate::wire::cluster::{ClusterUuid, Init};
 use crate::wire::members::{Address, SEATS_MAX};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::error::{Error, Result};
 use super::{Clerk, Reads, copy, random};
-use crate::error::{Error, Result};
 use crate::kv::{
     COUNTED_MAX, Condition, Keys, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction, Versioned,
     Wanted, WantedKey,

@@ -1,7 +1,7 @@
 //! The cluster id as a caller sees it, and handles whose calls never span a change of cluster.
 
 use super::Clerk;
-use crate::error::Error;
+use super::error::Error;
 use crate::wire::cluster::ClusterUuid;
 
 impl Clerk {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 use tokio::time::Instant;
 
+use super::error::{Error, Result};
 use super::machine::Ending;
 use super::{Clerk, Forget, unexpected};
-use crate::error::{Error, Result};
 use crate::kv::Limits;
 use crate::wire::client::{Answer, Ask, Refusal};
 use crate::wire::cluster::ClusterUuid;

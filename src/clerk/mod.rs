@@ -4,60 +4,21 @@
 //! [`Clerk`] is cheap to clone; all clones share one session and one connection to each server, and up to eight
 //! clerks of a process share their connections. Its thinking is in `machine.rs`; `driver.rs` lends it a clock,
 //! connections and callers. Here is what a caller sees.
-//!
-//! | file           | its job                                                                     |
-//! |----------------|-----------------------------------------------------------------------------|
-//! | `driver`       | lends the machine a clock, connections and callers                          |
-//! | `machine`      | numbering, retries under the same number, redirects, how each call ends     |
-//! | `servers`      | which servers are connected, which were silent, which one is asked now      |
-//! | `numbers`      | the numbers of one session, and which are unresolved                        |
-//! | `connect`      | how a clerk is made, and who it says that it is                             |
-//! | `cluster`      | the cluster id, and handles whose calls never span two clusters             |
-//! | `writes`       | calls that write one key, and what comes of them                            |
-//! | `pending`      | writes whose outcome is unknown                                             |
-//! | `members`      | who the members are, and who shall be                                       |
-//! | `quota`        | how large the map is, and how large it may become                           |
-//! | `reads`        | calls that read, and how new what they find must be                         |
-//! | `within`       | several maps in one, by prefixes                                            |
-//! | `transactions` | several keys at once, and numbers that are added to                         |
-//! | `attempt`      | reading and writing in one transaction, again where others came first       |
-//! | `lives`        | keys that go by themselves                                                  |
-//! | `lease`        | keys that are there as long as this process is                              |
-//! | `lock`         | locks, permits and elections                                                |
-//! | `leasing`      | what a holder may be sure of, and whose turn it is                          |
-//! | `register`     | a key that is there while its process lives                                 |
-//! | `following`    | what answers make of a copy, and of a stream of events                      |
-//! | `follower`     | a copy that stays up to date                                                |
-//! | `watch`        | each change, in order                                                       |
-//! | `awake`        | a clock that runs on while the machine sleeps                               |
-//! | `link`         | how a server is reached: over QUIC, or straight into a node of this process |
-//! | `line`         | a connection, and the clerks that share it                                  |
-//! | `world`        | scripted servers, for tests                                                 |
 
 mod attempt;
-mod awake;
 mod cluster;
-mod connect;
-mod driver;
-mod follower;
-pub mod following;
-mod lease;
-pub mod leasing;
-mod line;
-pub(crate) mod link;
-mod lives;
-mod lock;
+pub(crate) mod connection;
+pub(super) mod error;
+pub mod lease;
 pub mod machine;
 mod members;
-pub mod numbers;
 mod pending;
+mod prefix;
 mod quota;
 mod reads;
-mod register;
-pub mod servers;
 mod transactions;
-mod watch;
-mod within;
+mod ttl;
+pub mod watch;
 mod writes;
 
 #[cfg(test)]
@@ -73,22 +34,22 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 pub use self::attempt::Attempt;
-pub use self::connect::{ConnectError, ConnectOptions};
-pub(crate) use self::driver::LinkEvents;
-use self::driver::Shared;
-pub use self::follower::Follower;
-pub use self::following::{Change, Event, Update, View};
-pub use self::lease::Lease;
-use self::link::{Connector, LocalServer};
-pub use self::lock::Lock;
+pub use self::connection::connect::{ConnectError, ConnectOptions};
+pub(crate) use self::connection::driver::LinkEvents;
+use self::connection::driver::Shared;
+use self::connection::link::{Connector, LocalServer};
+use self::error::{Error, Result};
+pub use self::lease::keeper::Lease;
+pub use self::lease::lock::Lock;
+pub use self::lease::register::Registration;
 pub use self::machine::Reads;
 use self::machine::{CallId, Ending, Machine, ServerAddress};
 pub use self::members::MemberError;
 pub use self::pending::Pending;
-pub use self::register::Registration;
-pub use self::watch::Watch;
+pub use self::watch::cursor::{Change, Event, Update, View};
+pub use self::watch::mirror::Follower;
+pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
-use crate::error::{Error, Result};
 use crate::kv::{LimitError, WINDOW_MIN};
 use crate::wire::client::Answer;
 

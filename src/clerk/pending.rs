@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use super::error::{Error, Result};
 use super::machine::{CallId, Ending};
 use super::writes::{Written, written};
 use super::{Clerk, Forget};
-use crate::error::{Error, Result};
 use crate::wire::client::Answer;
 
 /// A write whose outcome is unknown. It keeps its number: asking again can never execute it twice. Dropping

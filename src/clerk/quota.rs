@@ -2,8 +2,8 @@
 
 use tokio::time::Instant;
 
+use super::error::Result;
 use super::{Clerk, MemberError, unexpected};
-use crate::error::Result;
 use crate::wire::client::{Answer, Ask};
 use crate::wire::members::Wish;
 use crate::wire::quota::Quota;

@@ -2,8 +2,8 @@
 
 use raftmap_storage::types::Index;
 
+use super::error::Result;
 use super::{Clerk, Reads, copy, too_large, unexpected};
-use crate::error::Result;
 use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, Versioned};
 use crate::wire::client::{Answer, Query};
 

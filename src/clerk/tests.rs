@@ -15,10 +15,10 @@ use bytes::Bytes;
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::Reads;
-use super::driver::{Connection, State};
-use super::link::{Handed, Link, LocalServer};
+use super::connection::driver::{Connection, State};
+use super::connection::link::{Handed, Link, LocalServer};
+use super::error::{Error, Limit};
 use super::machine::{CallId, Cause, Ending, Machine, Output, ServerAddress, ServerId, Unreached, Unsent};
-use crate::error::{Error, Limit};
 use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 use crate::wire::members::WishError;

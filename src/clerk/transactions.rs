@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::error::{Error, Result};
 use super::machine::{CallId, Machine};
 use super::{Clerk, Pending, Reads, unexpected};
-use crate::error::{Error, Result};
 use crate::kv::{
     COUNTED_MAX, Keys, Limits, Obstacle, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Scan, Select, Selected,
     Transacted, Transaction, Undone, Versioned, Wanted, WantedKey,

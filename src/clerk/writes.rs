@@ -1,7 +1,7 @@
 //! Calls that write one key, and what comes of them.
 
+use super::error::{Error, Result};
 use super::{Clerk, copy, too_large, unexpected};
-use crate::error::{Error, Result};
 use crate::kv::{Command, Limits, Prefixed, Reply, Transacted};
 use crate::wire::client::Answer;
 

@@ -7,7 +7,7 @@ use std::process::{ExitCode, ExitStatus};
 pub(crate) use raftmap::chain;
 use serde_json::{Map, Value};
 
-use super::output::{self, Style};
+use super::terminal::output::{self, Style};
 
 /// What the exit code says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,66 +2,15 @@
 //!
 //! Each command has a file with its arguments and one function that carries it out. It returns how it ended
 //! as an [`Exit`], or a [`Failure`] with words. Only this file prints failures and sets the exit code.
-//!
-//! | file                                                              | its job                                         |
-//! |-------------------------------------------------------------------|-------------------------------------------------|
-//! | `serve`                                                           | a node                                          |
-//! | `init`                                                            | a cluster bootstrapped, once                    |
-//! | `calls`, `status`, `log`, `cert`, `check`, `bench`, `completions` | one command each, or a few                      |
-//! | `transact`                                                        | several keys at once                            |
-//! | `commas`                                                          | flags that take several items                   |
-//! | `lock`                                                            | a command that runs while a lock is held        |
-//! | `watch`                                                           | each change of some keys                        |
-//! | `progress`                                                        | signs of life while something takes long        |
-//! | `export`, `import`, `backup`                                      | a whole map out of a cluster, and into one      |
-//! | `restore`                                                         | a cluster begun anew from what is left          |
-//! | `member`                                                          | who belongs to the cluster, and who shall       |
-//! | `quota`                                                           | how large the map may become                    |
-//! | `torture`                                                         | a cluster under every fault, checked            |
-//! | `demo`                                                            | the same with kills alone                       |
-//! | `mapreduce`                                                       | MapReduce over files                            |
-//! | `cluster`                                                         | what runs on real nodes share                   |
-//! | `alone`                                                           | where a node without arguments lies and listens |
-//! | `exit`, `output`, `stderr`, `signals`                             | how a command ends, and what it prints          |
-//! | `members`, `size`, `duration`, `random`                           | values as they are typed, and drawn             |
-//! | `files`                                                           | files of text, as people save them              |
 
-mod alone;
-mod backup;
-mod bench;
-mod calls;
-mod cert;
-mod check;
-mod cluster;
-mod commas;
-mod completions;
-mod demo;
-mod duration;
+mod args;
+mod commands;
 mod exit;
-mod export;
-mod files;
-mod import;
-mod init;
-mod lock;
-mod log;
-mod mapreduce;
-mod member;
-mod members;
-mod output;
-mod progress;
-mod quota;
 mod random;
-mod restore;
-mod serve;
-mod signals;
-mod size;
-mod status;
-mod stderr;
+mod terminal;
 #[cfg(test)]
 mod tests;
 mod torture;
-mod transact;
-mod watch;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -72,8 +21,30 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use self::commands::backup;
+use self::commands::bench;
+use self::commands::calls;
+use self::commands::cert;
+use self::commands::check;
+use self::commands::completions;
+use self::commands::export;
+use self::commands::import;
+use self::commands::init;
+use self::commands::lock;
+use self::commands::log;
+use self::commands::mapreduce;
+use self::commands::member;
+use self::commands::quota;
+use self::commands::restore;
+use self::commands::serve;
+use self::commands::status;
+use self::commands::transact;
+use self::commands::watch;
 use self::exit::{Code, Failure};
-use self::output::Style;
+use self::terminal::output::Style;
+use self::terminal::signals;
+use self::terminal::stderr;
+use self::torture::demo;
 
 /// After a command has ended its tasks get this long to notice.
 const LINGER: Duration = Duration::from_millis(200);

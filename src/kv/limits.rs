@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::scan::{PAGE_BYTES, PAGE_PAIRS};
+use super::query::scan::{PAGE_BYTES, PAGE_PAIRS};
 use crate::codec::{self, CodecError};
 
 /// The longest key that any cluster may allow: 64 KiB.

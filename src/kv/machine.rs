@@ -4,18 +4,18 @@ use std::fmt;
 
 use raftmap_storage::types::{Index, Position};
 
+use super::cached_reply::Kept;
 use super::command::{
     Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
 };
-use super::content::{FIRST_VERSION, VERSION};
-use super::history::{Effect, Observer};
-use super::image::Image;
-use super::kept::Kept;
 use super::limits::Limits;
-use super::lives::{ENDED_PER_ENTRY, ended_by};
-use super::pairs::{Pairs, Versioned};
-use super::scan::{Page, Scan};
+use super::query::history::{Effect, Observer};
+use super::query::scan::{Page, Scan};
 use super::session::{Executed, Sessions};
+use super::snapshot::format::{FIRST_VERSION, VERSION};
+use super::snapshot::write::Image;
+use super::store::pairs::{Pairs, Versioned};
+use super::store::ttl::{ENDED_PER_ENTRY, ended_by};
 use super::transaction::Transact;
 use super::write::{self, Change};
 use crate::codec::CodecError;

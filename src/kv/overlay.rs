@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::command::LogTime;
-use super::history::Observer;
 use super::limits::{KEY_BYTES_MAX, Limits};
-use super::pairs::Pairs;
-use super::scan::Keys;
+use super::query::history::Observer;
+use super::query::scan::Keys;
+use super::store::pairs::Pairs;
 use super::transaction::{COUNTED_MAX, Condition, Obstacle, Step, Transacted, Transaction, Undone};
 
 /// What the steps so far have made of the map.

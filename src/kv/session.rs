@@ -27,9 +27,9 @@ use imbl::{OrdMap, OrdSet};
 use raftmap_storage::types::Index;
 use smallvec::SmallVec;
 
+use super::cached_reply::Kept;
 use super::command::RequestId;
 use super::command::{Fingerprint, LogTime, Owner, SessionError, SessionId};
-use super::kept::Kept;
 use super::limits::Limits;
 
 /// Sessions that one entry takes from the expiry queue, at most: the rest waits for the next entry, so that

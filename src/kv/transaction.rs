@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use super::command::Fingerprint;
 use super::limits::{LimitError, Limits};
-use super::scan::Keys;
+use super::query::scan::Keys;
 use crate::codec::{self, octets};
 
 /// Conditions and steps of a transaction together, at most.

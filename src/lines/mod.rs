@@ -1,11 +1,5 @@
 //! Files of JSON lines, one object a line, also as editors and other systems save them.
 //!
-//! | file      | its job                                                              |
-//! |-----------|----------------------------------------------------------------------|
-//! | `history` | recorded operations: `raftmap check` reads them, runs write them     |
-//! | `pairs`   | the pairs of a map: `raftmap export` writes them, `import` reads them |
-//! | `parts`   | the conditions and steps of a transaction, for `raftmap transact`    |
-//!
 //! Bytes that are not UTF-8 stand as base64 under a name with `_base64` behind it.
 
 mod history;

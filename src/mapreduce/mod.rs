@@ -39,22 +39,6 @@
 //!
 //! Other processes that see the same files add workers with [`join`]. `docs/mapreduce.md` has the rules and
 //! limits, and the command `raftmap mapreduce` does the same with programs in any language.
-//!
-//! | file       | its job                                                                 |
-//! |------------|-------------------------------------------------------------------------|
-//! | `job`      | how a job is asked for, and how it comes into the map                    |
-//! | `record`   | what the map holds: keys and values (pure)                               |
-//! | `store`    | calls on the map, repeated until it is known how they ended              |
-//! | `worker`   | one process' part: takes tasks, writes down how they ended               |
-//! | `tasks`    | what it knows of them, and which is next (pure)                          |
-//! | `attempt`  | one try at one task, in a thread                                         |
-//! | `watch`    | what that shares with the worker                                         |
-//! | `program`, `commands`, `library` | what runs: commands through `sh`, or Rust          |
-//! | `input`    | files, and their parts                                                   |
-//! | `sorter`, `sorted`, `merge` | pairs in memory, on disk, and from many files into one   |
-//! | `place`    | where a job's files are, and what becomes of them when somebody dies      |
-//! | `status`   | how a job does, in numbers                                               |
-//! | `error`    | how a job can end but well                                               |
 
 mod attempt;
 mod commands;

@@ -8,12 +8,12 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
-use super::fault::StopReason;
+use super::log::evicted::Errand;
 use super::membership::files::{NotStored, StateFile};
 use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
-use super::older::Errand;
+use super::stop::StopReason;
 use crate::kv::{Image, Owner, StateMachine};
-use crate::raft::roster::Roster;
+use crate::raft::membership::configuration::Roster;
 use crate::raft::{BatchNumber, Message, Outbound, ReadError, Seat, SoftState};
 use crate::wire::client::{Request, Response};
 use crate::wire::handshake::Note;

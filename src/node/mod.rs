@@ -7,82 +7,21 @@
 //! ```
 //! One task owns the replica; nothing else touches protocol state, log positions or map. Every queue is
 //! bounded and says what happens at its bound.
-//!
-//! | file          | its job                                                              |
-//! |---------------|----------------------------------------------------------------------|
-//! | `options`     | what a node is told besides its `NodeConfig`                         |
-//! | `repair`      | what becomes of a damaged directory                                  |
-//! | `start`       | what a node needs before its directory is touched                    |
-//! | `memory`      | how much memory this process may use                                 |
-//! | `open`        | from a directory to a replica                                        |
-//! | `assemble`    | from a replica to a running node                                     |
-//! | `live`        | the host of a running node                                           |
-//! | `ends`        | how a node's threads end                                             |
-//! | `membership`  | admission, bootstrap and join, without I/O                           |
-//! | `state_files` | the small files beside the log: `CLUSTER`, `COMMIT`, `FENCED`, `PEERS` |
-//! | `renewal`     | a certificate exchanged while the node runs                          |
-//! | `revocation`  | which keys may be revoked                                            |
-//! | `host`        | what goes into a replica, and what it acts through                   |
-//! | `replica`     | carries out each `Ready` in its order, through a `Host`              |
-//! | `waiting`     | everyone who waits for the log; each gets one answer                 |
-//! | `images`      | the map held still for backups, and given out in parts               |
-//! | `inbox`       | everything that may happen to a replica, bounded by kind             |
-//! | `driver`      | the replica's task: inputs, then the tick, then what came of them    |
-//! | `runtime`     | the node's own runtime, for network and replica                      |
-//! | `log_writer`  | what the log does next: syncs, chores, a full disk asked again       |
-//! | `log_threads` | the log's two threads around it                                      |
-//! | `jobs`        | snapshot files, digests and older entries beside the replica         |
-//! | `older`       | entries that left the heap: which are wanted, and what has come back |
-//! | `leader_client` | carries this node's requests to join to whichever node leads       |
-//! | `arrivals`    | snapshots on their way in, whatever carries them                     |
-//! | `building`    | a map built while its snapshot is read                               |
-//! | `links`       | members: messages in and out, snapshots over their streams           |
-//! | `serve`       | requests of clients in                                               |
-//! | `reachability` | whether a joining node answers at the address that it advertises    |
-//! | `clients`     | answers out                                                          |
-//! | `local`       | the short cut for this process                                       |
-//! | `sync_times`  | how the disk does                                                    |
-//! | `shared`      | what all threads of a node share                                     |
-//! | `error`       | why a node does not start                                            |
-//! | `fault`       | why a node stopped by itself                                         |
 
-pub mod arrivals;
-mod assemble;
-mod building;
-pub mod clients;
-pub mod driver;
-mod ends;
 mod error;
-pub mod fault;
 pub mod host;
-pub mod images;
-pub mod inbox;
-pub mod jobs;
-mod leader_client;
-pub mod links;
-mod live;
-mod local;
-pub mod log_threads;
-pub mod log_writer;
+pub mod io;
+pub mod log;
 pub mod membership;
-mod memory;
-pub mod older;
-pub mod open;
 mod options;
-mod reachability;
-mod renewal;
-mod repair;
 pub mod replica;
-mod revocation;
-mod runtime;
-pub mod serve;
 pub mod shared;
-mod start;
-pub mod state_files;
-pub mod sync_times;
+mod shutdown;
+pub mod snapshot;
+pub mod start;
+pub mod stop;
 #[cfg(test)]
 mod tests;
-pub mod waiting;
 
 use std::ops::Deref;
 use std::sync::atomic::Ordering;
@@ -97,19 +36,23 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 
-use self::assemble::Network;
 pub use self::error::StartError;
-pub use self::fault::{Fault, StopReason};
-use self::inbox::Lane;
-use self::local::LocalClients;
-use self::open::Opened;
+use self::io::inbox::Lane;
+use self::io::local::LocalClients;
+use self::io::renewal::Renewal;
+use self::io::runtime::{GOODBYE, OwnRuntime};
 pub use self::options::{NodeOptions, OptionsError, Repair};
-use self::renewal::Renewal;
 use self::replica::Input;
-use self::runtime::{GOODBYE, OwnRuntime};
 use self::shared::{Shared, lock};
+use self::start::assemble;
+use self::start::assemble::Network;
+use self::start::open;
+use self::start::open::Opened;
+use self::start::preflight;
+use self::start::repair;
+pub use self::stop::{Fault, StopReason};
 use crate::clerk::Clerk;
-use crate::error::{Error, Result};
+use crate::clerk::error::{Error, Result};
 use crate::raft::SoftState;
 use crate::wire::client::{Answer, Ask, Figures, NodeStatus};
 use crate::wire::cluster::BootstrapState;
@@ -165,15 +108,15 @@ impl Node {
     pub async fn start_on<F: Fs>(fs: F, options: impl Into<NodeOptions>) -> Result<Self, StartError> {
         let mut options = options.into();
         options.validate()?;
-        start::check_reach(&options)?;
+        preflight::check_reach(&options)?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
-        let identity = start::identity(&options)?;
-        let port = start::hold_port(&fs, &options.config).await?;
+        let identity = preflight::identity(&options)?;
+        let port = preflight::hold_port(&fs, &options.config).await?;
         if let Ok(listen) = port.local_addr() {
             // Others are told the port that it got where it asked for any.
             options.config.listen.set_port(listen.port());
         }
-        start::warn_of_own_entry(&options);
+        preflight::warn_of_own_entry(&options);
         let cluster = ClusterId(identity.cluster().0);
         let mut forgot = None;
         let opened = match open_off_the_runtime(&fs, &options, cluster).await {
@@ -195,7 +138,7 @@ impl Node {
         let node = assemble::run(fs, options, network, opened)?;
         lock(&node.shared.about).forgot = forgot;
         if listens_alone {
-            start::lead_alone(node.soft.clone()).await;
+            preflight::lead_alone(node.soft.clone()).await;
         }
         Ok(node)
     }

@@ -10,8 +10,8 @@ use raftmap_storage::types::NodeId;
 use crate::config::{ConfigError, NodeConfig};
 use crate::raft::Version;
 use crate::raft::entry::VOTERS_MAX;
-use crate::raft::roster::Address;
-use crate::raft::wishes::Seeks;
+use crate::raft::membership::configuration::Address;
+use crate::raft::membership::request::Seeks;
 
 /// Everything that a node can be told. [`Node::start`](crate::Node::start) takes a [`NodeConfig`] where that
 /// says enough.

@@ -4,15 +4,16 @@
 //! networks, a simulated world over made-up ones.
 
 mod expiry;
-mod followers;
-mod following;
 mod members;
+mod parked;
+pub mod pending;
 mod quota;
 mod reads;
 mod requests;
 mod snapshots;
 mod stages;
 mod status;
+mod watches;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -24,18 +25,18 @@ use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId,
 use raftmap_storage::{Counters, SealedSegment};
 
 use self::expiry::Expiry;
-use self::following::Watches;
 use self::members::MemberRequests;
+use self::pending::Waiting;
 use self::quota::Accounting;
 pub use self::quota::automatic_quota;
 use self::snapshots::SnapshotState;
 use self::stages::Stages;
-use super::fault::{StopReason, chain};
+use self::watches::Watches;
 pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job};
+use super::log::evicted::{Older, Unreadable};
+use super::log::sync_times::SyncTimes;
 use super::membership::{Membership, PeerEvent};
-use super::older::{Older, Unreadable};
-use super::sync_times::SyncTimes;
-use super::waiting::Waiting;
+use super::stop::{StopReason, chain};
 use crate::kv::StateMachine;
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
 use crate::wire::client::Refusal;

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::clients::Clients;
-use super::fault::StopReason;
-use super::inbox::{Bounds, Inbox};
+use super::io::clients::Clients;
+use super::io::inbox::{Bounds, Inbox};
 use super::membership::Admission;
+use super::stop::StopReason;
 use crate::raft::Version;
-use crate::raft::roster::ClusterUuid;
+use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::members::About;
 
 /// See the module's description.

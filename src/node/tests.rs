@@ -17,7 +17,7 @@ use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, Replica, Rep
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
-use crate::raft::roster::{ANY_DISK, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, Roster};
 use crate::raft::{
     BatchNumber, Body, Config, Message, Outbound, Raft, Restored, RoleKind, Seat, SoftState, Start,
 };

@@ -9,9 +9,9 @@ use raftmap_storage::types::{
 
 use super::Version;
 use super::entry::VOTERS_MAX;
-use super::known::Start;
-use super::roster::{Address, Roster};
-use super::rosters::Rosters;
+use super::membership::configuration::{Address, Roster};
+use super::membership::history::Rosters;
+use super::startup_check::remembered::Start;
 
 /// The limits of one core. All times are in ticks, whose length is the host's choice.
 #[derive(Clone, Debug, PartialEq, Eq)]

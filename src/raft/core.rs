@@ -12,12 +12,12 @@ use super::Version;
 use super::config::{Config, Restored};
 use super::disk::Disk;
 use super::entry::{self, Kind};
-use super::greeting::Greetings;
 use super::log::{Limits, Log};
+use super::membership::configuration::{ClusterUuid, Roster, SEATS_MAX, Seat};
+use super::membership::history::Rosters;
 use super::message::{Body, Message, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
-use super::roster::{ClusterUuid, Roster, SEATS_MAX, Seat};
-use super::rosters::Rosters;
+use super::startup_check::greeting::Greetings;
 use super::timer::{Random, Timer};
 use super::{OlderEntries, ReadError};
 

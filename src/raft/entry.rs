@@ -5,7 +5,7 @@
 //! | 0    | no-op     | nothing                                                                      |
 //! | 1    | command   | opaque to Raft                                                               |
 //! | 2    | bootstrap | [`Bootstrap`]; at index 1 and nowhere else                                   |
-//! | 3    | roster    | [`Roster`](super::roster::Roster): the members from here on                  |
+//! | 3    | roster    | [`Roster`](super::membership::configuration::Roster): the members from here on                  |
 //! | 4..  | reserved  | refused, so that no member acts on what it cannot read                       |
 
 use std::collections::BTreeSet;

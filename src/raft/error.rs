@@ -5,7 +5,7 @@ use std::error::Error;
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::entry::KindError;
-use super::roster::RosterError;
+use super::membership::configuration::RosterError;
 
 /// Why a proposal was not taken into the log: definitely not done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::greeting::Greeting;
-use super::known::Start;
-use super::roster::Roster;
+use super::membership::configuration::Roster;
+use super::startup_check::greeting::Greeting;
+use super::startup_check::remembered::Start;
 
 /// One message to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]

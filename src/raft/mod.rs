@@ -27,74 +27,28 @@
 //! 12. A leader has a vote in its newest roster.
 //! 13. An empty log has given no vote: of all that a leader says it keeps the term alone.
 //! 14. Whoever was never given a vote holds nothing that is not committed.
-//!
-//! | file        | its job                                                              |
-//! |-------------|----------------------------------------------------------------------|
-//! | `hearing`   | terms of messages, which role hears what, and the giving of votes    |
-//! | `roles`     | from one role to the next                                            |
-//! | `follower`  | keeps a log equal to its leader's                                    |
-//! | `candidate` | PreVote and the election                                             |
-//! | `leader`    | makes entries, sends them, counts copies, proves that it still leads |
-//! | `hand_over` | names the next leader, where this one is about to go                 |
-//! | `changes`   | what a leader does about its members                                 |
-//! | `granting`  | what it does about wishes for others                                 |
-//! | `progress`  | what a leader knows of one follower, and how fast it may send        |
-//! | `reads`     | reads that wait for a round of confirmations                         |
-//! | `tolerance` | how many voters may fail, counted with a round of heartbeats         |
-//! | `core`      | what every role shares, and the `Ready` being filled                 |
-//! | `log`       | terms and lengths of all live entries, the last ones whole           |
-//! | `disk`      | what the disk was given, and what it holds                           |
-//! | `ready`     | what the host must do, in order                                      |
-//! | `message`   | what members say                                                     |
-//! | `claims`    | whether they can mean it                                             |
-//! | `greeting`  | what members tell each other when they are connected                 |
-//! | `known`     | what one remembers of another's disk, and what that one lacks of it  |
-//! | `roll_call` | what a node hears from the others before it takes part again         |
-//! | `entry`     | the kinds of entries, and the bootstrap entry                        |
-//! | `roster`    | who votes, what may follow, and how they are counted                 |
-//! | `rosters`   | those of one log, by index                                           |
-//! | `wishes`    | what is asked of a leader about its members                          |
-//! | `quorum`    | majorities                                                           |
-//! | `timer`     | election timeouts, from a seed                                       |
-//! | `queries`   | what a host may ask                                                  |
-//! | `status`    | how it does, for people and tests                                    |
-//! | `config`    | limits and times                                                     |
-//! | `error`     | refusals                                                             |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod candidate;
-mod changes;
-mod claims;
 mod config;
 mod core;
 mod disk;
+mod dispatch;
 pub mod entry;
 mod error;
-mod follower;
-mod granting;
-mod greeting;
-mod hand_over;
-mod hearing;
-mod known;
-mod leader;
 mod log;
+pub mod membership;
 pub mod message;
-mod progress;
 mod queries;
 mod quorum;
-mod reads;
 pub mod ready;
-mod roles;
-mod roll_call;
-pub mod roster;
-pub mod rosters;
+mod role;
+mod startup_check;
 mod status;
 #[cfg(test)]
 mod tests;
 mod timer;
-mod tolerance;
-mod version;
-pub mod wishes;
+mod transitions;
+mod validate;
 
 use std::sync::Arc;
 
@@ -103,24 +57,25 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 pub use self::config::{Config, ConfigError, Restored};
 pub use self::error::{ChangeError, ProposeError, ReadError, ReadIndexError};
-pub use self::greeting::Greeting;
-pub use self::known::{Known, Loss, Start};
+use self::membership::configuration;
+pub use self::membership::configuration::Seat;
+pub use self::membership::version::Version;
 pub use self::message::{Append, AppendOutcome, Body, Message, Outbound};
 pub use self::queries::Lookup;
 pub use self::ready::{BatchNumber, Contradiction, Forgot, ReadId, Ready, Regression, RoleKind, SoftState};
-pub use self::roster::Seat;
+pub use self::role::tolerance::{Tolerance, VoterCheck};
+pub use self::startup_check::greeting::Greeting;
+pub use self::startup_check::remembered::{Known, Loss, Start};
 pub use self::status::{PeerState, PeerStatus, Status};
-pub use self::tolerance::{Tolerance, VoterCheck};
-pub use self::version::Version;
 
-use self::candidate::Campaign;
 use self::core::Core;
 use self::entry::{Bootstrap, BootstrapError};
-use self::follower::Follower;
-use self::leader::Leader;
-use self::roster::{ClusterUuid, Roster};
+use self::membership::configuration::{ClusterUuid, Roster};
+use self::membership::request::{Wish, WishError};
+use self::role::candidate::Campaign;
+use self::role::follower::Follower;
+use self::role::leader::Leader;
 use self::timer::Timer;
-use self::wishes::{Wish, WishError};
 
 /// Entries that are no longer on the heap, read back by another thread: the core never waits for it.
 pub trait OlderEntries {
@@ -253,10 +208,10 @@ impl Raft {
     /// `message` has come from `from`, whose identity the host vouches for. What no member could mean is
     /// dropped and counted in [`Status::dropped`].
     pub fn step(&mut self, from: Seat, message: Message) {
-        if !self.core.has_begun() && !claims::is_for_an_empty_log(&message.body) {
+        if !self.core.has_begun() && !validate::is_for_an_empty_log(&message.body) {
             return;
         }
-        if !claims::is_plausible(&self.core, from, &message) {
+        if !validate::is_plausible(&self.core, from, &message) {
             self.core.dropped += 1;
             return;
         }
@@ -485,7 +440,7 @@ impl Raft {
     /// Whether another disk than this one said hello last under its id.
     pub fn is_displaced(&self, seat: Seat) -> bool {
         let met = self.core.met.get(&seat.id);
-        seat.disk != roster::ANY_DISK && met.is_some_and(|known| known.disk != seat.disk)
+        seat.disk != configuration::ANY_DISK && met.is_some_and(|known| known.disk != seat.disk)
     }
 
     /// What became of a snapshot from [`Ready::snapshots_wanted`]: handed over whole (the id that was sent),

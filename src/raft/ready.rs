@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::known::Loss;
+use super::membership::configuration::{Roster, Seat};
 use super::message::Outbound;
-use super::roster::{Roster, Seat};
+use super::startup_check::remembered::Loss;
 
 /// A batch's number: counts from 1, one for each [`Batch`], reported back through `Raft::on_durable`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

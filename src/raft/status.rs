@@ -3,8 +3,8 @@
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
 use super::core::Core;
-use super::progress::{Progress, Sending};
 use super::ready::RoleKind;
+use super::role::progress::{Progress, Sending};
 
 /// A core at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]

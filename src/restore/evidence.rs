@@ -20,11 +20,11 @@ use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 use super::RestoreError;
 use super::source::Opened;
 use crate::kv::{Limits, Proposal, Request, StateMachine};
+use crate::node::io::state_files::cluster_id_of;
 use crate::node::membership::files::{FILE_BYTES_MAX, decode_commit};
 use crate::node::membership::id_entry;
-use crate::node::state_files::cluster_id_of;
 use crate::raft::entry::{self, Kind};
-use crate::raft::roster::{ANY_DISK, ClusterUuid, GONE, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, GONE, Roster};
 
 /// See the module's description.
 pub(super) struct Evidence {

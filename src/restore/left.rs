@@ -17,8 +17,8 @@ use super::lineage::Lineage;
 use super::source::{self, Opened, later, rank};
 use super::{RestoreError, Source};
 use crate::kv::StateMachine;
-use crate::node::jobs;
-use crate::raft::roster::{ClusterUuid, Roster};
+use crate::node::snapshot::jobs;
+use crate::raft::membership::configuration::{ClusterUuid, Roster};
 
 /// Everything that could be put together.
 pub(super) struct Left<F: Fs> {

@@ -21,9 +21,9 @@ use raftmap_storage::types::{Index, Position};
 use super::evidence::{Claim, Evidence};
 use super::source::{Opened, rank};
 use super::{RestoreError, Source};
-use crate::node::jobs;
 use crate::node::membership::id_entry::has_writes;
-use crate::raft::roster::ClusterUuid;
+use crate::node::snapshot::jobs;
+use crate::raft::membership::configuration::ClusterUuid;
 
 /// The verdict on the sources. All lists are in the order of the sources.
 pub(super) struct Lineage<'a> {

@@ -14,8 +14,8 @@ use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
 };
+use crate::node::io::state_files::cluster_id_of;
 use crate::node::membership::{files, id_entry};
-use crate::node::state_files::cluster_id_of;
 use crate::raft::Version;
 use crate::raft::entry::{self, Bootstrap};
 use crate::wire::cluster::CommitMark;

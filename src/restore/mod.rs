@@ -56,12 +56,14 @@ use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, Snapshot
 use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
 use self::left::Left;
+use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
-use crate::node::state_files::StateFiles;
-use crate::node::{NodeOptions, OptionsError, StartError, jobs, open};
+use crate::node::snapshot::jobs;
+use crate::node::start::open;
+use crate::node::{NodeOptions, OptionsError, StartError};
 use crate::raft::Version;
 use crate::raft::entry::ROSTER;
-use crate::raft::roster::{Address, ClusterUuid, Member, Role, Roster};
+use crate::raft::membership::configuration::{Address, ClusterUuid, Member, Role, Roster};
 
 /// Places in the log that the new cluster leaves out. Versions and sessions are named by them, and those that the lost members
 /// may have given after what is left must never come again with another meaning.

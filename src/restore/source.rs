@@ -9,11 +9,11 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
-use crate::error::chain;
+use crate::clerk::error::chain;
 use crate::kv::{Limits, Proposal, StateMachine};
-use crate::node::jobs;
+use crate::node::snapshot::jobs;
 use crate::raft::entry::{self, Bootstrap, Kind, ROSTER};
-use crate::raft::roster::Roster;
+use crate::raft::membership::configuration::Roster;
 
 /// A source, open.
 pub(super) struct Opened<F: Fs> {

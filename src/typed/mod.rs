@@ -1,10 +1,4 @@
 //! Maps whose keys and values have types: a prefix of the one map, keys in their order, values as JSON.
-//!
-//! | file    | its job                                       |
-//! |---------|-----------------------------------------------|
-//! | `key`   | keys in bytes that keep their order           |
-//! | `finite`| floats that JSON cannot hold                  |
-//! | `views` | such a map within a transaction, and followed |
 
 mod finite;
 mod key;

@@ -20,7 +20,7 @@ use crate::kv::{
     self, Follow, Followed, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId, Transact,
     Transacted, Versioned, Write,
 };
-use crate::raft::wishes::{Wish, WishError};
+use crate::raft::membership::request::{Wish, WishError};
 
 /// Most bytes of a request: the largest key and value any limits allow, and some words.
 pub const REQUEST_MAX: usize = 2 << 20;

@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::at_most;
 use crate::raft::Seat;
-use crate::raft::roster::{Address, SEATS_MAX};
+use crate::raft::membership::configuration::{Address, SEATS_MAX};
 
-pub use crate::raft::roster::ClusterUuid;
+pub use crate::raft::membership::configuration::ClusterUuid;
 
 /// Which cluster a node belongs to, or why it has none yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,8 +25,8 @@ use crate::kv::{
     WantedKey, Write,
 };
 use crate::raft::Version;
-use crate::raft::roster::{Roster, SEATS_MAX};
-use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
+use crate::raft::membership::configuration::{Roster, SEATS_MAX};
+use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
 use crate::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Seat, Start};
 
 fn hex(bytes: &[u8]) -> String {

@@ -9,7 +9,7 @@ use super::WireError;
 use super::cluster::{ClusterUuid, CommitMark};
 use super::hello::{HELLO_MAX, Hello};
 use crate::codec;
-use crate::raft::roster::Address;
+use crate::raft::membership::configuration::Address;
 
 /// What a member says first on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use raftmap_storage::types::{ClusterId, DiskId, NodeId};
 use super::WireError;
 use crate::codec::{self, text};
 use crate::raft::Version;
-use crate::raft::roster::{ClusterUuid, Roster};
+use crate::raft::membership::configuration::{ClusterUuid, Roster};
 
 /// The bit in [`Hello::features`] of a log that has begun.
 const BEGUN: u64 = 1;

@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::at_most;
 use crate::kv::Limits;
-use crate::raft::roster::BARRED_MAX;
+use crate::raft::membership::configuration::BARRED_MAX;
 
-pub use crate::raft::roster::{Address, SEATS_MAX, Seat};
-pub use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
+pub use crate::raft::membership::configuration::{Address, SEATS_MAX, Seat};
+pub use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
 
 /// The members of a cluster, as one of them knows them. Only the leader knows how the others do.
 ///

@@ -4,17 +4,6 @@
 //!
 //! Golden bytes in `golden.rs` hold every format, so that a change in a type cannot change the bytes
 //! unnoticed.
-//!
-//! | file     | its job                                                                |
-//! |----------|------------------------------------------------------------------------|
-//! | `peer`   | messages between members                                               |
-//! | `client` | requests and responses                                                 |
-//! | `members`| who the members are and how they do                                    |
-//! | `cluster`| which cluster a node belongs to, and the request of `init`             |
-//! | `quota`  | the map's size and its quota                                           |
-//! | `hello`  | first words between members: version, cluster, disk, log's first entry |
-//! | `handshake` | the hello with what members of 0.3.0 add to it, and their notes     |
-//! | `golden` | bytes that every later version must still read, for tests              |
 
 pub mod client;
 pub mod cluster;

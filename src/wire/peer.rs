@@ -14,7 +14,7 @@ use raftmap_storage::types::{Entry, Index, Membership, Position, SnapshotId, Ter
 
 use super::WireError;
 use crate::codec;
-use crate::raft::roster::SEATS_MAX;
+use crate::raft::membership::configuration::SEATS_MAX;
 use crate::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Seat, Start};
 
 /// Most bytes of a head. That of [`ENTRIES_MAX`] entries takes less than a tenth.

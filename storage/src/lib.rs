@@ -27,29 +27,6 @@
 //! assert_eq!(recovered.tail, [entry]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
-//!
-//! | file                                             | its job                                                                           |
-//! |--------------------------------------------------|-----------------------------------------------------------------------------------|
-//! | `types`                                          | terms, indexes, entries, batches: one type from leader to disk to follower to map |
-//! | `fs`                                             | the door to files                                                                 |
-//! | `os`                                             | the operating system behind it, and the directory's lock                          |
-//! | `quota`                                          | a bound on a directory, over any file system                                      |
-//! | `random`                                         | numbers from a seed, for timers, tools and tests                                  |
-//! | `record`, `segment`, `node_file`, `boots`, `lsn` | bytes: frames, segment headers, NODE, BOOT, places                                |
-//! | `wal`                                            | a queue in, one write and one sync out                                            |
-//! | `state`                                          | which frame may follow which: one set of rules for writer and recovery            |
-//! | `recover`                                        | opening, as a table of cases                                                      |
-//! | `aside`                                          | the files of a damaged log out of the way of a new one                            |
-//! | `forgot`                                         | a directory that lacks what others know to have been in it                        |
-//! | `names`                                          | the files that a node keeps beside its log                                        |
-//! | `salvage`                                        | what can still be read of a damaged log                                           |
-//! | `sealed`                                         | entries from segments that are written no more                                    |
-//! | `snapshot`                                       | snapshot files                                                                    |
-//! | `verify`                                         | the same recovery without its repairs                                             |
-//! | `options`, `error`                               | the log's few numbers; what can go wrong                                          |
-//! | `model`                                          | a disk that loses, tears, fails and fills up, for tests                           |
-//! | `fuzz_targets`                                   | what `fuzz/` runs, and `cargo test` replays                                       |
-//! | `marks`                                          | `sometimes!`: rare branches that the simulated worlds must have taken             |
 
 mod aside;
 pub mod boots;

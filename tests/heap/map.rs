@@ -9,9 +9,9 @@ use raftmap::kv::{
     Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, Restore, SessionId, StateMachine,
     Write,
 };
-use raftmap::node::inbox::Bounds;
-use raftmap::node::open::Sizes;
+use raftmap::node::io::inbox::Bounds;
 use raftmap::node::replica::{ClientId, Input};
+use raftmap::node::start::open::Sizes;
 use raftmap::raft::RoleKind;
 use raftmap::storage::Options;
 use raftmap::storage::types::Position;

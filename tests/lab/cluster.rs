@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use raftmap::check::Checks;
 use raftmap::kv::SessionId;
-use raftmap::node::inbox::Bounds;
-use raftmap::node::open::Sizes;
+use raftmap::node::io::inbox::Bounds;
 use raftmap::node::replica::Input;
+use raftmap::node::start::open::Sizes;
 use raftmap::raft::{RoleKind, Status};
 use raftmap::storage::Options;
 use raftmap::{Limits, Timing};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raftmap::raft::Version;
-use raftmap::raft::roster::{Member, Role as Seated, Roster, Seat};
+use raftmap::raft::membership::configuration::{Member, Role as Seated, Roster, Seat};
 
 use super::disk::{DISKS, Disk, Life, Role, disk_of, first_seat, seat};
 use super::rules::Rule;

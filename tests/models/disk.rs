@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use raftmap::raft::roster::{ANY_DISK, Roster, Seat};
-use raftmap::raft::rosters::Rosters;
+use raftmap::raft::membership::configuration::{ANY_DISK, Roster, Seat};
+use raftmap::raft::membership::history::Rosters;
 use raftmap::storage::types::{DiskId, Index, NodeId};
 
 /// The node of each disk: three disks belong to node 3, and two to node 1.

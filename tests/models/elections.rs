@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use raftmap::raft::roster::{Roster, Seat, Tally};
+use raftmap::raft::membership::configuration::{Roster, Seat, Tally};
 
 use super::disk::{DISKS, Role, Set, Vote, is_of, seat};
 use super::rules::Rule;

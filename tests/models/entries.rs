@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftmap::raft::roster::{Roster, Seat};
+use raftmap::raft::membership::configuration::{Roster, Seat};
 use raftmap::storage::types::Index;
 
 use super::disk::{DISKS, Disk, Entry, Life, Role, is_of, seat};

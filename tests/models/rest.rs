@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 
 use super::disk::{DISKS, Life, Role, Set, disk_of, seat};
 use super::world::World;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 use raftmap::storage::model::Random;
 
 use super::disk::{DISKS, Disk, Entry, Life, Role, Set, seat};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmap::node::replica::Input;
-use raftmap::raft::wishes::{Seeks, Wish};
+use raftmap::raft::membership::request::{Seeks, Wish};
 use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Status};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;

@@ -97,7 +97,7 @@ const DECOMPRESSING: &[&str] = &[
     "zstd-safe",
 ];
 
-/// Who may depend on one of them. `rules` keeps `flate2` in `src/cli/files.rs`.
+/// Who may depend on one of them. `rules` keeps `flate2` in `src/cli/args/files.rs`.
 const GZIP_FILES: [(&str, &str); 3] =
     [("raftmap", "flate2"), ("flate2", "miniz_oxide"), ("flate2", "zlib-rs")];
 
@@ -138,7 +138,7 @@ mod tests {
         {
             red(writable_maps, "storage/src/os/map.rs", code);
         }
-        green(writable_maps, "src/kv/pairs.rs", "Arc::make_mut(&mut map); let x = \"MmapMut\";");
+        green(writable_maps, "src/kv/store/pairs.rs", "Arc::make_mut(&mut map); let x = \"MmapMut\";");
         for code in
             ["let now = std::time::SystemTime::now();", "use std::time::*; UNIX_EPOCH", "file.modified()"]
         {
@@ -151,7 +151,7 @@ mod tests {
         for code in ["use std::fs::File;", "fn f(name: std::path::PathBuf) {}", "tokio::fs::read(name)"] {
             red(paths, "net/src/peers/snapshot.rs", code);
             green(paths, "net/src/identity/mod.rs", code);
-            green(paths, "src/node/jobs.rs", code);
+            green(paths, "src/node/snapshot/jobs.rs", code);
         }
         let lock = "name = \"raftmap\"\n \"flate2\",\nname = \"quinn\"\n \"bytes\",\n \"flate2 1.0.0\",\n";
         assert_eq!(decompressing(lock), ["quinn decompresses by flate2"]);

@@ -35,14 +35,14 @@ fn planted_imports_are_found() {
     ] {
         red(arrows, "src/raft/mod.rs", code);
     }
-    red(arrows, "src/kv/pairs.rs", "use super::super::raft::Raft;");
-    red(arrows, "src/kv/pairs.rs", "#[serde(with = \"crate::wire::octets\")] struct X;");
+    red(arrows, "src/kv/store/pairs.rs", "use super::super::raft::Raft;");
+    red(arrows, "src/kv/store/pairs.rs", "#[serde(with = \"crate::wire::octets\")] struct X;");
     red(arrows, "src/codec.rs", "use crate::kv::Command;");
     red(arrows, "src/clerk/mod.rs", "use crate::node::Node;");
     red(arrows, "src/clerk/mod.rs", "use raftmap_storage::Wal;");
     red(arrows, "src/node/mod.rs", "use crate::cli::calls;");
-    red(arrows, "src/cli/serve.rs", "use raftmap_storage::Wal;");
-    red(arrows, "src/cli/serve.rs", "use raftmap::{Node, node::Host};");
+    red(arrows, "src/cli/commands/serve.rs", "use raftmap_storage::Wal;");
+    red(arrows, "src/cli/commands/serve.rs", "use raftmap::{Node, node::Host};");
     red(arrows, "examples/embedded.rs", "fn f(x: raftmap::raft::Raft) {}");
     red(arrows, "storage/src/wal.rs", "use raftmap_net::Peers;");
     red(arrows, "net/src/lib.rs", "use raftmap_storage::types::Term;");
@@ -61,7 +61,11 @@ fn planted_imports_are_found() {
         "use super::error::E; mod tests { use super::super::Ready; } // crate::kv::X",
     );
     green(arrows, "src/kv/mod.rs", "use crate::codec::CodecError; use std::collections::BTreeMap;");
-    green(arrows, "src/cli/serve.rs", "use raftmap::{Node, storage::os::OsFs}; use crate::cli::exit;");
+    green(
+        arrows,
+        "src/cli/commands/serve.rs",
+        "use raftmap::{Node, storage::os::OsFs}; use crate::cli::exit;",
+    );
     green(arrows, "storage/src/wal.rs", "use crate::types::Term;");
 }
 
@@ -94,7 +98,7 @@ fn planted_impurities_are_found() {
     }
     green(
         pure,
-        "src/kv/pairs.rs",
+        "src/kv/store/pairs.rs",
         "use imbl::{OrdMap, ordmap}; use bytes::Bytes; use std::time::Duration; // Instant",
     );
     red(denies_the_lists, "src/raft/mod.rs", "#![deny(missing_docs)]");
@@ -104,8 +108,8 @@ fn planted_impurities_are_found() {
 #[test]
 fn planted_climbers_are_found() {
     red(fences, "src/wire/mod.rs", "fn f() { bincode::serde::encode(x) }");
-    red(fences, "src/node/links.rs", "use quinn::Connection;");
-    red(fences, "src/node/links.rs", "use {std::fmt, quinn as q};");
+    red(fences, "src/node/io/peers/mod.rs", "use quinn::Connection;");
+    red(fences, "src/node/io/peers/mod.rs", "use {std::fmt, quinn as q};");
     red(fences, "storage/src/sealed.rs", "use memmap2::Mmap;");
     red(fences, "storage/src/os.rs", "use fs2::FileExt;");
     red(fences, "src/lib.rs", "clap::Command");

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::roster::{ANY_DISK, Roster};
+use raftmap::raft::membership::configuration::{ANY_DISK, Roster};
 use raftmap::raft::{AppendOutcome, Body, Message, Outbound, RoleKind, Seat, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};

@@ -12,18 +12,6 @@
 //!
 //! Certificates have no end date that a clock could reach: wall clocks never matter to a cluster, and one
 //! must not stop because a date went by.
-//!
-//! | file          | its job                                                 |
-//! |---------------|---------------------------------------------------------|
-//! | `authority`   | makes clusters, nodes and clients                       |
-//! | `dev`         | the development identity                                |
-//! | `exchange`    | one authority takes over from another                   |
-//! | `files`       | reads and writes the files                              |
-//! | `fingerprint` | what stands for a key                                   |
-//! | `name`        | the name in a certificate                               |
-//! | `renewal`     | what may take the place of a running node's certificate |
-//! | `shown`       | what an identity says to people                         |
-//! | `tcp`         | TLS over TCP, for clients of other protocols            |
 
 mod authority;
 mod dev;

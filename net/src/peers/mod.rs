@@ -11,18 +11,6 @@
 //! Sending never waits: a frame for a peer that is not connected, or whose queue is full, is dropped and
 //! counted, as any message of Raft may be lost. Receiving is paced by [`Credit`]: a stream is read only while
 //! the frames that came out of it and still wait fit its bound, each stream for itself.
-//!
-//! | file       | its job                                    |
-//! |------------|--------------------------------------------|
-//! | `accept`   | connections that come in                   |
-//! | `dial`     | connections that are made, again and again |
-//! | `greet`    | the hellos of a connection                 |
-//! | `handler`  | what a node hears, and what it is asked    |
-//! | `link`     | one peer's life                            |
-//! | `links`    | whom a node is connected to                |
-//! | `rivals`   | two processes with one node's certificate  |
-//! | `share`    | the pace of a snapshot and its log         |
-//! | `snapshot` | one stream for each                        |
 
 mod accept;
 mod dial;

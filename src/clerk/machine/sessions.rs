@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::calls::{Call, What};
+use super::servers::SILENCE;
 use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
-use crate::clerk::servers::SILENCE;
 use crate::kv::SessionId;
 use crate::wire::client::{Answer, Ask, Refusal, Request};
 

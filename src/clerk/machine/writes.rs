@@ -2,7 +2,7 @@
 
 use super::calls::{Call, Change, State, What};
 use super::{CallId, Ending, Machine};
-use crate::error::Limit;
+use crate::clerk::error::Limit;
 use crate::kv::{RequestId, Transact, Write};
 use crate::wire::client::{Ask, Refusal};
 

@@ -1,7 +1,7 @@
 //! Reads at any member, stale ones, and questions that wait for a change.
 
 use super::*;
-use crate::clerk::following::{Cursor, Mirror};
+use crate::clerk::watch::cursor::{Cursor, Mirror};
 use crate::kv::{Changed, Followed, Keys, Page};
 
 fn all() -> Keys {

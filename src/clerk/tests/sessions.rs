@@ -2,9 +2,9 @@
 
 use std::sync::Mutex;
 
-use super::super::link::Connector;
 use super::super::{Clerk, ConnectOptions, LinkEvents};
 use super::*;
+use crate::clerk::connection::link::Connector;
 use crate::kv::{self, Limits, LogTime, Owner, Proposal, StateMachine};
 use crate::wire::client::answer_to;
 

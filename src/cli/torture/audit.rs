@@ -18,11 +18,11 @@ use raftmap::{Clerk, Command, NodeStatus};
 use tokio::time::{Instant, sleep};
 
 use super::clients::Shared;
+use super::cluster::answers;
+use super::cluster::nodes::{Nodes, leader_of};
 use super::ledger::{Ledger, Unwritable};
 use super::settings::{LOG_MAX, MEMORY_MAX, PAIR_BYTES, disk_max};
 use super::tally::{Problem, Tally};
-use crate::cli::cluster::answers;
-use crate::cli::cluster::nodes::{Nodes, leader_of};
 
 /// A full disk is asked again twice a second; its node may say so within this.
 const ROOM_MAX: Duration = Duration::from_secs(5);

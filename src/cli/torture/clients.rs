@@ -9,9 +9,9 @@ use raftmap::check::{Call, Content, History, Operation, Outcome};
 use raftmap::lines;
 use raftmap::{Clerk, Command, Error, Written};
 
+use super::cluster::answers;
 use super::ledger::{Ledger, Unwritable};
 use super::screen::Screen;
-use crate::cli::cluster::answers;
 use crate::cli::random::Random;
 
 /// Keys that clients append to at a time.

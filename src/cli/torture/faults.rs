@@ -11,14 +11,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::in_turn::Killed;
 use self::refill::Refill;
+use super::catalogue::{Kind, Sort};
 use super::clients::Shared;
+use super::cluster::nodes::{Nodes, leader_of};
 use super::network::Network;
 use super::plan::Act;
 use super::settings::{BALLAST, DISK_QUOTA, NO_SPACE_EXIT};
-use super::sorts::{Kind, Sort};
 use super::tally::{Fall, Problem, Tally};
-use crate::cli::cluster::nodes::{Nodes, leader_of};
-use crate::cli::signals::Signal;
+use crate::cli::terminal::signals::Signal;
 
 /// How often it is looked whether a node ended by itself.
 const LOOK: Duration = Duration::from_millis(20);

@@ -1,42 +1,25 @@
 //! `raftmap torture`: the user's own proof. Real nodes on real disks are killed, stopped, cut off and filled
 //! up under load, healed and checked, over and over, and everything that clients did is in a ledger that
 //! anyone can check again.
-//!
-//! | file       | job                                                        |
-//! |------------|------------------------------------------------------------|
-//! | `play`     | the run from beginning to end                              |
-//! | `sorts`    | the catalogue of faults (pure)                             |
-//! | `plan`     | which of them hit whom, when and for how long (pure)       |
-//! | `faults`   | doing it, and putting everything right                     |
-//! | `slips`    | an operator's mistakes, each as a short script             |
-//! | `screen`   | what a person sees while it runs                           |
-//! | `network`  | a relay before each node                                   |
-//! | `clients`  | load, and what it saw                                      |
-//! | `recipes`  | transactions, followers, locks and lives beside it         |
-//! | `books`    | whether what those saw can be true (pure)                  |
-//! | `ledger`   | every operation on a disk, before it is sent               |
-//! | `audit`    | what is asked of a healed cluster                          |
-//! | `settings` | how the nodes are set up, and their bounds                 |
-//! | `tally`    | everything that is counted (pure)                          |
-//! | `report`   | what it came to (pure)                                     |
-//! | `totals`   | what several runs came to: the file of `--tally`           |
 
 mod audit;
-mod books;
+pub(crate) mod catalogue;
 mod clients;
+pub(super) mod cluster;
+pub(super) mod demo;
 mod faults;
+mod invariants;
 pub(crate) mod ledger;
 mod network;
 mod plan;
-pub(crate) mod play;
-mod recipes;
 pub(crate) mod report;
+pub(crate) mod run;
 mod screen;
 mod settings;
 mod slips;
-pub(crate) mod sorts;
 pub(crate) mod tally;
 mod totals;
+mod workloads;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -44,17 +27,17 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use self::catalogue::Kind;
+use self::cluster::nodes::Line;
+use self::cluster::place::Place;
 use self::ledger::Ledger;
-use self::play::{Course, Play};
 use self::report::Report;
-use self::sorts::Kind;
+use self::run::{Course, Play};
 use self::totals::Totals;
-use super::cluster::nodes::Line;
-use super::cluster::place::Place;
 use super::exit::{Exit, Failure, Outcome, chain};
-use super::output::{self, Style};
 use super::random::fresh_seed;
-use super::signals;
+use super::terminal::output::{self, Style};
+use super::terminal::signals;
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 

@@ -10,8 +10,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use raftmap::net::relay::{Counts, Relay, Weather};
 use tokio::runtime::{Builder, Runtime};
 
-use super::sorts::Sort;
-use crate::cli::cluster::nodes::Nodes;
+use super::catalogue::Sort;
+use super::cluster::nodes::Nodes;
 use crate::cli::random::Random;
 
 const ANY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::net::relay::Weather;
 
-use super::sorts::{Kind, Slip, Sort};
+use super::catalogue::{Kind, Slip, Sort};
 use crate::cli::random::Random;
 
 /// One fault.

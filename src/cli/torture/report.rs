@@ -8,10 +8,10 @@ use std::time::Duration;
 use raftmap::net::relay::Counts;
 use serde_json::{Map, Value, json};
 
-use super::sorts::{Kind, Slip, Sort};
+use super::catalogue::{Kind, Slip, Sort};
+use super::cluster::nodes::Line;
 use super::tally::{Most, Tally};
 use super::totals::Totals;
-use crate::cli::cluster::nodes::Line;
 
 /// A cycle that acknowledged less than this proves little; more than one in ten of them, and the run does not
 /// count.

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::clients::Shared;
-use crate::cli::output;
-use crate::cli::stderr::Live;
+use crate::cli::terminal::output;
+use crate::cli::terminal::stderr::Live;
 
 /// The line changes this often.
 const REFRESH: Duration = Duration::from_millis(100);

@@ -47,7 +47,7 @@ pub(crate) const MEMORY_MAX: u64 = 128 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::size;
+    use crate::cli::args::size;
 
     #[test]
     fn bounds_are_of_what_the_nodes_are_told() {

@@ -12,9 +12,9 @@ use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
 
 pub(super) use self::stage::Stage;
 use self::stage::{cannot, remove, start};
-use super::sorts::Slip;
+use super::catalogue::Slip;
+use super::cluster::nodes::{Line, Nodes};
 use super::tally::Problem;
-use crate::cli::cluster::nodes::{Line, Nodes};
 
 mod stage;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap::ClusterUuid;
 use raftmap::check::{Checks, History, Operation, Outcome, Verdict};
 
-use super::sorts::{Kind, Sort};
+use super::catalogue::{Kind, Sort};
 
 /// Problems kept in words, and as many findings.
 const PROBLEMS_MAX: usize = 50;

@@ -9,8 +9,8 @@ use raftmap::storage::fs::{File, Fs, write_all_at};
 use raftmap::storage::os::OsFs;
 use serde::{Deserialize, Serialize};
 
+use super::catalogue::Kind;
 use super::report::Report;
-use super::sorts::Kind;
 use super::tally::Problem;
 
 /// Runs that did not pass are named up to this many.
@@ -165,7 +165,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::cli::torture::sorts::Sort;
+    use crate::cli::torture::catalogue::Sort;
     use crate::cli::torture::tally::Tally;
 
     fn report(seed: u64) -> Report {

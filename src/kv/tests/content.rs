@@ -1,7 +1,7 @@
 //! A snapshot's content: its bytes, its way back, and what is refused on that way.
 
 use super::*;
-use crate::kv::kept::Kept;
+use crate::kv::cached_reply::Kept;
 
 /// An example of each kind. It does not compile as long as one is missing.
 macro_rules! one_of_each {

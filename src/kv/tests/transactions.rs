@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::kv::kept::Kept;
+use crate::kv::cached_reply::Kept;
 
 impl Log {
     /// One transaction in a session of its own.

@@ -1,7 +1,7 @@
 //! Writes read from their entries: what [`Proposal::decode`] reads and refuses, byte for byte.
 
 use super::*;
-use crate::kv::write::{self, Numbered};
+use crate::kv::write::{self, Change};
 
 /// Around every length that a number may have.
 const NUMBERS: [u64; 8] = [0, 250, 251, 0xFFFF, 0x1_0000, 0xFFFF_FFFF, 0x1_0000_0000, u64::MAX];
@@ -11,7 +11,7 @@ fn check(bytes: &[u8]) {
     let decoded = Proposal::decode(bytes, &SMALL);
     let expected = match &decoded {
         Ok(Proposal { at, request: Request::Write { owner, write } }) => {
-            Some((*at, *owner, Numbered::from(write)))
+            Some((*at, *owner, write.id, Change::from(&write.command)))
         }
         Ok(_) | Err(_) => None,
     };

@@ -13,7 +13,7 @@ use super::legacy;
 use super::peers::{Contact, Peer, Peers};
 use crate::raft::Seat;
 use crate::raft::Version;
-use crate::raft::roster::{ANY_DISK, Address, ClusterUuid, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Roster};
 use crate::wire::handshake::{Extension, Handshake, IdSource, Process, Receiver};
 use crate::wire::hello::{DiskMark, Hello};
 

@@ -26,12 +26,12 @@ use super::admission::Admission;
 use super::files::{ClusterRecord, NotStored, StateFile};
 use super::peers::Contact;
 use crate::config::ticks;
-use crate::node::fault::{StopReason, chain};
 use crate::node::host::Host;
+use crate::node::stop::{StopReason, chain};
 use crate::raft::Raft;
 use crate::raft::Version;
 use crate::raft::entry::Bootstrap;
-use crate::raft::wishes::{Joiner, Seeks, Wish};
+use crate::raft::membership::request::{Joiner, Seeks, Wish};
 use crate::wire::cluster::{BootstrapState, Init};
 use crate::wire::hello::DiskMark;
 

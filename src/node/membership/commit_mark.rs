@@ -9,8 +9,8 @@ use raftmap_storage::types::{Entry, NodeId, Term};
 
 use super::Membership;
 use super::files::StateFile;
-use crate::node::fault::{StopReason, chain};
 use crate::node::host::Host;
+use crate::node::stop::{StopReason, chain};
 use crate::raft::{Body, Lookup, Message, OlderEntries, Raft, RoleKind, Seat};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::Note;

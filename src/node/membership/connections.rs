@@ -8,8 +8,8 @@ use super::admission::{Cause, Refusal};
 use super::files::{Incarnation, StateFile};
 use super::peers::{Connection, Contact, Peer};
 use super::{Membership, legacy};
-use crate::node::fault::StopReason;
 use crate::node::host::Host;
+use crate::node::stop::StopReason;
 use crate::raft::{Message, OlderEntries, Raft, Seat};
 use crate::wire::handshake::Note;
 

@@ -5,7 +5,7 @@
 
 use super::admission::{Admission, Cause, Refusal};
 use super::peers::Contact;
-use crate::raft::roster::GONE;
+use crate::raft::membership::configuration::GONE;
 use crate::wire::hello::DiskMark;
 
 impl Admission {

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::raft::roster::ClusterUuid;
+use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::{CommitMark, Init};
 
 /// Most bytes of any of these files.

@@ -4,7 +4,7 @@
 //! effect. It counts only as the first command of a log, so that all members agree on one of several.
 
 use crate::kv::{LogTime, Owner, Proposal, Request, SessionId, StateMachine};
-use crate::raft::roster::ClusterUuid;
+use crate::raft::membership::configuration::ClusterUuid;
 
 /// The log time of the entry. It is not 0, so that a map shows that the entry was applied, also in a snapshot.
 const AT: LogTime = LogTime(1);

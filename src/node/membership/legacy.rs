@@ -12,7 +12,7 @@ use raftmap_storage::types::Index;
 
 use super::admission::{Admission, Cause, Refusal};
 use super::files::{Incarnation, Incarnations};
-use crate::raft::roster::GONE;
+use crate::raft::membership::configuration::GONE;
 use crate::raft::{Raft, Seat};
 use crate::wire::hello::{DiskMark, Hello};
 

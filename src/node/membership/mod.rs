@@ -4,20 +4,6 @@
 //! # The invariant
 //! Every acknowledged write belongs to one cluster id, and no node cuts, overwrites or deletes it on the word of another cluster
 //! or of a second process of one member. So no node bootstraps that knows of a log, and in doubt a node stops and keeps its files.
-//!
-//! | file          | its job                                                              |
-//! |---------------|----------------------------------------------------------------------|
-//! | `peers`       | the one table of peers                                               |
-//! | `admission`   | what this node says in a handshake, whom it admits, whom it dials    |
-//! | `connections` | what follows from a handshake                                        |
-//! | `fencing`     | the handshakes that fence this node                                  |
-//! | `legacy`      | how logs are told apart without a cluster id                         |
-//! | `bootstrap`   | how an empty log begins: by `init`, or by the command line           |
-//! | `id_entry`    | the log entry that carries the cluster id at level 1                 |
-//! | `join`        | how a node comes into a cluster, and notices that it is out          |
-//! | `repair`      | whether a damaged data directory may be quarantined and filled again |
-//! | `commit_mark` | a committed entry is not cut after a restart                         |
-//! | `files`       | what a node records beside its log                                   |
 
 mod admission;
 mod bootstrap;
@@ -30,6 +16,7 @@ mod join;
 mod legacy;
 mod peers;
 mod repair;
+pub(super) mod revocation;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -47,12 +34,12 @@ pub use self::join::{LeaderAnswer, Question};
 pub use self::peers::Contact;
 use self::peers::{Peer, Peers};
 pub use self::repair::{Whereabouts, check_repair};
-use super::fault::StopReason;
 use super::host::Host;
+use super::stop::StopReason;
 use crate::kv::StateMachine;
 use crate::raft::entry::Bootstrap;
-use crate::raft::roster::{Address, ClusterUuid};
-use crate::raft::wishes::Seeks;
+use crate::raft::membership::configuration::{Address, ClusterUuid};
+use crate::raft::membership::request::Seeks;
 use crate::raft::{Raft, Seat};
 use crate::wire::cluster::{ClusterInfo, CommitMark};
 

@@ -9,7 +9,7 @@ use raftmap_storage::types::NodeId;
 use super::admission::Cause;
 use super::files::{Incarnation, Incarnations};
 use crate::raft::Seat;
-use crate::raft::roster::{Address, Roster, SEATS_MAX};
+use crate::raft::membership::configuration::{Address, Roster, SEATS_MAX};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::{Extension, Handshake};
 use crate::wire::hello::Hello;

@@ -3,7 +3,7 @@
 use raftmap_storage::types::DiskId;
 
 use super::admission::can_be_dialled;
-use crate::raft::roster::{Address, ClusterUuid};
+use crate::raft::membership::configuration::{Address, ClusterUuid};
 
 /// A member's data directory and its place.
 #[derive(Clone, Copy, Debug)]

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use raftmap_storage::types::{Index, NodeId};
 
 use super::{Asker, Host, Replica};
-use crate::raft::roster::{ANY_DISK, Member, Role};
+use crate::raft::membership::configuration::{ANY_DISK, Member, Role};
 use crate::raft::{RoleKind, Seat, Status, Tolerance, VoterCheck};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};

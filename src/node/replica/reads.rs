@@ -2,11 +2,11 @@
 
 use raftmap_storage::types::Index;
 
-use super::following::Source;
+use super::pending::ReadWaiter;
+use super::watches::Source;
 use super::{Asker, Host, Replica};
 use crate::kv::{PAGE_BYTES, Through};
 use crate::node::membership::NotServing;
-use crate::node::waiting::ReadWaiter;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use super::pending::ReadWaiter;
 use super::{Asker, ClientId, Host, Job, Replica};
 use crate::kv::{self, KEY_BYTES_MAX, Owner};
-use crate::node::waiting::ReadWaiter;
 use crate::raft::RoleKind;
-use crate::raft::wishes::{Wish, WishError};
+use crate::raft::membership::request::{Wish, WishError};
 use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
 
 impl Replica {

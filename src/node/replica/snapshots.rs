@@ -5,10 +5,10 @@ use std::sync::Arc;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Index, Position, SnapshotId};
 
-use super::super::fault::{StopReason, chain};
 use super::{Arrived, Host, Job, Replica};
 use crate::kv::Image;
-use crate::raft::roster::{ANY_DISK, Roster};
+use crate::node::stop::{StopReason, chain};
+use crate::raft::membership::configuration::{ANY_DISK, Roster};
 use crate::raft::{Body, Message, RoleKind, Seat, SoftState};
 
 /// Where our own snapshots stand.

@@ -6,8 +6,8 @@ use raftmap_storage::types::{Entry, Position};
 
 use super::{ClientId, Host, Replica};
 use crate::kv::{self, Proposal};
-use crate::node::fault::StopReason;
 use crate::node::membership::{NotServing, id_entry};
+use crate::node::stop::StopReason;
 use crate::raft::entry::{self, Kind};
 use crate::raft::{ProposeError, RoleKind};
 use crate::wire::client::{Refusal, Response, answer_to};

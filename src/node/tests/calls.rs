@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::{KEY_BYTES_MAX, Keys, Reply, Scan, Transact, Transaction};
-use crate::raft::wishes::WishError;
+use crate::raft::membership::request::WishError;
 
 #[test]
 fn a_write_is_answered_when_a_majority_has_it_and_not_before() {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::*;
-use crate::node::driver;
-use crate::node::fault::StopReason;
-use crate::node::inbox::{Inbox, Lane, Refused};
+use crate::node::io::driver;
+use crate::node::io::inbox::{Inbox, Lane, Refused};
 use crate::node::shared::Shared;
+use crate::node::stop::StopReason;
 
 #[test]
 fn stopping_answers_everyone() {
@@ -65,7 +65,7 @@ async fn a_dead_network_ends_the_task_too_and_is_why() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     struct Panics;
-    impl crate::node::clients::ReplyTo for Panics {
+    impl crate::node::io::clients::ReplyTo for Panics {
         fn reply(&self, response: crate::wire::client::Response) {
             panic!("on order: {response:?}");
         }
@@ -79,7 +79,7 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     let (client, request) = (node.shared.clients.add(Arc::new(Panics)), Request { id: 1, body: Ask::Open });
     node.shared.inbox.push(Lane::Own, Input::Client { client, owner: OWNER, request }).expect("open");
     assert!(node.put("behind", "it").await.is_err());
-    let fault = node.stopped().await;
+    let fault = node.stop_reason().await;
     assert!(matches!(&fault, Some(StopReason::Thread(name)) if &**name == "the replica"), "{fault:?}");
     drop(node);
     let node = start().await.expect("it starts again");

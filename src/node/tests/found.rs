@@ -3,7 +3,7 @@
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::node::older::Errand;
+use crate::node::log::evicted::Errand;
 use crate::raft::{Append, ReadError};
 
 fn read_stale(id: u64) -> Input {

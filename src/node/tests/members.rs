@@ -5,7 +5,7 @@ use raftmap_storage::types::SnapshotId;
 use super::*;
 use crate::kv::{Image, Restore, Select, Selected, Transact, Transacted, Transaction, Wanted, WantedKey};
 use crate::node::replica::Arrived;
-use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
+use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
 
 /// A node whose log is empty, and which may begin a cluster of three.
 fn empty(id: u64, disk: u8) -> (Replica, Tray) {

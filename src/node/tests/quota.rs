@@ -4,7 +4,7 @@ use super::members::founded;
 use super::*;
 use crate::kv::{Transact, Transaction};
 use crate::node::replica::automatic_quota;
-use crate::raft::wishes::Wish;
+use crate::raft::membership::request::Wish;
 
 /// A leader at level 2 with a session, and the numbers of its writes.
 struct Writer {

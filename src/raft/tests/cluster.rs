@@ -12,8 +12,8 @@ use raftmap_storage::types::{
 use super::files::{Disk, Queue, frames};
 use crate::raft::Version;
 use crate::raft::log::Limits;
+use crate::raft::membership::configuration::{ANY_DISK, Address, Roster};
 use crate::raft::message::AppendOutcome;
-use crate::raft::roster::{ANY_DISK, Address, Roster};
 use crate::raft::{
     Body, Config, Message, Outbound, Raft, ReadId, ReadIndexError, Ready, Restored, RoleKind, Seat, Start,
     entry,

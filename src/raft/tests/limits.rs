@@ -7,9 +7,9 @@ use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 use super::cluster::config;
 use super::units::{NoStore, follower_of_two, from_leader as from_peer, restored, said};
 use crate::raft::entry::{self, VOTERS_MAX};
+use crate::raft::membership::configuration::{ANY_DISK, Roster};
 use crate::raft::message::TERM_MAX;
-use crate::raft::reads::READS_MAX;
-use crate::raft::roster::{ANY_DISK, Roster};
+use crate::raft::role::read_index::READS_MAX;
 use crate::raft::{
     Append, AppendOutcome, Body, OlderEntries, Raft, ReadError, ReadIndexError, Restored, RoleKind, Seat,
 };

@@ -8,8 +8,8 @@ use raftmap_storage::types::{NodeId, Position};
 use super::cluster::{Cluster, address};
 use super::dice::Dice;
 use crate::raft::Version;
-use crate::raft::roster::{Member, Role, Roster};
-use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
+use crate::raft::membership::configuration::{Member, Role, Roster};
+use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
 use crate::raft::{ChangeError, Seat};
 
 /// A seat's line in a roster.
@@ -96,7 +96,7 @@ pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let raft = cluster.raft(leader).unwrap();
     if raft.roster().level.has_static_membership() {
         let others = seats.into_iter().filter(|seat| seat.id != leader);
-        others.for_each(|seat| raft.met(seat, 2, ([127, 0, 0, 1], 7000).into()));
+        others.for_each(|seat| raft.met(seat, Version::V2, ([127, 0, 0, 1], 7000).into()));
         let _under_way = raft.wish(&Wish::Revoke([1; 32]));
         return;
     }

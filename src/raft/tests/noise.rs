@@ -6,8 +6,8 @@ use raftmap_storage::types::{Entry, Index, Membership, NodeId, Position, Snapsho
 
 use super::cluster::config;
 use super::dice::Dice;
+use crate::raft::membership::configuration::{ANY_DISK, Roster};
 use crate::raft::message::AppendOutcome;
-use crate::raft::roster::{ANY_DISK, Roster};
 use crate::raft::{Append, BatchNumber, Body, Message, OlderEntries, Raft, ReadError, Restored, Seat, entry};
 
 const MESSAGES: usize = 30_000;

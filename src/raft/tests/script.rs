@@ -54,9 +54,9 @@ use super::members::{ask_for, joiner, member, name_disks};
 use super::trace::{describe, describe_roster, role};
 use crate::raft::Version;
 use crate::raft::entry;
+use crate::raft::membership::configuration::{Role, Roster};
+use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
 use crate::raft::message::AppendOutcome;
-use crate::raft::roster::{Role, Roster};
-use crate::raft::wishes::{Joiner, Seeks, Wish, WishError};
 use crate::raft::{Append, Body, Message, PeerState, RoleKind, Seat, Start};
 
 /// Runs `src/raft/testscripts/{name}.txt`.

@@ -6,8 +6,8 @@ use raftmap_storage::types::{Entry, HardState, NodeId};
 
 use super::cluster::Cluster;
 use crate::raft::entry::{self, Kind};
+use crate::raft::membership::configuration::{Member, Role, Roster};
 use crate::raft::message::AppendOutcome;
-use crate::raft::roster::{Member, Role, Roster};
 use crate::raft::{Append, Body, Forgot, Known, Message, Ready, RoleKind, SoftState};
 
 pub(super) fn role(role: RoleKind) -> &'static str {

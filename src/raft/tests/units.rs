@@ -17,9 +17,9 @@ use crate::raft::config::{ConfigError, Restored};
 use crate::raft::disk::Disk;
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::log::{Limits, Log};
-use crate::raft::progress::{Progress, Rejection, Sending};
-use crate::raft::reads::Reads;
-use crate::raft::roster::Roster;
+use crate::raft::membership::configuration::Roster;
+use crate::raft::role::progress::{Progress, Rejection, Sending};
+use crate::raft::role::read_index::Reads;
 use crate::raft::{
     Append, AppendOutcome, BatchNumber, Body, Config, Message, OlderEntries, Outbound, Raft, ReadError,
     ReadId, Seat, entry,

@@ -9,15 +9,6 @@
 //! What it assumes: a 512-byte sector is written whole or not at all (unless tearing is asked for) and harms
 //! no neighbour; a completed sync holds. Names, lengths and sectors survive or go independently of each
 //! other.
-//!
-//! | file     | its job                                                  |
-//! |----------|----------------------------------------------------------|
-//! | `disk`   | what a disk holds, and what the cache shows in front of it |
-//! | `image`  | a file's bytes, in pages that copies share                |
-//! | `calls`  | the file traits on it, and what each fault does to them   |
-//! | `fault`  | faults on order                                           |
-//! | `crash`  | power cuts: every outcome, or a sample of them            |
-//! | `random` | numbers from a seed                                       |
 
 mod calls;
 mod crash;

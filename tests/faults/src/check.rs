@@ -7,7 +7,7 @@ use std::path::Path;
 
 use raftmap::kv::StateMachine;
 use raftmap::net::{Identity as Certificate, Role};
-use raftmap::node::jobs;
+use raftmap::node::snapshot::jobs;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::types::{ClusterId, HardState, Index, NodeId, Position};
 use raftmap::storage::{self, Identity, OpenError, Options, Recovered};

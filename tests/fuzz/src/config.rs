@@ -11,8 +11,8 @@ use raftmap::kv::StateMachine;
 use raftmap::node::membership::{Admission, Found, Membership, Own, Settings};
 use raftmap::raft::Version;
 use raftmap::raft::entry::Bootstrap;
-use raftmap::raft::roster::{ClusterUuid, Roster};
-use raftmap::raft::wishes::Seeks;
+use raftmap::raft::membership::configuration::{ClusterUuid, Roster};
+use raftmap::raft::membership::request::Seeks;
 use raftmap::raft::{Raft, Restored};
 use raftmap::wire::handshake::{Handshake, Process};
 use raftmap::wire::hello::Hello;
@@ -24,11 +24,11 @@ use raftmap_storage::types::{ClusterId, DiskId, Index, NodeId};
 use crate::input::Input;
 use crate::{memory, raft_step};
 
-#[path = "../../../src/cli/duration.rs"]
+#[path = "../../../src/cli/args/duration.rs"]
 mod duration;
-#[path = "../../../src/cli/members.rs"]
+#[path = "../../../src/cli/args/members.rs"]
 mod members;
-#[path = "../../../src/cli/size.rs"]
+#[path = "../../../src/cli/args/size.rs"]
 mod size;
 
 /// Input: what it is, then its bytes.

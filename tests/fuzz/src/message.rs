@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftmap::kv::{Limits, PAGE_PAIRS, Proposal, StateMachine};
 use raftmap::node::membership::files::{self, ClusterRecord};
 use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
-use raftmap::raft::roster::SEATS_MAX;
+use raftmap::raft::membership::configuration::SEATS_MAX;
 use raftmap::raft::{Append, Body, Message};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 use raftmap::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Start, entry};
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmap::raft::Version;
+use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::raft::message::{INDEX_MAX, TERM_JUMP_MAX, TERM_MAX};
-use raftmap::raft::roster::ANY_DISK;
 use raftmap::raft::{
     Append, AppendOutcome, BatchNumber, Body, Config, Message, Outbound, Raft, ReadId, Ready, Restored, Seat,
     entry,

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::node::open;
 use raftmap::node::replica::Input;
+use raftmap::node::start::open;
 use raftmap::raft::ReadError;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 

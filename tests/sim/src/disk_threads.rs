@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use raftmap::node::jobs;
-use raftmap::node::older::Errand;
+use raftmap::node::log::evicted::Errand;
 use raftmap::node::replica::{Durable, Input, Job};
+use raftmap::node::snapshot::jobs;
 use raftmap::storage::Recovered;
 use raftmap::storage::model::Cut;
 use raftmap::storage::types::frame_len;

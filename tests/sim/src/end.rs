@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftmap::raft::RoleKind;
-use raftmap::raft::wishes::Wish;
+use raftmap::raft::membership::request::Wish;
 use raftmap::storage::model::Cut;
 use raftmap::storage::types::NodeId;
 

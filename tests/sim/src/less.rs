@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use raftmap::node::inbox::Bounds;
+use raftmap::node::io::inbox::Bounds;
 
 use crate::setup::{Setup, WAKEUP};
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use raftmap::node::jobs;
 use raftmap::node::replica::Job;
+use raftmap::node::snapshot::jobs;
 use raftmap::storage::StoreError;
 use raftmap::storage::model::{Cut, Effect, ModelFs, Op, Step};
 

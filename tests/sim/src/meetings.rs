@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftmap::node::membership::{Admission, Contact, PeerEvent};
 use raftmap::node::replica::Input;
-use raftmap::raft::roster::Address;
+use raftmap::raft::membership::configuration::Address;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::handshake::{Handshake, Note};
 

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
+use raftmap::node::io::serve::submit;
 use raftmap::node::membership::Question;
 use raftmap::node::replica::{ClientId, automatic_quota};
-use raftmap::node::serve::submit;
 use raftmap::raft::Seat;
-use raftmap::raft::roster::{Address, Role, Roster};
-use raftmap::raft::wishes::{Seeks, Wish, WishError};
+use raftmap::raft::membership::configuration::{Address, Role, Roster};
+use raftmap::raft::membership::request::{Seeks, Wish, WishError};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId};
 use raftmap::wire::client::{Answer, Ask, Refusal, Request, Response};

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 use raftmap::raft::{Body, RoleKind};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::{Cut, ModelFs};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use raftmap::node::inbox::Lane;
+use raftmap::node::io::inbox::Lane;
+use raftmap::node::io::serve::submit;
+use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::replica::{Advanced, ClientId, Durable, Input, automatic_quota};
-use raftmap::node::serve::submit;
-use raftmap::node::state_files::StateFiles;
 use raftmap::raft::{BatchNumber, Body, Message, Outbound, Regression, RoleKind, Seat, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};

@@ -2,7 +2,7 @@
 
 use raftmap::node::membership::{LeaderAnswer, Question};
 use raftmap::node::replica::Input;
-use raftmap::raft::wishes::{Wish, WishError};
+use raftmap::raft::membership::request::{Wish, WishError};
 use raftmap::wire::client::{Answer, Ask, Refusal, Response};
 
 use crate::members::By;

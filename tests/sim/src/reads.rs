@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::raft::Seat;
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 use raftmap::storage::types::{Index, Term};
 
 use crate::seats;

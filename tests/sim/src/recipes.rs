@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::following::{Cursor, Mirror};
-use raftmap::clerk::leasing::{Line, Place, Turn, sure_until};
+use raftmap::clerk::lease::queue::{Line, Place, Turn, sure_until};
 use raftmap::clerk::machine::{CallId, Ending};
+use raftmap::clerk::watch::cursor::{Cursor, Mirror};
 use raftmap::kv::{Follow, Outcome, Select, Selected, Wanted, WantedKey};
 use raftmap::wire::client::{Answer, Query};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use raftmap::node::jobs;
-use raftmap::raft::wishes::Seeks;
+use raftmap::node::snapshot::jobs;
+use raftmap::raft::membership::request::Seeks;
 use raftmap::restore::{AcceptLostWrites, look_on};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raftmap::raft::Seat;
-use raftmap::raft::roster::{ANY_DISK, Roster};
+use raftmap::raft::membership::configuration::{ANY_DISK, Roster};
 use raftmap::storage::types::Index;
 
 use crate::node::Node;

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap::node::inbox::Bounds;
-use raftmap::node::open::Sizes;
+use raftmap::node::io::inbox::Bounds;
+use raftmap::node::start::open::Sizes;
 use raftmap::storage::Options;
 use raftmap::{Limits, NodeConfig, Timing};
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use raftmap::Timing;
-use raftmap::node::inbox::Bounds;
-use raftmap::node::open::Sizes;
+use raftmap::node::io::inbox::Bounds;
+use raftmap::node::start::open::Sizes;
 
 use crate::setup::{Faults, Load, Net, Setup, WAKEUP};
 use crate::world::{Report, World};

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::node::arrivals::{Arriving, Refused};
 use raftmap::node::replica::Input;
+use raftmap::node::snapshot::receive::{Arriving, Refused};
 use raftmap::raft::Seat;
-use raftmap::raft::roster::ANY_DISK;
+use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::types::{Membership, SnapshotId, Term};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::raft::entry::{Kind, kind};
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 use raftmap::raft::{Append, AppendOutcome, Body, Outbound, RoleKind, Seat, SoftState};
 use raftmap::storage::types::{Batch, Index, NodeId, SnapshotId, Term, frame_len};
 use raftmap::wire::client::{Answer, Response};

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raftmap::node::log_writer::{LogWriter, Order, Step, Turn};
+use raftmap::node::log::writer::{LogWriter, Order, Step, Turn};
 use raftmap::node::replica::Input;
 use raftmap::raft::BatchNumber;
 use raftmap::storage::model::ModelFs;

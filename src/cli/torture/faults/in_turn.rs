@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Faults, LOOK, Step};
-use crate::cli::status::leader;
-use crate::cli::torture::sorts::Kind;
+use crate::cli::commands::status::leader;
+use crate::cli::torture::catalogue::Kind;
 use crate::cli::torture::tally::Problem;
 
 /// A restarted node has to have caught up within this.

@@ -9,8 +9,8 @@ use raftmap::{Clerk, ConnectOptions, MemberRole, Members};
 use tokio::time::{Instant, sleep};
 
 use super::{Faults, Step};
+use crate::cli::torture::catalogue::{Kind, Sort};
 use crate::cli::torture::plan::Act;
-use crate::cli::torture::sorts::{Kind, Sort};
 use crate::cli::torture::tally::Problem;
 
 /// How often it is looked whether a member votes again.

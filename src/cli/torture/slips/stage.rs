@@ -13,12 +13,12 @@ use raftmap::{Address, Clerk, ConnectOptions, MemberRole, Members};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ALIEN_KEY;
-use crate::cli::cluster::nodes::{Line, Nodes};
 use crate::cli::exit::chain;
-use crate::cli::signals::Signal;
+use crate::cli::terminal::signals::Signal;
 use crate::cli::torture::audit;
+use crate::cli::torture::catalogue::{Slip, Sort};
 use crate::cli::torture::clients::Shared;
-use crate::cli::torture::sorts::{Slip, Sort};
+use crate::cli::torture::cluster::nodes::{Line, Nodes};
 use crate::cli::torture::tally::{Problem, Tally};
 
 /// Between two looks at what is waited for.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::ClusterUuid;
 use raftmap::raft::Seat;
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 use raftmap::wire::client::Ask;
 
 use super::{Command, Step};

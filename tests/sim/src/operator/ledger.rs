@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use raftmap::ClusterUuid;
 use raftmap::node::membership::files::decode_commit;
-use raftmap::raft::roster::Roster;
+use raftmap::raft::membership::configuration::Roster;
 use raftmap::raft::{AppendOutcome, Body, Outbound};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId, Index, NodeId};

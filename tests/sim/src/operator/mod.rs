@@ -91,9 +91,9 @@ impl Setup {
         (setup.speaks, setup.watched, setup.dozes, setup.rebound) = (Speaks::Second, false, true, false);
         (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
         // What is slow to catch up is the business of other worlds.
-        setup.sizes = raftmap::node::open::Sizes {
+        setup.sizes = raftmap::node::start::open::Sizes {
             log: setup.sizes.log,
-            ..raftmap::node::open::Sizes::new(setup.max_raft_state, setup.sizes.log.payload_max)
+            ..raftmap::node::start::open::Sizes::new(setup.max_raft_state, setup.sizes.log.payload_max)
         };
         setup.load = Load {
             clients: 3,

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap::node::replica::Input;
-use raftmap::raft::wishes::Seeks;
+use raftmap::raft::membership::request::Seeks;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 

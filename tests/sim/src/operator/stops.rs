@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::node::membership::{Contact, Whereabouts, check_repair};
 use raftmap::raft::Body;
-use raftmap::raft::roster::GONE;
+use raftmap::raft::membership::configuration::GONE;
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
 

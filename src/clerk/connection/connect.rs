@@ -1,0 +1,146 @@
+//! How a clerk of servers on the network is made, and who it says that it is.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use raftmap_net::{ClientEndpoint, Identity, IdentityError, Role, TlsError, is_loopback};
+use tokio::runtime::Handle;
+
+use super::link::Connector;
+use crate::clerk::Clerk;
+use crate::clerk::machine::ServerAddress;
+use crate::wire::cluster::ClusterUuid;
+use crate::wire::members::Address;
+
+/// How a clerk shows who it is.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectOptions {
+    /// Directory with `ca.pem`, `cert.pem`, `key.pem`; `None` uses the development identity, on loopback
+    /// addresses only.
+    pub identity: Option<PathBuf>,
+}
+
+/// Why a clerk could not be made.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectError {
+    /// No servers were named.
+    #[error("no servers: name at least one address")]
+    NoServers,
+    /// There is no identity, or it cannot be used.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The identity's parts do not fit together.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+impl ConnectOptions {
+    /// Opens connections that nobody else uses.
+    pub(crate) fn endpoint(&self, servers: &[Address]) -> Result<ClientEndpoint, ConnectError> {
+        let identity = self.identity_for(servers)?;
+        Ok(ClientEndpoint::new(identity, raftmap_net::Limits::default(), &Handle::current())?)
+    }
+
+    fn identity_for(&self, servers: &[Address]) -> Result<Identity, ConnectError> {
+        if servers.is_empty() {
+            return Err(ConnectError::NoServers);
+        }
+        // One server beyond this machine is enough to ask for a real identity. Where a name leads beyond it, the
+        // development identity is refused later.
+        let beyond = servers.iter().filter_map(Address::socket).find(|server| !is_loopback(*server));
+        let address = beyond.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
+        // Where the development identity is used, whoever runs a node may do with it what they like.
+        let role = Role::Client(format!("operator-{}", std::process::id()));
+        Ok(Identity::resolve(self.identity.as_deref(), address, &role)?)
+    }
+}
+
+impl Clerk {
+    /// A clerk of the cluster that these servers belong to; one of them is enough, all of them is better. The
+    /// first call connects. The clerk lives on this tokio runtime: when that has ended, its calls end at
+    /// once, reads as [`Error::RuntimeEnded`](crate::Error::RuntimeEnded) and writes as
+    /// [`Error::Unknown`](crate::Error::Unknown).
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{Node, NodeConfig};
+    /// use raftmap::{Clerk, ConnectOptions};
+    ///
+    /// # let server = raftmap::free_addresses(1)?[&1];
+    /// # let _node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// let clerk = Clerk::connect(&[server], &ConnectOptions::default())?;
+    /// clerk.put("color", "green").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`ConnectError`]: nothing was sent.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime with its time and I/O drivers.
+    pub fn connect(servers: &[SocketAddr], options: &ConnectOptions) -> Result<Self, ConnectError> {
+        let servers: Vec<Address> = servers.iter().copied().map(Address::from).collect();
+        Self::connect_by_name(&servers, options)
+    }
+
+    /// As [`connect`](Self::connect), to servers that may have names. A name is looked up before each connection,
+    /// so that a server may move.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{Node, NodeConfig};
+    /// use raftmap::{Clerk, ConnectOptions};
+    ///
+    /// # let server = raftmap::free_addresses(1)?[&1];
+    /// # let port = server.port();
+    /// # let _node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// let clerk = Clerk::connect_by_name(&[format!("localhost:{port}").parse()?], &ConnectOptions::default())?;
+    /// clerk.put("color", "green").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    ///
+    /// # Panics
+    /// As [`connect`](Self::connect).
+    pub fn connect_by_name(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
+        let connector = Connector::shared(options.identity_for(servers)?)?;
+        let servers = servers.iter().cloned().map(ServerAddress::Remote).collect();
+        Ok(Self::new(servers, connector))
+    }
+
+    /// As [`connect_by_name`](Self::connect_by_name), for a client that sends nothing to a server before that has said
+    /// this cluster id. Servers without an id, and those of version 0.2.0 or earlier, are refused too. Where no server
+    /// is left, calls fail with [`Error::NotConnected`](crate::Error::NotConnected), which says why.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{Node, NodeConfig};
+    /// use raftmap::{Clerk, ConnectOptions};
+    ///
+    /// # let server = raftmap::free_addresses(1)?[&1];
+    /// # let node = Node::start(NodeConfig::new(1, dir.path(), server)).await?;
+    /// # node.put("color", "green").await?;
+    /// let another = "000102030405060708090a0b0c0d0e0f".parse()?;
+    /// let clerk = Clerk::connect_pinned(&[server.into()], &ConnectOptions::default(), another)?;
+    /// assert!(clerk.put("color", "red").await.is_err());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    ///
+    /// # Panics
+    /// As [`connect`](Self::connect).
+    pub fn connect_pinned(
+        servers: &[Address],
+        options: &ConnectOptions,
+        cluster_id: ClusterUuid,
+    ) -> Result<Self, ConnectError> {
+        let clerk = Self::connect_by_name(servers, options)?;
+        clerk.shared.act(|state, _| state.machine.pin(cluster_id));
+        Ok(clerk)
+    }
+}

@@ -1,0 +1,379 @@
+//! What lends the clerk's machine a clock, connections and callers: inputs go in under one lock, and what
+//! comes of them is carried out without it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, oneshot};
+
+use super::link::{Connector, Handed, Link, Listener, LocalServer};
+use crate::clerk::lease::clock;
+use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerId, Unsent};
+use crate::wire::WireError;
+use crate::wire::client::{Request, Response};
+use crate::wire::members::Address;
+
+/// How long connections outlive their clerk, so that its last words arrive.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// What all clones of a clerk share.
+pub(in crate::clerk) struct Shared {
+    state: Mutex<State>,
+    connector: Connector,
+    /// By a clock that runs on in sleep: how old a read may be depends on it.
+    started: Duration,
+    timer: Arc<Notify>,
+    /// Answers of a node in this process arrive on its thread, outside the runtime.
+    runtime: Handle,
+}
+
+/// The machine and whom it serves.
+pub(in crate::clerk) struct State {
+    pub(in crate::clerk) machine: Machine,
+    pub(in crate::clerk) callers: HashMap<CallId, oneshot::Sender<Ending>>,
+    pub(in crate::clerk) links: Vec<Option<Connection>>,
+    pub(in crate::clerk) next_generation: u64,
+    /// When the timer task wakes.
+    pub(in crate::clerk) armed: Option<Duration>,
+    /// The clerk's runtime is gone, and with it its clock and its connections.
+    pub(in crate::clerk) over: bool,
+}
+
+/// A connection, and which one it is: what is heard of an older one does not concern it.
+#[derive(Clone)]
+pub(in crate::clerk) struct Connection {
+    pub(in crate::clerk) link: Link,
+    pub(in crate::clerk) generation: u64,
+}
+
+impl Shared {
+    /// A machine with its clock running. Needs a tokio runtime.
+    pub(in crate::clerk) fn start(machine: Machine, connector: Connector) -> Arc<Self> {
+        let state = State::new(machine);
+        let timer = Arc::new(Notify::new());
+        let (started, runtime) = (clock::now(), Handle::current());
+        let shared =
+            Arc::new(Self { state: Mutex::new(state), connector, started, timer: timer.clone(), runtime });
+        tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
+        shared
+    }
+
+    /// Lends the clerk a node in this process, as its first server.
+    pub(in crate::clerk) fn attach(self: &Arc<Self>, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
+        let (shared, server, generation) = (Arc::downgrade(self), ServerId(0), 0);
+        let link = Link::Local(local(LinkEvents { shared, server, generation }));
+        self.act(|state, now| state.connected(now, server, Connection { link, generation }));
+    }
+
+    /// One input to the machine, and everything that comes of it.
+    pub(in crate::clerk) fn act<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration) -> T) -> T {
+        let mut state = self.lock();
+        let result = input(&mut state, self.now());
+        let work = state.collect();
+        drop(state);
+        self.carry_out(work);
+        result
+    }
+
+    fn carry_out(self: &Arc<Self>, work: Work) {
+        if work.rearm {
+            self.timer.notify_one();
+        }
+        for Connecting { server, address, timeout, generation } in work.connects {
+            self.connect(server, address, timeout, generation);
+        }
+        // Outside the lock: a node in this process may answer on the spot.
+        for Sending { server, to, request } in work.sends {
+            let id = request.id;
+            let (handed, generation) = match to {
+                Some(Connection { link, generation }) => (link.send(request), Some(generation)),
+                None => (Handed::Gone, None),
+            };
+            match handed {
+                Handed::Sent => {}
+                Handed::Busy => self.act(|state, now| state.machine.unsent(now, id, Unsent::NoRoom)),
+                Handed::Gone => self.act(|state, now| {
+                    state.machine.unsent(now, id, Unsent::NoLink);
+                    state.link_lost(now, server, generation);
+                }),
+            }
+        }
+    }
+
+    fn connect(self: &Arc<Self>, server: ServerId, address: Address, timeout: Duration, generation: u64) {
+        let weak = Arc::downgrade(self);
+        let connector = self.connector.clone();
+        self.runtime.spawn(async move {
+            let events = LinkEvents { shared: weak.clone(), server, generation };
+            let link = connector.connect_by_name(&address, timeout, events).await;
+            let Some(shared) = weak.upgrade() else { return };
+            match link {
+                Ok((link, found_at)) => shared.act(|state, now| {
+                    state.machine.found_at(server, found_at);
+                    state.connected(now, server, Connection { link, generation });
+                }),
+                Err(error) => {
+                    tracing::debug!(%address, error = error.why, "cannot connect");
+                    shared.act(|state, now| state.machine.connect_failed(now, server, error));
+                }
+            }
+        });
+    }
+
+    pub(in crate::clerk) fn forget(self: &Arc<Self>, id: CallId) {
+        self.act(|state, now| {
+            state.callers.remove(&id);
+            state.machine.forget(now, id);
+        });
+    }
+
+    /// Whether the clerk has no server any more, now or later.
+    pub(in crate::clerk) fn has_nobody(&self) -> bool {
+        self.lock().machine.has_nobody()
+    }
+
+    /// Whether every server has refused this clerk's identity, or is of another cluster than the pinned one.
+    pub(in crate::clerk) fn is_refused_by_all(&self) -> bool {
+        self.lock().machine.is_refused_by_all()
+    }
+
+    /// How often the client has changed its cluster.
+    pub(in crate::clerk) fn cluster_changes(&self) -> u64 {
+        self.lock().machine.cluster_changes()
+    }
+
+    fn now(&self) -> Duration {
+        clock::now().saturating_sub(self.started)
+    }
+
+    /// The machine changes in whole steps, so a panic elsewhere leaves it usable.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What came of an input, to be done without the lock.
+struct Work {
+    connects: Vec<Connecting>,
+    sends: Vec<Sending>,
+    rearm: bool,
+}
+
+struct Connecting {
+    server: ServerId,
+    address: Address,
+    timeout: Duration,
+    generation: u64,
+}
+
+struct Sending {
+    server: ServerId,
+    to: Option<Connection>,
+    request: Request,
+}
+
+impl State {
+    pub(in crate::clerk) fn new(machine: Machine) -> Self {
+        Self {
+            machine,
+            callers: HashMap::new(),
+            links: Vec::new(),
+            next_generation: 0,
+            armed: None,
+            over: false,
+        }
+    }
+
+    fn collect(&mut self) -> Work {
+        let mut work = Work { connects: Vec::new(), sends: Vec::new(), rearm: false };
+        for output in self.machine.outputs() {
+            match output {
+                Output::Connect(server) => {
+                    let generation = self.draw_generation();
+                    let address = self.machine.address(server).cloned();
+                    let timeout = self.machine.handshake(server);
+                    let connecting = |address| Connecting { server, address, timeout, generation };
+                    work.connects.extend(address.map(connecting));
+                }
+                Output::Disconnect(server) => {
+                    if let Some(connection) = self.links.get_mut(server.0).and_then(Option::take) {
+                        connection.link.shun();
+                    }
+                }
+                Output::Send(server, request) => {
+                    let to = self.links.get(server.0).cloned().flatten();
+                    work.sends.push(Sending { server, to, request });
+                }
+                Output::Finish(id, ending) => {
+                    if let Some(caller) = self.callers.remove(&id) {
+                        // A caller that has gone away forgets the call itself.
+                        let _gone = caller.send(ending);
+                    }
+                }
+            }
+        }
+        if self.over {
+            // Without a clock and connections no caller would ever get an answer.
+            self.callers.clear();
+        }
+        let wake = self.machine.wake_at();
+        work.rearm = match (wake, self.armed) {
+            (Some(wake), Some(armed)) => wake < armed,
+            (Some(_), None) => true,
+            (None, _) => false,
+        };
+        if work.rearm {
+            self.armed = wake;
+        }
+        work
+    }
+
+    fn draw_generation(&mut self) -> u64 {
+        self.next_generation += 1;
+        self.next_generation
+    }
+
+    fn connection(&self, server: ServerId) -> Option<&Connection> {
+        self.links.get(server.0)?.as_ref()
+    }
+
+    /// A server has sent its welcome.
+    pub(in crate::clerk) fn connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
+        self.identify_own_node(now);
+        if self.links.len() <= server.0 {
+            self.links.resize_with(server.0 + 1, || None);
+        }
+        let info = connection.link.info();
+        if let Some(slot) = self.links.get_mut(server.0) {
+            *slot = Some(connection);
+        }
+        self.machine.identify(now, server, info);
+    }
+
+    /// The node in this process sends no notices: the client reads its cluster id.
+    pub(in crate::clerk) fn identify_own_node(&mut self, now: Duration) {
+        if let Some(Connection { link: Link::Local(node), .. }) = self.connection(ServerId(0)) {
+            let info = node.info();
+            self.machine.identify(now, ServerId(0), info);
+        }
+    }
+
+    fn response(&mut self, now: Duration, server: ServerId, generation: u64, response: Response) {
+        // An earlier connection may have led to another cluster.
+        if self.connection(server).is_some_and(|known| known.generation != generation) {
+            return;
+        }
+        if !response.proves_session() || !self.machine.own_node_has_id() {
+            self.identify_own_node(now);
+        }
+        self.machine.response(now, server, response);
+    }
+
+    /// The connection of this generation is gone, or there was none: nothing new if another stands by now.
+    pub(in crate::clerk) fn link_lost(&mut self, now: Duration, server: ServerId, generation: Option<u64>) {
+        let Some(slot) = self.links.get_mut(server.0) else { return };
+        if slot.as_ref().map(|connection| connection.generation) == generation {
+            *slot = None;
+            self.machine.link_down(now, server);
+        }
+    }
+}
+
+/// Where a connection reports what happens on it.
+#[derive(Clone)]
+pub(crate) struct LinkEvents {
+    shared: Weak<Shared>,
+    server: ServerId,
+    generation: u64,
+}
+
+impl LinkEvents {
+    /// A response came.
+    pub(crate) fn response(&self, response: Response) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.act(|state, now| state.response(now, self.server, self.generation, response));
+        }
+    }
+}
+
+impl Listener for LinkEvents {
+    fn heard(&self, response: Result<Response, WireError>) {
+        match response {
+            Ok(response) => self.response(response),
+            Err(error) => tracing::warn!(%error, "an answer was not understood"),
+        }
+    }
+
+    fn identified(&self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.act(|state, now| {
+                // Before the connection is known here, `connected` reads the notice.
+                let known = state.connection(self.server).filter(|known| known.generation == self.generation);
+                if let Some(info) = known.map(|known| known.link.info()) {
+                    state.machine.identify(now, self.server, info);
+                }
+            });
+        }
+    }
+
+    fn ended(&self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.act(|state, now| state.link_lost(now, self.server, Some(self.generation)));
+        }
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.timer.notify_one();
+        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let Some((server, request)) = state.machine.farewell().filter(|_| !state.over) else { return };
+        let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
+        let sent = link.send(request) == Handed::Sent;
+        if let Link::Remote(connection) = link
+            && sent
+        {
+            let kept = (connection, self.connector.clone());
+            self.runtime.spawn(async move {
+                tokio::time::sleep(LINGER).await;
+                drop(kept);
+            });
+        }
+    }
+}
+
+/// Belongs to the timer task: where that is dropped, begun or not, and the clerk is not, the runtime has
+/// ended.
+struct Clock(Weak<Shared>);
+
+impl Drop for Clock {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.act(|state, _| state.over = true);
+        }
+    }
+}
+
+/// Ticks the machine whenever it asks for it, as long as the clerk lives. Asleep it holds no clerk.
+async fn run_timer(clock: Clock, timer: Arc<Notify>) {
+    loop {
+        let Some(strong) = clock.0.upgrade() else { return };
+        let wait = {
+            let mut state = strong.lock();
+            state.armed = state.machine.wake_at();
+            state.armed.map(|at| at.saturating_sub(strong.now()))
+        };
+        if wait == Some(Duration::ZERO) {
+            strong.act(|state, now| state.machine.tick(now));
+            continue;
+        }
+        drop(strong);
+        match wait {
+            // One that passed means the same as one that was cut short: look again.
+            Some(wait) => drop(tokio::time::timeout(wait, timer.notified()).await),
+            None => timer.notified().await,
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The connections of a clerk to its servers: over QUIC, or straight into a node of the same process.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use raftmap_net::{ClientEndpoint, Identity, Limits, TlsError};
+use tokio::runtime::{self, Handle};
+
+use super::pool::{Lines, Place};
+use crate::clerk::machine::ServerInfo;
+use crate::clerk::machine::servers::{Cause, Unreached};
+use crate::wire::WireError;
+use crate::wire::client::{Request, Response};
+use crate::wire::members::Address;
+
+/// Addresses of one name that are tried.
+const ADDRESSES_MAX: usize = 4;
+
+/// How long a name's lookup may take. The resolver waits 5 s for each name server that is down, and tries up to three twice.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What became of a request that was handed to a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Handed {
+    /// It is on its way, and may be lost with the connection.
+    Sent,
+    /// It was not sent: too much waits to leave. Later there is room again.
+    Busy,
+    /// It was not sent: the connection, or the node, is gone.
+    Gone,
+}
+
+/// Whoever hears what comes on a connection.
+pub(crate) trait Listener: Send + Sync + 'static {
+    /// An answer came, or bytes that are none.
+    fn heard(&self, response: Result<Response, WireError>);
+    /// The server's cluster id has changed: [`Link::info`] has the new one.
+    fn identified(&self) {}
+    /// The connection ended.
+    fn ended(&self);
+}
+
+/// A node in this process.
+pub(crate) trait LocalServer: Send + Sync {
+    /// Hands a request over.
+    fn send(&self, request: Request) -> Handed;
+
+    /// The node's cluster at this moment.
+    fn info(&self) -> ServerInfo {
+        ServerInfo::default()
+    }
+}
+
+/// A connection that stands.
+#[derive(Clone)]
+pub(crate) enum Link {
+    Local(Arc<dyn LocalServer>),
+    Remote(Arc<Place>),
+}
+
+impl Link {
+    /// Sends a request.
+    pub(crate) fn send(&self, request: Request) -> Handed {
+        match self {
+            Self::Local(door) => door.send(request),
+            Self::Remote(place) => place.send(request),
+        }
+    }
+
+    /// What the server last said about its cluster.
+    pub(crate) fn info(&self) -> ServerInfo {
+        match self {
+            Self::Local(door) => door.info(),
+            Self::Remote(place) => place.info(),
+        }
+    }
+
+    /// The next connection to its server is a new one: one that was empty may have been filled since.
+    pub(crate) fn shun(&self) {
+        if let Self::Remote(place) = self {
+            place.shun();
+        }
+    }
+}
+
+/// Opens connections, all under one certificate. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Connector(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    endpoint: ClientEndpoint,
+    lines: Lines,
+}
+
+/// The connectors of clerks that found their cluster from outside, for those that follow them: by the runtime that
+/// carries their connections, and by what they show.
+static SHARED: Mutex<Vec<(runtime::Id, Identity, Weak<Inner>)>> = Mutex::new(Vec::new());
+
+impl Connector {
+    pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
+        Self(Arc::new(Inner { endpoint, lines: Lines::default() }))
+    }
+
+    /// One that shows `identity`, on the runtime around it: the same for all that live at one time.
+    pub(crate) fn shared(identity: Identity) -> Result<Self, TlsError> {
+        let runtime = Handle::current();
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.retain(|(_, _, inner)| inner.strong_count() > 0);
+        let same = shared.iter().filter(|(at, shown, _)| *at == runtime.id() && shown.passes_for(&identity));
+        if let Some(found) =
+            same.filter_map(|(_, _, inner)| inner.upgrade()).find(|one| one.endpoint.is_sound())
+        {
+            return Ok(Self(found));
+        }
+        let made = Self::new(ClientEndpoint::new(identity.clone(), Limits::default(), &runtime)?);
+        shared.push((runtime.id(), identity, Arc::downgrade(&made.0)));
+        Ok(made)
+    }
+
+    /// As [`connect`](Self::connect), also to a name, and says where it led to. Each of a name's addresses has its
+    /// part of the time.
+    pub(crate) async fn connect_by_name(
+        &self,
+        name: &Address,
+        timeout: Duration,
+        listener: impl Listener + Clone,
+    ) -> Result<(Link, SocketAddr), Unreached> {
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
+        let unknown =
+            |why: &str| Unreached { why: format!("{name} leads nowhere: {why}"), cause: Cause::Silence };
+        let found = found.map_err(|_| unknown("no answer from the name service"))?;
+        let found: Vec<SocketAddr> =
+            found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_MAX).collect();
+        let part = timeout / u32::try_from(found.len().max(1)).unwrap_or(1);
+        let mut failed = unknown("it has no address");
+        for address in found {
+            match self.connect(address, part, listener.clone()).await {
+                Ok(link) => return Ok((link, address)),
+                Err(failure) => failed = failure,
+            }
+        }
+        Err(failed)
+    }
+
+    /// Connects to `address` within `timeout`, after at most as long for a dial that it can share.
+    /// What comes on the connection goes to `listener`.
+    pub(crate) async fn connect(
+        &self,
+        address: SocketAddr,
+        timeout: Duration,
+        listener: impl Listener,
+    ) -> Result<Link, Unreached> {
+        let Inner { endpoint, lines } = &*self.0;
+        let place = lines.connect(endpoint, address, timeout, listener).await?;
+        Ok(Link::Remote(Arc::new(place)))
+    }
+}

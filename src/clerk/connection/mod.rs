@@ -1,0 +1,6 @@
+//! The client's I/O: connections to servers, and the task that drives the state machine in `machine`.
+
+pub(super) mod connect;
+pub(super) mod driver;
+pub(crate) mod link;
+pub(super) mod pool;

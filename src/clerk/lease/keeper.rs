@@ -1,0 +1,364 @@
+//! Keys that are there as long as this process is: one task renews all of a lease's keys in one transaction, and the
+//! cluster removes them when it does not.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{RwLock, oneshot, watch};
+
+use super::clock;
+use super::queue::{Line, Place, sure_until};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::watch::cursor::Cursor;
+use crate::clerk::watch::stream::{PAUSE, Task, WAIT_MS};
+use crate::clerk::{Clerk, Reads};
+use crate::kv::{Condition, Transacted, Transaction};
+
+/// Times that a lease may have.
+const TTL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
+/// Keys of one lease, at most.
+const KEYS_MAX: usize = 10_000;
+/// Keys that one transaction renews, at most: each takes a condition and a step of it.
+const AT_ONCE: usize = 128;
+/// Between two looks whether time has passed while the machine slept, at most.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// What keeps locks: it renews them until it and they are dropped. One is enough for a process.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+/// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+/// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
+/// let lock = lease.lock("jobs/report").await?;
+/// assert!(lease.try_lock("jobs/report").await?.is_none()); // somebody holds it
+/// lock.release().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Lease {
+    pub(in crate::clerk) keeper: Arc<Keeper>,
+}
+
+/// See the module's description.
+#[derive(Debug)]
+pub(in crate::clerk) struct Keeper {
+    pub(in crate::clerk) clerk: Clerk,
+    pub(in crate::clerk) ttl: Duration,
+    runtime: Handle,
+    kept: Mutex<BTreeMap<Kept, Arc<Sure>>>,
+    /// Shared by inserts and removals on their way: whoever has it alone has seen them end.
+    under_way: Arc<RwLock<()>>,
+    /// How often [`Lease::release_all`] was called.
+    releases: AtomicU64,
+}
+
+/// A place, after the client's count of cluster changes when it was taken: two clusters may give out the same place.
+type Kept = (u64, Place);
+
+/// Until when a key is surely there, by [`clock::now`]. `None`: it is gone or released, which is final.
+#[derive(Debug)]
+struct Sure(watch::Sender<Option<Duration>>);
+
+/// A key that is kept. Dropping it removes the key.
+#[derive(Debug)]
+pub(in crate::clerk) struct Held {
+    keeper: Arc<Keeper>,
+    /// Bound to the cluster that has the key.
+    pub(in crate::clerk) clerk: Clerk,
+    pub(in crate::clerk) place: Place,
+    sure: Arc<Sure>,
+    /// Watches the key, from the first call of [`Held::lost`] on.
+    watch: OnceLock<Task>,
+}
+
+impl Clerk {
+    /// A lease for locks. What it keeps is gone at most `ttl` after this process has died, and mostly so long: shorter
+    /// times free a lock sooner, and bear shorter outages.
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit). [`Error::TooLarge`]: `ttl` is shorter than a second or longer than a day.
+    pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
+        check_ttl(ttl)?;
+        // Whoever cannot have locks learns it here.
+        self.done(Transaction::new()).await?;
+        let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
+        let keeper = Arc::new(Keeper {
+            clerk,
+            ttl,
+            runtime,
+            kept: Mutex::default(),
+            under_way: Arc::default(),
+            releases: AtomicU64::new(0),
+        });
+        tokio::spawn(renew(Arc::downgrade(&keeper), ttl));
+        Ok(Lease { keeper })
+    }
+}
+
+pub(in crate::clerk) fn check_ttl(ttl: Duration) -> Result<()> {
+    match (TTL.0..=TTL.1).contains(&ttl) {
+        true => Ok(()),
+        false => Err(Error::TooLarge(format!("a lease of {ttl:?} is outside of {:?} to {:?}", TTL.0, TTL.1))),
+    }
+}
+
+/// Renews often enough that one attempt may fail.
+async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
+    let mut pause = ttl / 4;
+    loop {
+        tokio::time::sleep(pause).await;
+        let Some(keeper) = keeper.upgrade() else { return };
+        pause = match keeper.renew().await {
+            Ok(()) => ttl / 4,
+            Err(error) if keeper.clerk.outlives(&error) || !keeper.clerk.is_final(&error) => {
+                tracing::debug!(%error, "a lease was not renewed");
+                ttl / 20
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a lease cannot be renewed: its locks are lost");
+                keeper.in_present_cluster().1.iter().for_each(|(_, sure)| sure.end());
+                keeper.kept().clear();
+                ttl / 4
+            }
+        };
+    }
+}
+
+impl Lease {
+    /// Gives back every lock and every place in a line that this lease has, and waits for that. Dropping them does
+    /// the same in the background, which a process that ends cuts short. [`Lock::lost`](crate::Lock::lost) returns before
+    /// anybody else can have a lock, and calls that wait for one end with [`Error::Released`].
+    ///
+    /// # Errors
+    /// As [`Lock::release`](crate::Lock::release); what is left goes after its time.
+    pub async fn release_all(&self) -> Result<()> {
+        self.keeper.releases.fetch_add(1, Ordering::Relaxed);
+        drop(self.keeper.under_way.write().await);
+        let (clerk, kept) = self.keeper.in_present_cluster();
+        kept.iter().for_each(|(_, sure)| sure.end());
+        let held = |(place, sure)| Held::new(self.keeper.clone(), clerk.clone(), place, sure);
+        let all: Vec<Held> = kept.into_iter().map(held).collect();
+        for held in &all {
+            held.release().await?;
+        }
+        Ok(())
+    }
+}
+
+impl Keeper {
+    /// How often the lease has released all its locks.
+    pub(in crate::clerk) fn releases(&self) -> u64 {
+        self.releases.load(Ordering::Relaxed)
+    }
+
+    /// Takes the last place in a line, if the condition is met, and keeps it.
+    pub(in crate::clerk) async fn insert(
+        self: &Arc<Self>,
+        line: &Line,
+        value: &[u8],
+        condition: Option<Condition>,
+    ) -> Result<Option<Held>> {
+        if self.kept().len() >= KEYS_MAX {
+            return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
+        }
+        let insert = condition.into_iter().fold(line.join(value, self.ttl), Transaction::when);
+        let (keeper, line, under_way) =
+            (self.clone(), line.clone(), self.under_way.clone().read_owned().await);
+        // A task of its own: where the caller gives up, its key would stand in the line until its time is over.
+        let (taken, waiting) = oneshot::channel();
+        self.runtime.spawn(async move {
+            if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(&line, insert).await) {
+                let _goes_by_itself = unwanted.release().await;
+            }
+            drop(under_way);
+        });
+        waiting.await.unwrap_or(Err(Error::RuntimeEnded))
+    }
+
+    async fn take_place(self: &Arc<Self>, line: &Line, insert: Transaction) -> Result<Option<Held>> {
+        let sent = clock::now();
+        let (clerk, transacted) = loop {
+            let clerk = self.clerk.with_one_cluster();
+            match clerk.commit(insert.clone()).await {
+                // Where nobody answers at all, the key goes by itself.
+                Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
+                Err(error) if self.clerk.outlives(&error) => {}
+                other => break (clerk, other?),
+            }
+        };
+        let Transacted::Done { version, .. } = transacted else { return Ok(None) };
+        let place = line.place(version);
+        let sure = Arc::new(Sure(watch::Sender::new(Some(sure_until(sent, self.ttl)))));
+        self.kept().insert((clerk.cluster_changes(), place.clone()), sure.clone());
+        Ok(Some(Held::new(self.clone(), clerk, place, sure)))
+    }
+
+    /// Forgets the keys of earlier clusters. Returns the others, and a handle for their cluster.
+    fn in_present_cluster(&self) -> (Clerk, Vec<(Place, Arc<Sure>)>) {
+        let (changes, mut kept) = (self.clerk.cluster_changes(), self.kept());
+        kept.retain(|(taken, _), _| *taken >= changes);
+        let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
+        (
+            self.clerk.bound_to(changes),
+            present.map(|((_, place), sure)| (place.clone(), sure.clone())).collect(),
+        )
+    }
+
+    /// Renews all keys that are not known to be gone.
+    async fn renew(&self) -> Result<()> {
+        let (clerk, mut left) = self.in_present_cluster();
+        let mut at_once = AT_ONCE;
+        while !left.is_empty() {
+            at_once = at_once.min(left.len());
+            let touch =
+                left[..at_once].iter().fold(Transaction::new(), |all, (place, _)| place.renew(all, self.ttl));
+            let sent = clock::now();
+            match clerk.with_deadline(self.ttl / 4).renew(touch).await {
+                Ok(Transacted::Done { .. }) => {
+                    left.drain(..at_once).for_each(|(_, sure)| sure.renewed(sent, self.ttl));
+                }
+                Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
+                    let (place, sure) = left.remove(condition);
+                    sure.end();
+                    self.kept().remove(&(clerk.cluster_changes(), place));
+                }
+                // The cluster may allow short values alone, and so short transactions.
+                Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
+                Ok(unmet @ Transacted::Unmet { .. }) => {
+                    return Err(Error::Protocol(format!("no such condition: {unmet:?}")));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    fn kept(&self) -> MutexGuard<'_, BTreeMap<Kept, Arc<Sure>>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Sure {
+    /// Only one that is still there is renewed; and an answer that comes late takes nothing back.
+    fn renewed(&self, sent: Duration, ttl: Duration) {
+        // Nobody is woken: whoever waits looks again when the earlier time has come.
+        self.0.send_if_modified(|until| {
+            *until = until.map(|until| until.max(sure_until(sent, ttl)));
+            false
+        });
+    }
+
+    fn end(&self) {
+        self.0.send_replace(None);
+    }
+
+    fn left(&self) -> Duration {
+        self.0.borrow().unwrap_or_default().saturating_sub(clock::now())
+    }
+
+    /// Ends as soon as somebody else removes or replaces the key.
+    async fn watch(self: Arc<Self>, clerk: Clerk, place: Place) {
+        let is_gone = async || {
+            let (after, found) = clerk.get_with_index(&place.key).await?;
+            if found.is_none_or(|found| found.version != place.version) {
+                return Ok(true);
+            }
+            clerk.changes_after(Cursor { keys: place.alone(), after }).await.map(|()| false)
+        };
+        loop {
+            match is_gone().await {
+                Ok(true) => return self.end(),
+                Ok(false) => {}
+                Err(error) if clerk.is_final(&error) => return,
+                Err(_) => tokio::time::sleep(PAUSE).await,
+            }
+        }
+    }
+}
+
+impl Clerk {
+    /// Returns when one of these keys may have changed.
+    pub(in crate::clerk) async fn changes_after(&self, mut cursor: Cursor) -> Result<()> {
+        while cursor.take(self.keep_asking(&cursor.question(WAIT_MS)).await?).is_empty() {}
+        Ok(())
+    }
+}
+
+impl Held {
+    fn new(keeper: Arc<Keeper>, clerk: Clerk, place: Place, sure: Arc<Sure>) -> Self {
+        Self { keeper, clerk, place, sure, watch: OnceLock::new() }
+    }
+
+    pub(in crate::clerk) fn is_sure(&self) -> bool {
+        !self.left().is_zero()
+    }
+
+    /// Whether the client has left the cluster that has the key.
+    pub(in crate::clerk) fn is_left_behind(&self) -> bool {
+        self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
+    }
+
+    /// For how much longer the key is surely there.
+    pub(in crate::clerk) fn left(&self) -> Duration {
+        if self.is_left_behind() { Duration::ZERO } else { self.sure.left() }
+    }
+
+    /// Ends its renewals. False: they had ended.
+    fn forget(&self) -> bool {
+        let kept = (self.clerk.cluster_changes(), self.place.clone());
+        self.keeper.kept().remove(&kept).is_some()
+    }
+
+    /// Returns when the key may be gone.
+    pub(in crate::clerk) async fn lost(&self) {
+        let watch = || self.sure.clone().watch(self.clerk.clone(), self.place.clone());
+        self.watch.get_or_init(|| Task(self.keeper.runtime.spawn(watch())));
+        self.expired().await;
+    }
+
+    /// The same, for who watches the key already. Timers stand still while the machine sleeps, so it looks often.
+    pub(in crate::clerk) async fn expired(&self) {
+        let mut sure = self.sure.0.subscribe();
+        loop {
+            let left = self.left();
+            if left.is_zero() {
+                return;
+            }
+            let _or_ended =
+                tokio::time::timeout(left.min(self.keeper.ttl / 20).min(LOOK), sure.changed()).await;
+        }
+    }
+
+    /// Removes the key, and returns once it is gone.
+    pub(in crate::clerk) async fn release(&self) -> Result<()> {
+        self.forget();
+        self.sure.end();
+        let remove = self.place.leave();
+        match self.clerk.commit(remove).await {
+            // Not met: it was gone.
+            Ok(Transacted::Done { .. } | Transacted::Unmet { .. }) => Ok(()),
+            Err(Error::Unknown(pending)) => pending.transacted(self.keeper.ttl).await.map(drop),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Drop for Held {
+    /// Where that does not arrive, the key goes by itself.
+    fn drop(&mut self) {
+        if !self.forget() {
+            return;
+        }
+        self.sure.end();
+        let remove = self.place.leave();
+        let clerk = self.clerk.with_deadline(self.keeper.ttl);
+        let under_way = self.keeper.under_way.clone().try_read_owned();
+        self.keeper.runtime.spawn(async move {
+            let _goes_by_itself = clerk.commit(remove).await;
+            drop(under_way);
+        });
+    }
+}

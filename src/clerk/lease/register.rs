@@ -1,0 +1,104 @@
+//! A key that is there while its process lives: service discovery.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::keeper::check_ttl;
+use super::queue::Place;
+use crate::clerk::error::{Error, Result};
+use crate::clerk::{Clerk, copy};
+use crate::kv::{Condition, Transacted, Transaction};
+
+/// Keeps a key there: [`Clerk::register`]. Dropping it removes the key in the background.
+#[derive(Debug)]
+#[must_use = "dropping it removes the key"]
+pub struct Registration {
+    kept: oneshot::Sender<()>,
+    task: JoinHandle<Result<()>>,
+}
+
+struct Registered {
+    clerk: Clerk,
+    /// The key, with the version that this process has given it.
+    place: Place,
+    value: Bytes,
+    ttl: Duration,
+}
+
+impl Clerk {
+    /// Stores `value` under `key` and keeps it there. It is gone `ttl` after this process has died or was cut off, and
+    /// put there again when the process is back. A value that somebody else stores there stays.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let here = map.register("web/a", "10.0.0.7:80", std::time::Duration::from_secs(10)).await?;
+    /// assert!(map.get("web/a").await?.is_some());
+    /// here.end().await?;
+    /// assert!(map.get("web/a").await?.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`lease`](Self::lease).
+    pub async fn register(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Registration> {
+        check_ttl(ttl)?;
+        let (key, value) = (copy(key), copy(value));
+        let version = self.put_for(&key, &value, ttl).await?;
+        let registered = Registered { clerk: self.clone(), place: Place { key, version }, value, ttl };
+        let (kept, dropped) = oneshot::channel();
+        Ok(Registration { kept, task: tokio::spawn(registered.keep(dropped)) })
+    }
+}
+
+impl Registration {
+    /// Removes the key, and returns once it is gone.
+    ///
+    /// # Errors
+    /// As [`Clerk::commit`]: the key goes when its time is over.
+    pub async fn end(self) -> Result<()> {
+        drop(self.kept);
+        self.task.await.unwrap_or(Err(Error::RuntimeEnded))
+    }
+}
+
+impl Registered {
+    async fn keep(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
+        let mut pause = self.ttl / 4;
+        while tokio::time::timeout(pause, &mut dropped).await.is_err() {
+            pause = match self.renew().await {
+                Ok(()) => self.ttl / 4,
+                Err(error) if !self.clerk.outlives(&error) && self.clerk.is_final(&error) => {
+                    tracing::warn!(%error, "a registration cannot be renewed: its key goes when its TTL is over");
+                    return Err(error);
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "a registration was not renewed");
+                    self.ttl / 20
+                }
+            };
+        }
+        self.clerk.commit(self.place.leave()).await.map(drop)
+    }
+
+    /// Where the answer to a new put is lost, the key passes for another's: it goes by itself, and is put again.
+    async fn renew(&mut self) -> Result<()> {
+        let renewed = self.clerk.renew(self.place.renew(Transaction::new(), self.ttl)).await?;
+        if let Transacted::Unmet { current: 0, .. } = renewed {
+            let key = &self.place.key;
+            let again = Transaction::new().when(Condition::absent(key)).put_for(key, &self.value, self.ttl);
+            if let Transacted::Done { version, .. } = self.clerk.renew(again).await? {
+                self.place.version = version;
+            }
+        }
+        Ok(())
+    }
+}

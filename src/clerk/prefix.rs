@@ -1,0 +1,49 @@
+//! Several maps in one: a clerk whose keys all lie behind a prefix. Servers know nothing of it.
+
+use bytes::{Buf, Bytes};
+
+use super::Clerk;
+use super::error::Result;
+use crate::kv::{Page, Scan, Selected};
+use crate::wire::client::Answer;
+
+impl Clerk {
+    /// The same clerk, all of whose keys lie behind `prefix`: those of transactions, followers and locks too. Keys
+    /// that it returns are without the prefix. Commit [`Lock::held`](crate::Lock::held) within the prefix of its
+    /// lease; elsewhere it is not met.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let shop = map.within("shop/");
+    /// shop.put("stock", "7").await?;
+    /// assert_eq!(map.get("shop/stock").await?, shop.get("stock").await?);
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn within(&self, prefix: impl AsRef<[u8]>) -> Self {
+        Self { prefix: [&self.prefix[..], prefix.as_ref()].concat().into(), ..self.clone() }
+    }
+
+    pub(super) fn strip_prefix(&self, answer: &mut Answer) {
+        let strip = |key: &mut Bytes| key.advance(self.prefix.len().min(key.len()));
+        let strip_all = |page: &mut Page| page.pairs.iter_mut().for_each(|pair| strip(&mut pair.key));
+        if let Answer::Page { page, .. } | Answer::Selected { selected: Selected::Page(page), .. } = answer {
+            strip_all(page);
+        } else if let Answer::Followed(followed) = answer {
+            followed.changes.iter_mut().for_each(|change| strip(&mut change.key));
+            followed.page.iter_mut().for_each(strip_all);
+        }
+    }
+
+    /// The pairs behind the prefix.
+    pub(super) async fn count(&self) -> Result<u64> {
+        let (clerk, mut next, mut pairs) = (self.with_one_cluster(), Some(Scan::prefix("")), 0);
+        while let Some(scan) = next {
+            let page = clerk.scan(scan.clone()).await?;
+            pairs += page.pairs.len() as u64;
+            next = scan.next(&page);
+        }
+        Ok(pairs)
+    }
+}

@@ -1,0 +1,124 @@
+//! Keys that go by themselves: caches, sessions, limits on rates.
+
+use std::time::Duration;
+
+use super::error::{Error, Result};
+use super::{Clerk, copy};
+use crate::kv::{Living, PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey};
+
+impl Clerk {
+    /// As [`lives`](Self::lives) for the keys of a whole page, in as many reads as that takes.
+    #[doc(hidden)]
+    pub async fn lives_of(&self, pairs: &[Pair]) -> Result<Vec<Option<Living>>> {
+        let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), PARTS_MAX);
+        while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
+            match self.lives(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
+                Ok(lives) if lives.len() == part.len() => found.extend(lives),
+                Ok(_) => {
+                    return Err(Error::Protocol(
+                        "the server answered for other keys than were asked for".into(),
+                    ));
+                }
+                // Values have grown since the page was read.
+                Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
+    /// As [`put`](Self::put), for a time: then `key` goes by itself. Not before, and while the cluster has a leader
+    /// some 0.2 s after. Time in which it has none does not count.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// use std::time::Duration;
+    ///
+    /// map.put_for("pages/home", "<h1>home</h1>", Duration::from_secs(60)).await?;
+    /// assert!(map.get("pages/home").await?.is_some()); // and `None` in a minute
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A later `put` lets the key live for ever again; [`append`](Self::append) and [`add`](Self::add) leave its life
+    /// as it is.
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    pub async fn put_for(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        life: Duration,
+    ) -> Result<u64> {
+        Ok(self.done(Transaction::new().put_for(key, value, life)).await?.0)
+    }
+
+    /// Lets `key` live for another `life` from now on, and returns whether it was there. Its value and its version stay.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// use std::time::Duration;
+    ///
+    /// map.put_for("session/ada", "…", Duration::from_secs(60)).await?;
+    /// assert!(map.touch("session/ada", Duration::from_secs(60)).await?); // she is still here
+    /// assert!(!map.touch("session/bob", Duration::from_secs(60)).await?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    pub async fn touch(&self, key: impl AsRef<[u8]>, life: Duration) -> Result<bool> {
+        Ok(self.done(Transaction::new().touch(key, life)).await?.1 == 1)
+    }
+
+    /// As [`add`](Self::add). A key that this creates goes by itself after `life`, however often it is added to
+    /// meanwhile: so the sum is how often something happened within a window of time.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let calls = map.add_for("calls/ada", 1, std::time::Duration::from_secs(60)).await?;
+    /// assert!(calls <= 100, "too many calls in this minute");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`add`](Self::add).
+    pub async fn add_for(&self, key: impl AsRef<[u8]>, by: i64, life: Duration) -> Result<i64> {
+        Ok(self.done(Transaction::new().add_for(key, by, life)).await?.1)
+    }
+
+    /// As [`get_many`](Self::get_many), with what is left of each key's life.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// map.put_for("code", "4711", std::time::Duration::from_secs(60)).await?;
+    /// let code = map.lives(["code"]).await?.remove(0).ok_or("gone")?;
+    /// assert!(code.left.is_some_and(|left| left.as_secs() <= 60));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get_many`](Self::get_many).
+    pub async fn lives(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Living>>> {
+        let wanted = Wanted::Lives(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
+        match self.select(Select { conditions: Vec::new(), wanted }).await? {
+            (_, Selected::Lives(lives)) => Ok(lives),
+            (_, other) => Err(Error::Protocol(format!("the server answered another question: {other:?}"))),
+        }
+    }
+
+    /// The version and the number of a transaction without conditions.
+    pub(super) async fn done(&self, transaction: Transaction) -> Result<(u64, i64)> {
+        match self.commit(transaction).await? {
+            Transacted::Done { version, number } => Ok((version, number)),
+            Transacted::Unmet { .. } => Err(Error::Protocol("there was no condition to meet".into())),
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! A copy of some keys that a task keeps up to date.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_core::Stream;
+use tokio::sync::mpsc;
+
+use super::cursor::{Mirror, Update, View};
+use super::stream::{Task, WAIT_MS};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::lease::clock;
+use crate::clerk::{Clerk, Reads};
+use crate::kv::{Follow, Followed, Keys};
+
+/// How often the first copy is begun anew, where more changes between two pages than members remember.
+const SETBACKS_MAX: u32 = 3;
+/// Between two questions whether the log has come to an index.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// A copy of some keys that stays up to date until it is dropped: [`Clerk::follow`]. It never fails for being late.
+#[derive(Debug)]
+pub struct Follower {
+    clerk: Clerk,
+    state: Arc<State>,
+    /// Says that there may be an update, or why there will be none.
+    news: mpsc::Receiver<Result<()>>,
+    _task: Task,
+}
+
+#[derive(Debug)]
+struct State(Mutex<Mirrored>);
+
+#[derive(Debug)]
+struct Mirrored {
+    mirror: Mirror,
+    /// When a member last confirmed it.
+    confirmed: Duration,
+    /// The client's count of cluster changes that the mirror's questions belong to.
+    asks: u64,
+    /// The same for the view that is shown: less than `asks` while the new cluster's copy is loaded.
+    shows: u64,
+}
+
+impl State {
+    fn lock(&self) -> MutexGuard<'_, Mirrored> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn mirror<T>(&self, look: impl FnOnce(&mut Mirror) -> T) -> T {
+        look(&mut self.lock().mirror)
+    }
+
+    /// The next question, and the handle that asks it of the right cluster.
+    fn question(&self, clerk: &Clerk, wait_ms: u32) -> (Follow, Clerk) {
+        let (changes, mut copy) = (clerk.cluster_changes(), self.lock());
+        if changes > copy.asks {
+            copy.asks = changes;
+            copy.mirror.reload();
+        }
+        (copy.mirror.question(wait_ms), clerk.bound_to(copy.asks))
+    }
+
+    fn take(&self, bound: &Clerk, asked: &Follow, followed: Followed) {
+        let (changes, mut copy) = (bound.cluster_changes(), self.lock());
+        if changes != copy.asks {
+            return;
+        }
+        let confirmed = if followed.may_be_cut_short() { copy.confirmed } else { clock::now() };
+        copy.mirror.take(asked, followed);
+        if !copy.mirror.is_loading() {
+            (copy.confirmed, copy.shows) = (confirmed, changes);
+        }
+    }
+
+    /// One question that waits for nothing.
+    async fn step(&self, clerk: &Clerk) -> Result<()> {
+        let (asked, bound) = self.question(clerk, 0);
+        match bound.ask_follow(asked.clone()).await {
+            Err(error) if clerk.outlives(&error) => {}
+            followed => self.take(&bound, &asked, followed?),
+        }
+        Ok(())
+    }
+
+    async fn keep_up(self: Arc<Self>, clerk: Clerk, news: mpsc::Sender<Result<()>>) {
+        loop {
+            let (asked, bound) = self.question(&clerk, WAIT_MS);
+            match bound.keep_asking(&asked).await {
+                Ok(followed) => self.take(&bound, &asked, followed),
+                Err(error) if clerk.outlives(&error) => {}
+                Err(error) => return drop(news.send(Err(error)).await),
+            }
+            let _told_already = news.try_send(Ok(()));
+        }
+    }
+}
+
+impl Clerk {
+    /// A copy of `keys` in this process that stays up to date. It is whole when this returns, and as new as a
+    /// [`get`](Self::get) would find.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let mut config = map.follow(raftmap::Keys::prefix("config/")).await?;
+    /// map.put("config/level", "debug").await?;
+    /// assert_eq!(config.changed().await?.changes[0].key, "config/level");
+    /// assert_eq!(config.view().get("config/level").ok_or("absent")?.value, "debug");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`watch`](Self::watch); the deadline is for each page. [`Error::Busy`]: the map changes faster than it is
+    /// loaded.
+    pub async fn follow(&self, keys: Keys) -> Result<Follower> {
+        let (mirror, changes) = (Mirror::new(keys), self.cluster_changes());
+        let copy = Mirrored { mirror, confirmed: clock::now(), asks: changes, shows: changes };
+        let state = Arc::new(State(Mutex::new(copy)));
+        while state.mirror(|mirror| mirror.is_loading()) {
+            if state.mirror(|mirror| mirror.setbacks()) >= SETBACKS_MAX {
+                return Err(Error::Busy("the map changes faster than these keys are loaded: follow fewer"));
+            }
+            state.step(self).await?;
+        }
+        let (sender, news) = mpsc::channel(1);
+        let task = tokio::spawn(state.clone().keep_up(self.clone(), sender));
+        Ok(Follower { clerk: self.with_reads(Reads::Newest), state, news, _task: Task(task) })
+    }
+}
+
+impl Follower {
+    /// All followed keys as one entry of the log has left them. Asks nobody.
+    pub fn view(&self) -> View {
+        self.state.mirror(Mirror::take_view)
+    }
+
+    /// Waits for a difference to what this call returned last, or to the first copy. The future may be dropped at any
+    /// time, and nothing is lost.
+    ///
+    /// # Errors
+    /// As [`Watch::next`](crate::Watch::next).
+    pub async fn changed(&mut self) -> Result<Update> {
+        let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
+        next.await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// Returns once the view has everything up to `index`, such as the version of one's own write.
+    ///
+    /// # Errors
+    /// As [`Clerk::get`]; [`Error::NoAnswer`] also where the log does not come that far until the deadline.
+    pub async fn reached(&self, index: u64) -> Result<()> {
+        let is_behind = || {
+            let (changes, copy) = (self.clerk.cluster_changes(), self.state.lock());
+            copy.shows < changes || copy.mirror.view().index() < index
+        };
+        let catch_up = async {
+            while is_behind() {
+                self.state.step(&self.clerk).await?;
+                if is_behind() {
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+            Ok(())
+        };
+        let deadline = self.clerk.deadline;
+        tokio::time::timeout(deadline, catch_up).await.unwrap_or(Err(Error::NoAnswer { deadline }))
+    }
+
+    /// How long ago a member that had a leader confirmed the view: up to five seconds while all is well.
+    pub fn age(&self) -> Duration {
+        clock::now().saturating_sub(self.state.lock().confirmed)
+    }
+}
+
+/// What [`Follower::changed`] returns. Ends behind its first error.
+impl Stream for Follower {
+    type Item = Result<Update>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(update) = self.state.mirror(Mirror::update) {
+                return Poll::Ready(Some(Ok(update)));
+            }
+            let Some(news) = ready!(self.news.poll_recv(context)) else { return Poll::Ready(None) };
+            news?;
+        }
+    }
+}

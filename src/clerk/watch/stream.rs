@@ -1,0 +1,212 @@
+//! Each change of some keys, in order: a task asks what has changed, again and again.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_core::Stream;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::cursor::{Cursor, Event};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::{Clerk, Reads, unexpected};
+use crate::kv::{Follow, Followed, Keys};
+use crate::wire::client::{Answer, Query};
+
+/// How long a member may wait for a change before it says that there was none.
+pub(in crate::clerk) const WAIT_MS: u32 = 5_000;
+/// How much longer a question is given: a silent member is left, and the next one waits as long again.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Between a question that failed and the next one.
+pub(in crate::clerk) const PAUSE: Duration = Duration::from_millis(100);
+/// Answers that wait for a slow reader, of 2 MiB at most each. Then the members' history is its buffer.
+const AHEAD: usize = 8;
+
+/// More keys than any entry changes: by its steps, by clearing, and by expiry.
+const CHANGED_BY_ENTRY_MAX: usize = 4_096;
+
+/// Every change of some keys, in the order of the log: [`Clerk::watch`]. Dropping it ends it.
+#[derive(Debug)]
+pub struct Watch {
+    events: std::vec::IntoIter<Event>,
+    answers: mpsc::Receiver<Result<Vec<Event>>>,
+    _task: Task,
+}
+
+/// Ends when it is dropped.
+#[derive(Debug)]
+pub(in crate::clerk) struct Task(pub(in crate::clerk) JoinHandle<()>);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Clerk {
+    /// Every entry that changes `keys` behind the index `after`, or from now on: in order, none twice, across lost
+    /// connections, leaders and members. Where some are not to be had any more, [`Event::Gap`] says so,
+    /// as it does after a change of [cluster](Self::cluster_id).
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// use raftmap::{Event, Keys};
+    ///
+    /// let mut orders = map.watch(Keys::prefix("order/"), None).await?;
+    /// let version = map.put("order/1", "tea").await?;
+    /// let Event::Changes { index, changes } = orders.next().await? else { panic!("a gap") };
+    /// assert_eq!((index, &changes[0].key[..]), (version, &b"order/1"[..]));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get). [`Error::Unsupported`]: the member that was asked is too old.
+    pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
+        let mut bound = self.with_one_cluster();
+        let now = bound.index(self.reads).await?;
+        let mut cursor = Cursor { keys, after: after.unwrap_or(now) };
+        let events = cursor.take(bound.ask_follow(cursor.question(0)).await?).into_iter();
+        let (sender, answers) = mpsc::channel(AHEAD);
+        let clerk = self.clone();
+        let task = tokio::spawn(async move {
+            loop {
+                let events = match bound.keep_asking(&cursor.question(WAIT_MS)).await {
+                    Err(error) if clerk.outlives(&error) => clerk.new_cluster().await.map(|(new, index)| {
+                        bound = new;
+                        vec![cursor.restart(index)]
+                    }),
+                    followed => followed.map(|followed| cursor.take(followed)),
+                };
+                let (is_last, is_empty) = (events.is_err(), events.as_ref().is_ok_and(Vec::is_empty));
+                if !is_empty && sender.send(events).await.is_err() || is_last {
+                    return;
+                }
+            }
+        });
+        Ok(Watch { events, answers, _task: Task(task) })
+    }
+
+    pub(in crate::clerk) async fn ask_follow(&self, follow: Follow) -> Result<Followed> {
+        let followed = self.followed(Query::Follow(Box::new(follow.clone())), self.reads).await?;
+        // That is how a member tells of an entry whose changes do not fit into one answer.
+        let may_be_long =
+            followed.after > follow.after && followed.after == followed.index && followed.page.is_none();
+        if !may_be_long {
+            return Ok(followed);
+        }
+        match self.entry_in_parts(&follow).await {
+            Ok(entry) => Ok(entry.unwrap_or(followed)),
+            Err(Error::Unsupported(_)) => Ok(followed),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The changes of the next entry that has any. `None`: the member no longer has them.
+    async fn entry_in_parts(&self, follow: &Follow) -> Result<Option<Followed>> {
+        let mut whole = Followed::nothing(follow.after..follow.after);
+        loop {
+            let skip = u32::try_from(whole.changes.len()).unwrap_or(u32::MAX);
+            let part =
+                self.followed(Query::Entry { follow: Box::new(follow.clone()), skip }, Reads::Own).await?;
+            let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
+            if part.after != follow.after || whole.changes.len() > CHANGED_BY_ENTRY_MAX {
+                return Ok(None);
+            }
+            whole.changes.extend(part.changes);
+            if part.index == entry {
+                return Ok(Some(Followed { index: entry, ..whole }));
+            }
+        }
+    }
+
+    async fn followed(&self, query: Query, reads: Reads) -> Result<Followed> {
+        match self.read(query, reads).await? {
+            Answer::Followed(followed) => Ok(*followed),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Asks until there is an answer, or never will be.
+    pub(in crate::clerk) async fn keep_asking(&self, follow: &Follow) -> Result<Followed> {
+        let patient = self.with_deadline(Duration::from_millis(follow.wait_ms.into()) + PATIENCE);
+        loop {
+            match patient.ask_follow(follow.clone()).await {
+                Err(error) if !self.is_final(&error) => {
+                    tracing::debug!(%error, "nobody could say what has changed")
+                }
+                ended => return ended,
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// A handle for the cluster that the client has changed to, and that cluster's commit index.
+    async fn new_cluster(&self) -> Result<(Self, u64)> {
+        loop {
+            let bound = self.with_one_cluster().with_deadline(PATIENCE);
+            match bound.index(Reads::Newest).await {
+                Err(error) if self.outlives(&error) || !self.is_final(&error) => {
+                    tokio::time::sleep(PAUSE).await
+                }
+                index => return index.map(|index| (bound, index)),
+            }
+        }
+    }
+
+    /// Whether asking again cannot help. Every loop of the client that retries ends at such an error, and returns it.
+    pub(in crate::clerk) fn is_final(&self, error: &Error) -> bool {
+        match error {
+            Error::RuntimeEnded
+            | Error::Protocol(_)
+            | Error::TooLarge(_)
+            | Error::Unsupported(_)
+            | Error::Undone(_)
+            | Error::NotAllowed
+            | Error::Connect(_)
+            | Error::Released
+            | Error::ClusterChanged => true,
+            Error::NotConnected { .. } if self.shared.is_refused_by_all() => true,
+            Error::Unknown(_)
+            | Error::SessionExpired
+            | Error::NoAnswer { .. }
+            | Error::NotConnected { .. }
+            | Error::NoLeader
+            | Error::LeaderUnreached { .. }
+            | Error::Unreachable { .. }
+            | Error::Busy(_)
+            | Error::NoSpace
+            | Error::QuotaExceeded { .. }
+            | Error::Contended
+            | Error::DeadlineExceeded { .. }
+            | Error::Stopped => self.shared.has_nobody(),
+        }
+    }
+}
+
+impl Watch {
+    /// Waits for the next event, as long as it takes. The future may be dropped at any time, and nothing is lost.
+    ///
+    /// # Errors
+    /// Nobody can be asked any more: the clerk's only node or its runtime has ended. An outage is no error.
+    pub async fn next(&mut self) -> Result<Event> {
+        let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
+        next.await.unwrap_or(Err(Error::Stopped))
+    }
+}
+
+/// Ends behind its first error.
+impl Stream for Watch {
+    type Item = Result<Event>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(event) = self.events.next() {
+                return Poll::Ready(Some(Ok(event)));
+            }
+            let Some(events) = ready!(self.answers.poll_recv(context)) else { return Poll::Ready(None) };
+            self.events = events?.into_iter();
+        }
+    }
+}

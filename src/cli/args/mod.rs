@@ -1,0 +1,8 @@
+//! Parsers and defaults for arguments that several subcommands share.
+
+pub(super) mod commas;
+pub(super) mod duration;
+pub(super) mod files;
+pub(super) mod members;
+pub(super) mod size;
+pub(super) mod standalone;

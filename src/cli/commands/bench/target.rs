@@ -1,0 +1,78 @@
+//! Whom the clients ask: a cluster that runs, or one that is made for the occasion in this process.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::{Clerk, Node, admin, local_cluster};
+
+use super::stages::Counted;
+use crate::cli::commands::calls::Cluster;
+use crate::cli::exit::{Failure, chain};
+use crate::cli::torture::cluster::place::Place;
+
+/// Members of a cluster in this process.
+const MEMBERS: u64 = 3;
+/// How long each node has to say what it has counted: one that is down is no reason to wait.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// See the module's description.
+pub(super) enum Target {
+    Outside(Cluster),
+    /// The leader first.
+    Inside(Vec<Node>, Place),
+}
+
+impl Target {
+    /// Starts a cluster, with its data below `dir` or in a temporary directory.
+    pub(super) async fn embedded(dir: Option<&Path>) -> Result<Self, Failure> {
+        let place = Place::new(dir, "raftmap-bench-")?;
+        let nodes = local_cluster(MEMBERS, place.path()).await;
+        let mut nodes = nodes.map_err(|error| Failure::not_done(chain(&error)))?;
+        let leader = nodes.first().and_then(Node::leader);
+        // Ids begin at 1, in this order.
+        let at = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
+        nodes.rotate_left(at.min(MEMBERS as usize - 1));
+        Ok(Self::Inside(nodes, place))
+    }
+
+    /// One more clerk: within the process of a node its own, which all share.
+    pub(super) fn clerk(&self) -> Result<Clerk, Failure> {
+        match self {
+            Self::Outside(cluster) => cluster.connect(),
+            Self::Inside(nodes, _) => {
+                let leader = nodes.first().ok_or_else(|| Failure::not_done("no node runs"))?;
+                Ok(leader.clerk())
+            }
+        }
+    }
+
+    /// What the nodes have counted so far. One that does not answer, or is older, has counted nothing.
+    pub(super) async fn counted(&self) -> Counted {
+        let mut counted = Counted::default();
+        match self {
+            Self::Outside(cluster) => {
+                for address in cluster.addresses().await.unwrap_or_default() {
+                    let figures = admin::figures(address, &cluster.options(), LOOK).await;
+                    figures.iter().for_each(|figures| counted.add(&figures.counters));
+                }
+            }
+            Self::Inside(nodes, _) => {
+                for node in nodes {
+                    node.figures().await.iter().for_each(|figures| counted.add(&figures.counters));
+                }
+            }
+        }
+        counted
+    }
+
+    /// Ends what was started for it.
+    pub(super) async fn leave(self) -> Result<(), Failure> {
+        let Self::Inside(nodes, place) = self else { return Ok(()) };
+        // Followers first: a leader that is alone hands over to nobody, and does not wait for it.
+        for node in nodes.into_iter().rev() {
+            node.shutdown().await.map_err(|fault| Failure::not_done(chain(&fault)))?;
+        }
+        place.leave(true);
+        Ok(())
+    }
+}

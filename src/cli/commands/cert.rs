@@ -1,0 +1,213 @@
+//! `raftmap cert`: a cluster's authority, and the identities that it signs.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use raftmap::net::identity::{self, ExchangeError, Fingerprint, IdentityError, Shown};
+use serde_json::json;
+
+use super::calls::Cluster;
+use super::member;
+use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::terminal::output::{self, Style};
+
+/// Make and exchange certificates.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Make a cluster's authority: ca.pem, which everyone gets, and ca-key.pem, which stays
+    #[command(after_help = "Example: raftmap cert new-cluster --out secrets/cluster")]
+    NewCluster {
+        /// Where to write it; made where it is missing, never written over
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    /// Make a node's identity
+    #[command(
+        after_help = "Example: raftmap cert node --cluster secrets/cluster --id 1 --out secrets/node-1"
+    )]
+    Node {
+        /// The authority's directory
+        #[arg(long, value_name = "DIR")]
+        cluster: PathBuf,
+        /// The node's id
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+        id: u64,
+        /// Where to write it; made where it is missing, never written over
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    /// Make a client's identity
+    #[command(
+        after_help = "Example: raftmap cert client --cluster secrets/cluster --name alice --out secrets/alice"
+    )]
+    Client {
+        /// The authority's directory
+        #[arg(long, value_name = "DIR")]
+        cluster: PathBuf,
+        /// The client's name: letters, digits, `.`, `_`, `-`
+        #[arg(long)]
+        name: String,
+        /// Where to write it; made where it is missing, never written over
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
+    /// Let another authority take over: it signs from now on, and the one before is still believed
+    #[command(after_help = "Example: raftmap cert new-authority --cluster secrets/cluster")]
+    NewAuthority {
+        /// The authority's directory
+        #[arg(long, value_name = "DIR")]
+        cluster: PathBuf,
+    },
+    /// Believe the authority before the last one no more, once everyone has a new identity
+    #[command(after_help = "Example: raftmap cert drop-authority --cluster secrets/cluster")]
+    DropAuthority {
+        /// The authority's directory
+        #[arg(long, value_name = "DIR")]
+        cluster: PathBuf,
+    },
+    /// Let nobody in by a key any more, and end the connections that were made by it
+    #[command(after_help = REVOKE_HELP)]
+    Revoke {
+        /// An identity's directory, a certificate, or the fingerprint that `cert show` prints
+        #[arg(value_name = "PATH|FINGERPRINT")]
+        key: String,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Print whose an identity is, and the fingerprint of its key
+    #[command(after_help = "Example: raftmap cert show secrets/node-1")]
+    Show {
+        /// An identity's directory, or a certificate
+        #[arg(value_name = "PATH")]
+        path: PathBuf,
+    },
+}
+
+const REVOKE_HELP: &str = "\
+It needs a member's identity, or a client's whose name is `operator` or begins with `operator-`, and not the
+one that is revoked.
+
+Exit codes: 0 it is revoked, 1 refused, 3 begun and not final in time, 4 not allowed, or
+nobody answered.
+
+Example: raftmap cert revoke secrets/app --identity secrets/operator";
+
+/// Does what was asked for.
+pub(crate) async fn run(command: Command, style: Style) -> Outcome {
+    match command {
+        Command::NewCluster { out } => {
+            let cluster = identity::new_cluster(&out).map_err(refused)?;
+            told(style, &format!("the authority of cluster {cluster}"), &out)
+        }
+        Command::Node { cluster, id, out } => {
+            identity::issue_node(&cluster, id, &out).map_err(refused)?;
+            told(style, &format!("the identity of node {id}"), &out)
+        }
+        Command::Client { cluster, name, out } => {
+            identity::issue_client(&cluster, &name, &out).map_err(refused)?;
+            told(style, &format!("the identity of client {name}"), &out)
+        }
+        Command::NewAuthority { cluster: dir } => {
+            let cluster = identity::new_authority(&dir).map_err(not_exchanged)?;
+            let next = format!(
+                "give every member and client a new identity, then run: raftmap cert drop-authority --cluster {}",
+                dir.display()
+            );
+            exchanged(style, &format!("another authority of cluster {cluster}"), &dir, &next)
+        }
+        Command::DropAuthority { cluster: dir } => {
+            let cluster = identity::drop_authority(&dir).map_err(not_exchanged)?;
+            let next = format!(
+                "copy {} to every member and client, over the one that they have",
+                dir.join("ca.pem").display()
+            );
+            exchanged(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
+        }
+        Command::Revoke { key, cluster } => {
+            let key = fingerprint(&key, cluster.options().identity.as_deref())?;
+            cluster.connect()?.revoke_key(key.0).await.map_err(member::refused)?;
+            print(style, || format!("key {key} is revoked"), || json!({ "revoked": key.to_string() }))
+        }
+        Command::Show { path } => {
+            let shown = identity::show(&path).map_err(refused)?;
+            print(style, || in_words(&shown), || in_json(&shown))
+        }
+    }
+}
+
+/// That of a file or directory, or as it was typed.
+fn fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Failure> {
+    if Path::new(key).exists() {
+        let shown = identity::show(Path::new(key)).map_err(refused)?;
+        // The key that was meant would stay in use.
+        if own
+            .and_then(|own| identity::show(own).ok())
+            .is_some_and(|own| own.name.cluster != shown.name.cluster)
+        {
+            return Err(Failure::new(Exit::No, format!("nothing was changed: {key} is of another cluster")));
+        }
+        return Ok(shown.fingerprint);
+    }
+    key.parse().map_err(|why| Failure::usage(format!("there is no file {key:?}, and {why}")))
+}
+
+fn in_words(shown: &Shown) -> String {
+    let Shown { name, fingerprint, authorities, signed_by, .. } = shown;
+    let signed_by = match (authorities, signed_by) {
+        (0, _) => String::new(),
+        (_, None) => "\nsigned by    none of the authorities in ca.pem".into(),
+        (_, Some(place)) => format!("\nsigned by    authority {place} of {authorities} in ca.pem"),
+    };
+    format!("{} of cluster {}\nfingerprint  {fingerprint}{signed_by}", name.role, name.cluster)
+}
+
+fn in_json(shown: &Shown) -> serde_json::Value {
+    json!({
+        "role": shown.name.role.to_string(),
+        "cluster": shown.name.cluster.to_string(),
+        "fingerprint": shown.fingerprint.to_string(),
+        "authorities": shown.authorities,
+        "signed_by": shown.signed_by,
+    })
+}
+
+fn not_exchanged(error: ExchangeError) -> Failure {
+    match error {
+        ExchangeError::Files(error) => refused(error),
+        error => Failure::new(Exit::No, chain(&error)),
+    }
+}
+
+/// A name that cannot be one and a directory that is not there are wrong arguments; the rest is in the files.
+fn refused(error: IdentityError) -> Failure {
+    let words = chain(&error);
+    match error {
+        IdentityError::ClientName { .. } | IdentityError::NodeId => Failure::usage(words),
+        IdentityError::Io { source, .. } if source.kind() == ErrorKind::NotFound => Failure::usage(words),
+        IdentityError::Io { .. }
+        | IdentityError::Exists { .. }
+        | IdentityError::Permissions { .. }
+        | IdentityError::Owner { .. }
+        | IdentityError::Malformed { .. }
+        | IdentityError::WrongRole { .. }
+        | IdentityError::Needed { .. }
+        | IdentityError::Make(_) => Failure::not_done(words),
+    }
+}
+
+fn told(style: Style, made: &str, dir: &Path) -> Outcome {
+    let human = || format!("{made} is in {}; keep its key to yourself", dir.display());
+    print(style, human, || json!({ "made": made, "dir": dir }))
+}
+
+fn exchanged(style: Style, made: &str, dir: &Path, next: &str) -> Outcome {
+    let human = || format!("{made} is in {}; {next}", dir.display());
+    print(style, human, || json!({ "made": made, "dir": dir, "next": next }))
+}
+
+fn print(style: Style, human: impl FnOnce() -> String, json: impl FnOnce() -> serde_json::Value) -> Outcome {
+    if let Err(error) = style.print(human, json) {
+        output::note(&format!("raftmap: done, but the result cannot be printed: {error}"));
+    }
+    Ok(Exit::Done)
+}

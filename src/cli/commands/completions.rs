@@ -1,0 +1,30 @@
+//! `raftmap completions`: what a shell needs to complete this command's words.
+
+use clap_complete::Shell;
+use serde_json::json;
+
+use crate::cli::exit::{Exit, Outcome};
+use crate::cli::terminal::output::Style;
+
+const HELP: &str = "\
+To have them in each new shell, add a line to its start file:
+  bash  ~/.bashrc                     source <(raftmap completions bash)
+  zsh   ~/.zshrc, after compinit      source <(raftmap completions zsh)
+  fish  ~/.config/fish/config.fish    raftmap completions fish | source";
+
+/// Print the completions for a shell.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// Which shell
+    shell: Shell,
+}
+
+/// Prints those of `command`.
+pub(crate) fn run(args: &Args, mut command: clap::Command, style: Style) -> Outcome {
+    let mut script = Vec::new();
+    clap_complete::generate(args.shell, &mut command, "raftmap", &mut script);
+    let script = String::from_utf8_lossy(&script);
+    style.print(|| script.trim_end().to_owned(), || json!({ "completions": script }))?;
+    Ok(Exit::Done)
+}

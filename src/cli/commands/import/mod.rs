@@ -1,0 +1,350 @@
+//! `raftmap import`: the pairs of a file into a running cluster, many at once.
+
+mod csv;
+mod env;
+mod formats;
+mod json;
+mod versions;
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::io::{self, BufRead, BufReader, Seek};
+use std::path::{Path, PathBuf};
+
+use raftmap::lines::pairs::Pair;
+use raftmap::{Clerk, Compared, Condition, Limits, Transacted, Transaction};
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use self::formats::{Allowed, End, Format};
+use self::versions::{Versions, inserted_at};
+use super::calls::Cluster;
+use crate::cli::args::files::{self, Text};
+use crate::cli::exit::{Exit, Failure, Outcome};
+use crate::cli::terminal::output::{self, Style};
+use crate::cli::terminal::progress::Progress;
+use crate::cli::terminal::stderr::Live;
+
+/// Pairs that are put at once.
+const AT_ONCE: usize = 256;
+/// Bytes of keys and values that are put at once; a single larger pair goes alone.
+const BYTES_AT_ONCE: usize = 4 << 20;
+
+const HELP: &str = "\
+FILE is what `raftmap export` or `raftmap scan --json-lines` printed, or one of the other formats, with or without gzip. Keys that
+the map has already are replaced; their versions are new ones. A file is read whole before the first pair is put, so one with a
+mistake, or with a pair above the cluster's limits, changes nothing. Only JSON lines from a pipe are put as they come.
+
+Keys made by `insert`, and fencing tokens, hold log indexes. So the import advances this cluster's log past those of the
+exporting cluster, with entries that change no key. If that would take more entries than --max-advance allows, it refuses keys made
+by `insert`, and warns of tokens; --max-advance 0 takes both.
+
+What ends halfway names the line to go on from, for --from-line. To begin again does no harm either.
+
+Exit codes: 0 all pairs are in, 2 the file has a mistake or no last line, 3 some pairs are in, 4 none is.
+
+Examples:
+  raftmap import map.jsonl
+  raftmap import settings.csv
+  etcdctl get --prefix '' -w json | raftmap import -
+  raftmap scan user/ --json-lines | raftmap import - --partial --servers 10.0.0.8:7001";
+
+/// Put the pairs of a file: JSON lines, CSV, .env, a JSON object, or an export of etcd or Consul
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// The file; `-` is standard input
+    file: PathBuf,
+    /// The file's format; otherwise it is guessed from its name and its beginning
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Also take keys that have a lease of etcd or flags of Consul, without those
+    #[arg(long)]
+    lossy: bool,
+    /// Leave keys as they are that the map has already
+    #[arg(long)]
+    if_absent: bool,
+    /// Also take a file whose last line does not say how many pairs there are, or says another number
+    #[arg(long)]
+    partial: bool,
+    /// Begin with the pair on this line; in a JSON document, with the Nth pair
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    from_line: usize,
+    /// Most log entries to write so that new versions lie above those of the exporting cluster
+    #[arg(long, value_name = "ENTRIES", default_value_t = 1_000_000)]
+    max_advance: u64,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// By key.
+type Batch = BTreeMap<Vec<u8>, Pair>;
+
+/// What has been put so far.
+#[derive(Default)]
+struct Done {
+    put: u64,
+    /// Keys that were left as they are.
+    kept: u64,
+}
+
+/// Checks the file, then puts it batch by batch.
+pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+    let clerk = args.cluster.connect()?;
+    let mut versions = Versions::new(&clerk, args.max_advance);
+    let (format, input) = args.checked(&clerk, &mut versions).await?;
+    let (mut batches, end) = args.read_in_batches(format, input);
+    let mut done = Done::default();
+    let mut progress = Progress::new(Live::new());
+    let mut first = 1;
+    while let Some(batch) = batches.recv().await {
+        // Before the pairs are put, so that no concurrent `insert` can replace one of them.
+        let inserted: Vec<u64> = batch.values().filter_map(inserted_at).collect();
+        let passed = async {
+            versions.check_reach(inserted.iter().copied().max()).await?;
+            versions.pass(inserted, &mut progress).await.map_err(not_put)
+        };
+        passed.await.map_err(|failure| halfway(failure, &done, Some(first)))?;
+        let last = batch.values().map(|pair| pair.line).max().unwrap_or(0);
+        if let Err((line, error)) = put_all(&clerk, batch, args.if_absent, &mut done).await {
+            if has_changed_cluster(&clerk, &error).await {
+                // No `--from-line`: the earlier lines went into the old cluster.
+                let failure = Failure::from(raftmap::Error::ClusterChanged);
+                return Err(failure.and("import the whole file again").with_exit(Exit::Unknown));
+            }
+            let failure = Failure::from(error).and(&format!("that is {} {line}", format.unit()));
+            return Err(halfway(failure, &done, Some(line)));
+        }
+        first = last + 1;
+        progress.tell(|| format!("{} pairs", done.put + done.kept));
+    }
+    let end = end.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
+    let end = end.map_err(|why| halfway(args.refused(why), &done, Some(first)))?;
+    let inserts_behind = versions.is_behind();
+    let passed = versions.pass(vec![end.index], &mut progress).await;
+    passed.map_err(|error| halfway(not_put(error), &done, None))?;
+    drop(progress);
+    let missing = versions.missing();
+    if let Some(entries) = missing {
+        let risk = match inserts_behind {
+            true => "`insert` may sort before imported keys and replace them, and fencing tokens may repeat",
+            false => "versions and fencing tokens may repeat",
+        };
+        output::note(&format!(
+            "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: import again with \
+             --max-advance {entries}, or use `raftmap backup` and `raftmap restore`, which keep versions"
+        ));
+    }
+    // A session that is not given back expires.
+    let _expires = clerk.close_session().await;
+    let Done { put, kept } = done;
+    let words = || match args.if_absent {
+        true => format!("{put} pairs put, {kept} were there"),
+        false => format!("{put} pairs put"),
+    };
+    let object = || match missing {
+        Some(entries) => json!({ "put": put, "kept": kept, "log_behind": entries }),
+        None => json!({ "put": put, "kept": kept }),
+    };
+    style.print(words, object)?;
+    Ok(Exit::Done)
+}
+
+/// The entries that advance the log change no key, whatever became of them.
+fn not_put(error: raftmap::Error) -> Failure {
+    match error {
+        raftmap::Error::Unknown(_) => Failure::not_done("the log was not advanced: no answer came in time"),
+        error => Failure::from(error).and("the log was not advanced").with_exit(Exit::NotDone),
+    }
+}
+
+impl Args {
+    fn allowed(&self) -> Allowed {
+        Allowed { partial: self.partial, lossy: self.lossy }
+    }
+
+    fn open(&self) -> io::Result<(Format, Text)> {
+        let input = files::open(&self.file)?;
+        let Some(format) = self.format else {
+            return Format::guess(&self.file, input).map(|(format, input)| (format, Box::new(input) as Text));
+        };
+        Ok((format, input))
+    }
+
+    /// The input, after all of it was read once without a mistake. JSON lines from a pipe are not read ahead: they may be a whole map.
+    async fn checked(&self, clerk: &Clerk, versions: &mut Versions<'_>) -> Result<(Format, Text), Failure> {
+        let unreadable = |error: io::Error| self.refused(format!("cannot be opened: {error}"));
+        let (format, mut input) = self.open().map_err(unreadable)?;
+        let is_pipe = !self.file.is_file() || self.file == Path::new("-");
+        if is_pipe && format == Format::Jsonl {
+            return Ok((format, input));
+        }
+        let copy = is_pipe.then(|| spool(&mut input)).transpose().map_err(unreadable)?;
+        let again = || match &copy {
+            Some(file) => file
+                .try_clone()
+                .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as Text)),
+            None => files::open(&self.file),
+        };
+        let limits = match clerk.limits().await {
+            // Those of version 0.1.0 show when a pair is put.
+            Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
+            limits => limits,
+        };
+        let inserted =
+            self.check(format, again().map_err(unreadable)?, limits.as_ref().unwrap_or(&Limits::WIDEST));
+        let inserted = inserted.map_err(|why| self.refused(why))?;
+        limits?;
+        versions.check_reach(inserted).await?;
+        Ok((format, again().map_err(unreadable)?))
+    }
+
+    /// Reads the whole file. Returns the highest version in a key that was made by `insert`.
+    fn check(&self, format: Format, input: impl BufRead, limits: &Limits) -> Result<Option<u64>, String> {
+        let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(Live::new()), None);
+        let mut seen = Duplicates::default();
+        let end = format.read(input, self.allowed(), &mut |pair| {
+            let Pair { line, ref key, ref value, .. } = pair;
+            progress.tell(|| format!("checking {unit} {line}"));
+            if line < self.from_line {
+                return Ok(());
+            }
+            // JSON lines are a sequence of puts: files of them may be joined.
+            if let Some(first) = (format != Format::Jsonl).then(|| seen.conflict(&pair)).flatten() {
+                let key = output::escape(key);
+                return Err(format!(
+                    "{unit} {line}: `{key}` has another value in {unit} {first}: remove one of the two"
+                ));
+            }
+            inserted = inserted.max(inserted_at(&pair));
+            let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
+            fits.map_err(|error| format!("{unit} {line}: {error}"))
+        })?;
+        if self.from_line > end.lines + 1 {
+            Err(format!("has no {unit} {}", self.from_line))
+        } else {
+            Ok(inserted)
+        }
+    }
+
+    fn refused(&self, what: impl std::fmt::Display) -> Failure {
+        let name = if self.file == Path::new("-") {
+            "standard input".into()
+        } else {
+            self.file.display().to_string()
+        };
+        Failure::usage(format!("{name}: {what}"))
+    }
+
+    /// Reads on a thread of its own, one batch ahead. The pairs between the last batch and a mistake are in none. Of two pairs with
+    /// one key in a batch, only that one is put which would be there in the end.
+    fn read_in_batches(
+        &self,
+        format: Format,
+        input: Text,
+    ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<End, String>>) {
+        let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
+        let (allowed, from_line, if_absent) = (self.allowed(), self.from_line, self.if_absent);
+        // Nobody joins it: it may wait for a pipe when the command has ended.
+        std::thread::spawn(move || {
+            let (mut batch, mut bytes) = (Batch::new(), 0);
+            let send = |batch| sender.blocking_send(batch).map_err(|_| "nobody puts the pairs".to_owned());
+            let end = format.read(input, allowed, &mut |pair| {
+                if pair.line >= from_line && !(if_absent && batch.contains_key(&pair.key)) {
+                    bytes += pair.key.len() + pair.value.len();
+                    batch.insert(pair.key.clone(), pair);
+                }
+                if batch.len() < AT_ONCE && bytes < BYTES_AT_ONCE {
+                    return Ok(());
+                }
+                bytes = 0;
+                send(std::mem::take(&mut batch))
+            });
+            let _command_has_ended = ended.send(end.and_then(|end| send(batch).map(|()| end)));
+        });
+        (batches, end)
+    }
+}
+
+/// The hashes of a file's first keys, each with the hash of its value and its line.
+#[derive(Default)]
+struct Duplicates(BTreeMap<u64, (u64, usize)>);
+
+impl Duplicates {
+    /// Keys that are remembered, which bounds the memory. Of two later pairs with one key, the last one counts.
+    const KEYS_MAX: usize = 250_000;
+
+    /// The earlier line that gives this key another value.
+    fn conflict(&mut self, pair: &Pair) -> Option<usize> {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let (key, value) = (hasher.hash_one(&pair.key), hasher.hash_one((&pair.value, pair.ttl)));
+        if self.0.len() < Self::KEYS_MAX {
+            self.0.entry(key).or_insert((value, pair.line));
+        }
+        self.0.get(&key).filter(|(first, _)| *first != value).map(|(_, line)| *line)
+    }
+}
+
+/// A temporary file with all that a pipe gives.
+fn spool(input: &mut impl BufRead) -> io::Result<std::fs::File> {
+    let mut file = tempfile::tempfile()?;
+    io::copy(input, &mut file).map(|_| file)
+}
+
+/// Puts them all at once. Otherwise: the first line whose pair may not be in, and why.
+async fn put_all(
+    clerk: &Clerk,
+    batch: Batch,
+    if_absent: bool,
+    done: &mut Done,
+) -> Result<(), (usize, raftmap::Error)> {
+    let mut puts = JoinSet::new();
+    for pair in batch.into_values() {
+        let clerk = clerk.clone();
+        puts.spawn(async move { (pair.line, put(&clerk, &pair, if_absent).await) });
+    }
+    let mut failed: Option<(usize, raftmap::Error)> = None;
+    while let Some(ended) = puts.join_next().await {
+        match ended {
+            Ok((_, Ok(true))) => done.put += 1,
+            Ok((_, Ok(false))) => done.kept += 1,
+            Ok((line, Err(error))) if failed.as_ref().is_none_or(|(first, _)| line < *first) => {
+                failed = Some((line, error));
+            }
+            Ok((_, Err(_))) => {}
+            Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
+        }
+    }
+    failed.map_or(Ok(()), Err)
+}
+
+/// A put that was in flight at a change of cluster says only that its session is gone. The next call says why.
+async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -> bool {
+    use raftmap::Error::{ClusterChanged, SessionExpired};
+    matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
+}
+
+/// `false`: the key was there, and stays as it is.
+async fn put(clerk: &Clerk, Pair { key, value, ttl, .. }: &Pair, if_absent: bool) -> raftmap::Result<bool> {
+    if let Some(ttl) = ttl {
+        let condition = if_absent.then(|| Condition::absent(key));
+        let put = condition.into_iter().fold(Transaction::new().put_for(key, value, *ttl), Transaction::when);
+        return Ok(matches!(clerk.commit(put).await?, Transacted::Done { .. }));
+    }
+    if if_absent {
+        let compared = clerk.compare_and_put(key, 0, value).await?;
+        return Ok(matches!(compared, Compared::Swapped { .. }));
+    }
+    clerk.put(key, value).await.map(|_| true)
+}
+
+/// An end before the last pair. `line` is where to go on.
+fn halfway(failure: Failure, done: &Done, line: Option<usize>) -> Failure {
+    let there = done.put + done.kept;
+    if there == 0 {
+        return failure;
+    }
+    let go_on = line.map(|line| format!(", go on with --from-line {line}")).unwrap_or_default();
+    failure.and(&format!("{there} pairs are in{go_on}")).with_exit(Exit::Unknown)
+}

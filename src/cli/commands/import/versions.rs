@@ -1,0 +1,126 @@
+//! Advances a cluster's log past the versions of the cluster that an import comes from.
+//!
+//! A version is a log index, and `insert` builds its key from one. In a cluster with a shorter log, `insert` would sort before
+//! imported keys and in time replace them. The state machine cannot avoid that, because released members must compute the same
+//! keys from the same log. A log index cannot be skipped either, so each one costs an entry.
+
+use raftmap::Clerk;
+use raftmap::lines::pairs::Pair;
+use tokio::task::JoinSet;
+
+use crate::cli::exit::Failure;
+use crate::cli::terminal::progress::Progress;
+
+/// Entries that are in flight at once.
+const AT_ONCE: u64 = 256;
+
+/// The versions that an import has met, and how far the log has come.
+pub(super) struct Versions<'a> {
+    clerk: &'a Clerk,
+    /// Entries that may still be written.
+    allowance: u64,
+    /// The user has said that none shall be written, whatever comes of that.
+    is_off: bool,
+    /// An index that the log is known to have reached.
+    reached: u64,
+    /// The highest version that the log should pass.
+    wanted: u64,
+}
+
+impl<'a> Versions<'a> {
+    pub(super) fn new(clerk: &'a Clerk, allowance: u64) -> Self {
+        Self { clerk, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
+    }
+
+    /// Refuses a key that `insert` has made at a version which the log cannot be advanced to: a later `insert` could replace it.
+    pub(super) async fn check_reach(&mut self, inserted: Option<u64>) -> Result<(), Failure> {
+        let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
+            return Ok(());
+        };
+        self.reached = self.clerk.get_with_index("i").await?.0;
+        match version.saturating_sub(self.reached) {
+            entries if entries <= self.allowance => Ok(()),
+            entries => Err(Failure::not_done(format!(
+                "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
+                 could replace them: import with --max-advance {entries}, or use `raftmap backup` and `raftmap restore`, which keep \
+                 versions; --max-advance 0 takes them as they are"
+            ))),
+        }
+    }
+
+    /// Advances the log to the highest of `versions` that the allowance is enough for.
+    pub(super) async fn pass(&mut self, versions: Vec<u64>, progress: &mut Progress) -> raftmap::Result<()> {
+        self.wanted = versions.iter().copied().fold(self.wanted, u64::max);
+        if !self.is_behind() || versions.is_empty() {
+            return Ok(());
+        }
+        // Of any key, which need not be there.
+        self.reached = self.clerk.get_with_index("i").await?.0;
+        let limit = self.reached.saturating_add(self.allowance);
+        let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
+        while self.reached < target {
+            progress.tell(|| format!("advancing the log, at entry {} of {target}", self.reached));
+            let entries = (target - self.reached).min(AT_ONCE);
+            write_entries(self.clerk, entries).await?;
+            self.reached += entries;
+            self.allowance -= entries;
+        }
+        Ok(())
+    }
+
+    /// Whether a version so far lies beyond the log.
+    pub(super) fn is_behind(&self) -> bool {
+        self.missing().is_some()
+    }
+
+    /// Entries that the log lacks to pass every version so far.
+    pub(super) fn missing(&self) -> Option<u64> {
+        self.wanted.checked_sub(self.reached).filter(|entries| *entries > 0)
+    }
+}
+
+/// A comparison with a version that no key has takes an entry and changes nothing, on members of every release.
+async fn write_entries(clerk: &Clerk, entries: u64) -> raftmap::Result<()> {
+    let mut writes = JoinSet::new();
+    for _ in 0..entries {
+        let clerk = clerk.clone();
+        writes.spawn(async move { clerk.compare_and_put("i", u64::MAX, "").await.map(drop) });
+    }
+    writes.join_all().await.into_iter().collect()
+}
+
+/// The version at which `insert` has made this pair's key. A zero-padded number has the same form, and is rarely so low.
+pub(super) fn inserted_at(pair: &Pair) -> Option<u64> {
+    version_in(&pair.key).filter(|version| *version <= pair.version)
+}
+
+/// The version in a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and the step in 3.
+fn version_in(key: &[u8]) -> Option<u64> {
+    let digits = std::str::from_utf8(key.last_chunk::<19>()?).ok()?;
+    // No log reaches 2^48 entries, so keys that end in a hash are not mistaken for inserted ones.
+    if !digits.starts_with("0000") || !digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+        return None;
+    }
+    u64::from_str_radix(digits.get(..16)?, 16).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_keys_of_the_form_of_inserted_ones_have_a_version() {
+        assert_eq!(version_in(b"jobs/00000000000001af002"), Some(0x1af));
+        assert_eq!(version_in(b"\xff0000000100000007000"), Some((1 << 32) + 7));
+        for key in [
+            "",
+            "jobs/1",
+            "000000000000001af0",
+            "9f86d081884c7d659a2f",
+            "00000000000001AF002",
+            "000000000000001éf02",
+        ] {
+            assert_eq!(version_in(key.as_bytes()), None, "{key}");
+        }
+    }
+}

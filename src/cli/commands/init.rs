@@ -1,0 +1,72 @@
+//! `raftmap init`: bootstraps a cluster, once.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftmap::admin::{self, InitError};
+use raftmap::{Address, ConnectOptions};
+use serde_json::json;
+use tokio::sync::watch;
+
+use crate::cli::args::commas::{Items, items};
+use crate::cli::args::{duration, members};
+use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::terminal::output::Style;
+use crate::cli::terminal::progress;
+
+const HELP: &str = "\
+Start every member with --join and the addresses of all; such a node never bootstraps by itself. Then run this once.
+A cluster begins only if every listed node answers, is empty and has heard of no cluster. Where a cluster exists,
+nothing is changed: the command may be repeated, run twice at once, or killed.
+
+It needs a member's identity, or a client's whose name is `operator` or begins with `operator-`.
+
+Exit codes: 0 the cluster serves, 1 refused, 2 the arguments are wrong, 3 the cluster has begun and does not serve yet,
+4 not every node was ready, and nothing was changed.
+
+Example:
+  raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+  (the same for nodes 2 and 3)
+  raftmap init --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// All initial members
+    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = items(members::parse), required = true)]
+    peers: Vec<Items<(u64, Address)>>,
+    /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
+    #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
+    identity: Option<PathBuf>,
+    /// How long to wait for the nodes to answer, and for the cluster to serve
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration::parse_positive)]
+    timeout: Duration,
+}
+
+/// Carries it out.
+pub(crate) async fn run(Args { peers, identity, timeout }: Args, style: Style) -> Outcome {
+    let peers = peers.concat();
+    let options = ConnectOptions { identity };
+    let state = watch::Sender::new("waiting for all nodes to answer".to_owned());
+    let init = admin::init_with_progress(&peers, &options, timeout, |words| {
+        state.send_replace(words.into());
+    });
+    let cluster = progress::during(init, async || state.borrow().clone()).await.map_err(failure)?;
+    let (id, created) = (cluster.cluster_id, cluster.created);
+    let words = || match created {
+        true => format!("cluster {id} is bootstrapped, and serves"),
+        false => format!("cluster {id} exists, and serves"),
+    };
+    style.print(words, || json!({ "cluster_id": id.to_string(), "created": created }))?;
+    Ok(Exit::Done)
+}
+
+fn failure(error: InitError) -> Failure {
+    let exit = match error {
+        InitError::Members(_) | InitError::Connect(_) => Exit::Usage,
+        InitError::NotReady(_) => Exit::NotDone,
+        InitError::Unfinished { .. } => Exit::Unknown,
+        _ => Exit::No,
+    };
+    Failure::new(exit, chain(&error))
+}

@@ -1,0 +1,172 @@
+//! The command of `raftmap lock` with all its descendants.
+//!
+//! The command stays in this process's group and session, so terminals and job control treat it as they would without the wrapper.
+//! On Linux this process is a subreaper: every descendant stays below it, whatever group or session it makes.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, WaitOptions, waitpid};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::cli::terminal::signals::{self, Signal};
+
+/// Between two looks at the descendants that are left. Only children tell of their end.
+const LOOK: Duration = Duration::from_millis(20);
+
+const BEFORE_SUSPENSION: Duration = Duration::from_millis(100);
+
+/// Runs at the end of its input, which only SIGKILL of this process brings about. It kills the command, `$0`, and every process
+/// that has inherited the variable `$1`.
+const GUARDIAN: &str = r#"read -r _; kill -s KILL "$0"
+for round in 1 2 3 4 5; do
+    for file in $(grep -lF "$1" /proc/[0-9]*/environ); do id=${file#/proc/}; kill -s KILL "${id%/*}"; done
+done"#;
+
+/// See the module's description.
+pub(super) struct Job {
+    command: Child,
+    guardian: Child,
+    child_ended: unix::Signal,
+    /// The descendants that this process had before the command, such as the `tee` of `> >(tee log)`.
+    inherited: Vec<u32>,
+}
+
+impl Job {
+    pub(super) fn start(words: &[OsString], token: u64) -> io::Result<Self> {
+        let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+        #[cfg(target_os = "linux")]
+        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+        let child_ended = unix::signal(SignalKind::child())?;
+        let inherited = with_descendants(vec![std::process::id()], &mut children_by_parent());
+        // A name of its own, so that a lock within a lock does not replace it.
+        let mark = format!("RAFTMAP_LOCK_{:016x}", crate::cli::random::fresh_seed());
+        let mut command = Command::new(program);
+        command.args(arguments).env("RAFTMAP_TOKEN", token.to_string()).env(&mark, "held");
+        let command = command.kill_on_drop(true).spawn()?;
+        let id = command.id().ok_or(io::ErrorKind::NotFound)?;
+        let mut guardian = Command::new("/bin/sh");
+        guardian.args(["-c", GUARDIAN, &id.to_string(), &mark]).process_group(0);
+        let guardian = guardian.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let guardian =
+            guardian.map_err(|error| io::Error::other(format!("/bin/sh is to watch over it: {error}")))?;
+        Ok(Self { command, guardian, child_ended, inherited })
+    }
+
+    /// Waits for the end of the command itself.
+    pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
+        loop {
+            tokio::select! {
+                biased;
+                status = self.command.wait() => return status,
+                _ = self.child_ended.recv() => {}
+            }
+            // Reaps the orphans.
+            self.processes();
+        }
+    }
+
+    /// Waits until the command and all its descendants have ended.
+    pub(super) async fn wait_for_all(&mut self) -> io::Result<ExitStatus> {
+        let status = self.wait().await?;
+        let mut pause = LOOK;
+        while !self.processes().is_empty() {
+            let _or_a_child_ended = tokio::time::timeout(pause, self.child_ended.recv()).await;
+            pause = (pause * 2).min(Duration::from_secs(1));
+        }
+        self.guardian.start_kill()?;
+        Ok(status)
+    }
+
+    /// Kills all, and returns once none is left. A process of another user cannot be killed, and is waited for.
+    pub(super) async fn kill(&mut self) -> io::Result<ExitStatus> {
+        loop {
+            self.send_to_all(Signal::KILL);
+            if let Ok(status) = tokio::time::timeout(LOOK, self.wait_for_all()).await {
+                return status;
+            }
+        }
+    }
+
+    /// Suspends all, then this process, and returns when that is continued. Job control reaches one process group alone, and
+    /// nobody renews the lock meanwhile.
+    pub(super) async fn suspend(&self) {
+        // An editor restores the terminal before it suspends itself.
+        tokio::time::sleep(BEFORE_SUSPENSION).await;
+        // The second round is for what was forked during the first.
+        (0..2).for_each(|_| self.send_to_all(Signal::STOP));
+        let _is_there = signals::send(std::process::id(), Signal::STOP);
+    }
+
+    pub(super) fn send_to_command(&self, signal: Signal) {
+        self.command.id().into_iter().for_each(|id| _ = signals::send(id, signal));
+    }
+
+    pub(super) fn send_to_all(&self, signal: Signal) {
+        self.processes().into_iter().for_each(|id| _ = signals::send(id, signal));
+    }
+
+    /// The command and its descendants, as far as they run, parents first. Reaps the orphans that have ended.
+    pub(super) fn processes(&self) -> Vec<u32> {
+        let (mut children, own) = (children_by_parent(), std::process::id());
+        let is_orphan = |id: &u32| {
+            ![self.command.id(), self.guardian.id()].contains(&Some(*id)) && !self.inherited.contains(id)
+        };
+        let runs = |id: &u32| {
+            let reaped = Pid::from_raw(id.cast_signed()).map(|id| waitpid(Some(id), WaitOptions::NOHANG));
+            matches!(reaped, Some(Ok(None)))
+        };
+        let orphans: Vec<u32> =
+            children.remove(&own).unwrap_or_default().into_iter().filter(is_orphan).collect();
+        let found: Vec<u32> =
+            self.command.id().into_iter().chain(orphans.iter().copied().filter(runs)).collect();
+        // An orphan may have forked after the table was read, and ended since. Its children are in the next one.
+        if found.is_empty() && !orphans.is_empty() {
+            return self.processes();
+        }
+        with_descendants(found, &mut children)
+    }
+}
+
+fn with_descendants(mut found: Vec<u32>, children: &mut BTreeMap<u32, Vec<u32>>) -> Vec<u32> {
+    let mut next = 0;
+    while let Some(parent) = found.get(next) {
+        found.extend(children.remove(parent).unwrap_or_default());
+        next += 1;
+    }
+    found
+}
+
+/// All processes, by their parents. Empty where there is no `/proc`.
+fn children_by_parent() -> BTreeMap<u32, Vec<u32>> {
+    let mut children = BTreeMap::<u32, Vec<u32>>::new();
+    for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+        let Some(id) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        let stat = std::fs::read(entry.path().join("stat")).unwrap_or_default();
+        parent_in(&String::from_utf8_lossy(&stat))
+            .into_iter()
+            .for_each(|parent| children.entry(parent).or_default().push(id));
+    }
+    children
+}
+
+/// The name in `ID (NAME) STATE PARENT …` may hold anything.
+fn parent_in(stat: &str) -> Option<u32> {
+    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_pass_for_the_parent() {
+        assert_eq!(parent_in("7 (sh) S 5 7 7 0"), Some(5));
+        assert_eq!(parent_in("7 (a) S 1 (b) R 6 7"), Some(6));
+        assert_eq!(parent_in(""), None);
+    }
+}

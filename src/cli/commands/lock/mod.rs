@@ -1,0 +1,206 @@
+//! `raftmap lock`: a command that runs while a lock is held.
+
+mod job;
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use raftmap::{Lease, Lock};
+
+use self::job::Job;
+use super::calls::Cluster;
+use crate::cli::args::duration;
+use crate::cli::exit::{Code, Exit, Failure};
+use crate::cli::terminal::output;
+use crate::cli::terminal::signals::{self, Relay, Signal};
+
+/// Between SIGTERM and SIGKILL at most, and how long giving the lock back may take.
+const GRACE: Duration = Duration::from_secs(5);
+/// A wait that takes longer is mentioned.
+const QUIET: Duration = Duration::from_secs(1);
+
+const HELP: &str = "\
+The command finds its token in RAFTMAP_TOKEN: higher than that of everybody who held the lock before. Whatever it
+writes to should refuse lower tokens than it has seen, for no lock with a time limit excludes anybody by itself.
+
+The command keeps the terminal, pipes and job control, and signals are passed on. The lock is held until the command and all
+that it has started have ended. When no server could be asked for eight tenths of --ttl, they get SIGTERM, and SIGKILL a tenth
+of --ttl later, 5 s at most. Where `raftmap lock` itself is killed, so are they.
+
+Exit codes: that of the command; 3 the lock was lost while it ran; with --try or --wait 1 where somebody else holds the lock;
+4 the lock could not be asked for.
+
+Examples:
+  raftmap lock jobs/report -- ./report.sh
+  raftmap lock --wait 10m jobs/report -- ./report.sh
+  raftmap lock --try --at-least 1m cron/backup -- raftmap backup --out map.backup";
+
+/// Run a command while a lock is held
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// The lock's name
+    name: OsString,
+    /// Do not wait where somebody else holds it
+    #[arg(long = "try")]
+    at_once: bool,
+    /// Wait for the lock this long at most; otherwise for as long as it takes
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive, conflicts_with = "at_once")]
+    wait: Option<Duration>,
+    /// How long after the end of this machine the lock is free again
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
+    ttl: Duration,
+    /// Keep the lock for so long where the command ends sooner: the cron of another machine may be late
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    at_least: Option<Duration>,
+    /// What to run, with its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = duration::parse_positive(text)?;
+    (1_000..=86_400_000)
+        .contains(&ttl.as_millis())
+        .then_some(ttl)
+        .ok_or_else(|| "it is from 1s to 24h".into())
+}
+
+impl Args {
+    /// Takes the lock, runs the command, gives the lock back.
+    pub(crate) async fn run(self) -> Result<Code, Failure> {
+        let name = self.name.as_bytes();
+        if name.is_empty() {
+            return Err(Failure::usage("the lock's name is empty"));
+        }
+        let mut relay = Relay::new().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
+        let Some(lock) = self.take(&mut relay).await? else {
+            output::note(&format!("raftmap: somebody else holds `{}`", output::escape(name)));
+            return Ok(Exit::No.into());
+        };
+        let ended = self.run_under(&lock, &mut relay).await;
+        let _goes_by_itself = tokio::time::timeout(GRACE.min(lock.valid_for()), lock.release()).await;
+        let program = output::escape(self.command.first().map_or(&[][..], |program| program.as_bytes()));
+        match ended {
+            Ok(Some(status)) => Ok(status.into()),
+            Ok(None) => {
+                Err(Failure::new(Exit::Unknown, "the lock was lost while the command ran, and it was ended"))
+            }
+            Err(error) => Err(Failure::not_done(format!("`{program}` cannot be run: {error}"))),
+        }
+    }
+
+    /// The lock; `None`: somebody else holds it for longer than this command waits.
+    async fn take(&self, relay: &mut Relay) -> Result<Option<Lock>, Failure> {
+        let stopped =
+            |signal: Signal| Failure::not_done(format!("{} came before the lock", signals::name(signal)));
+        let clerk = self.cluster.connect()?;
+        let lease = tokio::select! {
+            lease = clerk.lease(self.ttl) => lease?,
+            signal = relay.next_stop() => return Err(stopped(signal)),
+        };
+        let given_up = tokio::select! {
+            lock = self.turn(&lease) => return Ok(lock?),
+            () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
+            signal = relay.next_stop() => Err(stopped(signal)),
+        };
+        let _goes_by_itself = tokio::time::timeout(GRACE, lease.release_all()).await;
+        given_up
+    }
+
+    async fn turn(&self, lease: &Lease) -> raftmap::Result<Option<Lock>> {
+        let name = self.name.as_bytes();
+        if self.at_once {
+            return lease.try_lock(name).await;
+        }
+        let lock = lease.lock(name);
+        tokio::pin!(lock);
+        if let Ok(lock) = tokio::time::timeout(QUIET, &mut lock).await {
+            return lock.map(Some);
+        }
+        output::note(&format!("raftmap: waiting for the lock `{}`", output::escape(name)));
+        lock.await.map(Some)
+    }
+
+    /// How the command has ended. `None`: the lock was lost before. No process of it runs when this returns.
+    async fn run_under(&self, lock: &Lock, relay: &mut Relay) -> io::Result<Option<ExitStatus>> {
+        let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
+        let (mut job, grace) = (Job::start(&self.command, lock.token())?, GRACE.min(self.ttl / 10));
+        let ended = tokio::select! {
+            ended = supervise(&mut job, lock, relay) => Some(ended?),
+            () = expires_within(lock, grace) => None,
+        };
+        let Some((status, was_stopped)) = ended else {
+            job.send_to_all(Signal::TERM);
+            if tokio::time::timeout(grace, job.wait_for_all()).await.is_err() {
+                output::note(
+                    "raftmap: the lock is lost, and the command has not ended at SIGTERM: killing it",
+                );
+                job.kill().await?;
+            }
+            return Ok(None);
+        };
+        tokio::select! {
+            () = long_enough, if !was_stopped => {}
+            _ = relay.next_stop(), if !was_stopped => {}
+            else => {}
+        }
+        Ok(Some(status))
+    }
+}
+
+/// Passes signals on until the command and all its descendants have ended. Returns how the command has, and whether it was asked to.
+async fn supervise(job: &mut Job, lock: &Lock, relay: &mut Relay) -> io::Result<(ExitStatus, bool)> {
+    let mut suspends = Relay::of(signals::SUSPENDS.into_iter())?;
+    let (mut stop, mut last, mut has_ended, mut has_said) = (None, None::<Signal>, false, false);
+    loop {
+        let waiting = async { if has_ended { job.wait_for_all().await } else { job.wait().await } };
+        tokio::select! {
+            status = waiting => {
+                let status = status?;
+                if std::mem::replace(&mut has_ended, true) {
+                    return Ok((status, stop.is_some()));
+                }
+                // A shell that dies of the signal leaves its steps behind.
+                stop = stop.or(last.filter(|signal| status.signal() == Some(signal.as_raw())));
+                stop.into_iter().for_each(|signal| job.send_to_all(signal));
+            }
+            signal = relay.next() => {
+                (stop, last) = (signals::STOPS.contains(&signal).then_some(signal).or(stop), Some(signal));
+                if has_ended {
+                    job.send_to_all(signal);
+                } else if !signals::is_typed(signal) {
+                    job.send_to_command(signal);
+                }
+            }
+            _ = suspends.next() => {
+                job.suspend().await;
+                if lock.valid_for().is_zero() {
+                    job.send_to_all(Signal::KILL);
+                    return std::future::pending().await;
+                }
+                job.send_to_all(Signal::CONT);
+            }
+            () = tokio::time::sleep(QUIET), if has_ended && !has_said => {
+                has_said = true;
+                let left: Vec<String> = job.processes().iter().map(u32::to_string).collect();
+                output::note(&format!("raftmap: the command has ended; the lock is held until its processes {} have", left.join(", ")));
+            }
+        }
+    }
+}
+
+/// Returns when the lock is lost, or will be within `time` unless a late renewal comes. The lease's own margin is for clocks.
+async fn expires_within(lock: &Lock, time: Duration) {
+    while let Some(left) = lock.valid_for().checked_sub(time) {
+        if tokio::time::timeout(left, lock.lost()).await.is_ok() {
+            return;
+        }
+    }
+}

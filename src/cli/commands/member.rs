@@ -1,0 +1,327 @@
+//! `raftmap member`: who belongs to the cluster, and who shall.
+
+use std::time::Duration;
+
+use raftmap::{Clerk, ClusterUuid, MemberError, MemberRole, MemberStatus, Members};
+use serde_json::{Value, json};
+
+use super::calls::Cluster;
+use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::terminal::output::{self, Style};
+use crate::cli::terminal::progress;
+
+const HELP: &str = "\
+Changes need a member's identity, or a client's whose name is `operator` or begins with `operator-`:
+  raftmap cert client --cluster authority --name operator --out operator
+
+A member is added by starting it: raftmap serve --id 4 … --join HOST:PORT. A dead machine is replaced by
+starting another one with its id and an empty directory. Neither needs a command here.
+
+Examples:
+  raftmap member list
+  raftmap member remove 3
+  raftmap member lead 2";
+
+/// Show and change who belongs to the cluster
+#[derive(Debug, clap::Subcommand)]
+#[command(after_help = HELP)]
+pub(crate) enum Command {
+    /// Show the members, what change is under way, and what it waits for
+    #[command(after_help = LIST_HELP)]
+    List(List),
+    /// Take a member out, and wait until that is final; its node stops by itself
+    #[command(
+        after_help = "Exit codes: 0 it is out, 1 refused, 3 begun and not final in time, 4 nobody answered."
+    )]
+    Remove(One),
+    /// Let a node join again that was removed; it needs an empty directory then
+    Allow(One),
+    /// Let this member lead, or another one than the one that does
+    #[command(
+        after_help = "Exit codes: 0 it leads, 1 refused, 3 requested and no result seen in time, 4 not requested."
+    )]
+    Lead(Lead),
+}
+
+const LIST_HELP: &str = "\
+`heard` is how long ago the leader heard a member, `lag` how many entries of its log are not on that one's disk.
+A member is marked `unreachable` where the leader has not heard it within the last second.
+
+Exit codes: 0 the leader answered, 4 nobody did.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct List {
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct One {
+    /// The member's id
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    id: u64,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Lead {
+    /// Who shall lead; otherwise whoever else has most of the log
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    id: Option<u64>,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// Carries it out.
+pub(crate) async fn run(command: Command, style: Style) -> Outcome {
+    match command {
+        Command::List(List { cluster }) => {
+            let clerk = cluster.connect()?;
+            let (members, cluster_id) = (clerk.members().await?, clerk.cluster_id());
+            style.print(|| list(&members, cluster_id), || object(&members, cluster_id))?;
+        }
+        Command::Remove(One { id, cluster }) => {
+            let clerk = cluster.connect()?;
+            let remove = async {
+                let was_member = clerk.members().await?.get(id).is_some();
+                let members = clerk.remove_member(id).await.map_err(refused)?;
+                Ok::<_, Failure>((
+                    if was_member { "is out".into() } else { no_member(id, &members) },
+                    members,
+                ))
+            };
+            let (state, members) = progress::during(remove, async || waits_for(&clerk).await).await?;
+            style.print(
+                || format!("node {id} {state}; {}", tolerance(&members)),
+                || object(&members, clerk.cluster_id()),
+            )?;
+        }
+        Command::Allow(One { id, cluster }) => {
+            let clerk = cluster.connect()?;
+            let members = clerk.allow_member(id).await.map_err(refused)?;
+            style.print(
+                || format!("node {id} may join, with an empty directory"),
+                || object(&members, clerk.cluster_id()),
+            )?;
+        }
+        Command::Lead(Lead { id, cluster }) => {
+            let leader = hand_over(&cluster.connect()?, id).await?;
+            style.print(|| format!("node {leader} leads"), || json!({ "leader": leader }))?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// A cluster at level 1 keeps no list of who stays out.
+fn no_member(id: u64, members: &Members) -> String {
+    match members.level > 1 {
+        true => format!("was no member, and stays out until: raftmap member allow {id}"),
+        false => "was no member".into(),
+    }
+}
+
+async fn waits_for(clerk: &Clerk) -> String {
+    let members = clerk.with_deadline(Duration::from_millis(500)).members().await;
+    format!(
+        "waiting for {}",
+        members.ok().and_then(|members| members.waits_for).as_deref().unwrap_or("a majority to answer")
+    )
+}
+
+/// A transfer that was requested may succeed unseen, for instance if this client cannot reach the new leader.
+async fn hand_over(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
+    use raftmap::Error::{LeaderUnreached, NoAnswer, NoLeader, NotConnected};
+    let unknown = |why: String| {
+        let words = format!("the outcome is unknown: {why}; `raftmap status` shows which node leads");
+        Failure::new(Exit::Unknown, words)
+    };
+    let transfer = async {
+        // No request has been sent yet, so a failure here is definite.
+        clerk.members().await?;
+        clerk.hand_over(to).await.map_err(|error| match error {
+            MemberError::Unfinished { waits_for } => unknown(format!("waiting for {waits_for}")),
+            MemberError::Call(
+                error @ (NoAnswer { .. } | NoLeader | NotConnected { .. } | LeaderUnreached { .. }),
+            ) => unknown(chain(&error)),
+            error => refused(error),
+        })
+    };
+    progress::during(transfer, async || waits_for(clerk).await).await
+}
+
+pub(in crate::cli) fn refused(error: MemberError) -> Failure {
+    match error {
+        MemberError::Call(error) => error.into(),
+        error @ MemberError::Unfinished { .. } => Failure::new(Exit::Unknown, chain(&error)),
+        error => Failure::new(Exit::No, chain(&error)),
+    }
+}
+
+/// How many more voters may fail, in words.
+pub(in crate::cli) fn tolerance(members: &Members) -> String {
+    let voters = match members.voters() {
+        1 => "the only voter".into(),
+        voters => format!("of {voters} voters"),
+    };
+    match members.tolerates {
+        None => format!("{} voters, and no leader answers", members.voters()),
+        Some(0) => {
+            format!("{voters} {}", if members.voters() == 1 { "may not fail" } else { "none may fail" })
+        }
+        Some(tolerates) => format!("{voters} {tolerates} may fail"),
+    }
+}
+
+/// A member's part, as it is shown.
+pub(in crate::cli) fn role(member: &MemberStatus) -> &'static str {
+    match member.role {
+        MemberRole::Voter => "voter",
+        MemberRole::Learner => "learner",
+        MemberRole::Joining => "joining",
+        MemberRole::Leaving => "leaving",
+        _ => "of a newer kind",
+    }
+}
+
+/// Entries of the leader's log that are not on the member's disk yet, as far as the leader knows.
+fn lag(members: &Members, member: &MemberStatus) -> Option<u64> {
+    let leader = members.get(members.leader?)?;
+    Some(leader.matched.saturating_sub(member.matched))
+}
+
+/// Whether the leader has heard the member within the last second, which is many heartbeats.
+fn is_reachable(member: &MemberStatus) -> bool {
+    member.heard_ms.is_some_and(|ms| ms < 1_000)
+}
+
+fn list(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
+    let rows: Vec<Vec<String>> = members.members.iter().map(|member| cells(members, member)).collect();
+    let table = output::table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
+    let mut lines = vec![table, tolerance(members)];
+    lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
+    if members.level == 1 {
+        lines.push(
+            "members cannot change yet: they do so once every member is there and speaks protocol 2".into(),
+        );
+    }
+    lines.extend(cluster_id.map(|id| format!("cluster id {id}")));
+    lines.join("\n")
+}
+
+fn cells(members: &Members, member: &MemberStatus) -> Vec<String> {
+    let mark = match members.leader == Some(member.id) {
+        true => ", leads",
+        false if is_reachable(member) => "",
+        false => ", unreachable",
+    };
+    let unknown = || "?".to_owned();
+    vec![
+        member.id.to_string(),
+        format!("{}{mark}", role(member)),
+        member.address.as_ref().map_or_else(unknown, ToString::to_string),
+        member.disk.map_or_else(|| "any".into(), |disk| disk.to_string().chars().take(8).collect()),
+        member.heard_ms.map_or_else(|| "never".into(), heard),
+        lag(members, member).map_or_else(unknown, |lag| lag.to_string()),
+    ]
+}
+
+fn heard(ms: u64) -> String {
+    match ms {
+        0..1_000 => "now".into(),
+        _ => format!("{} s ago", ms / 1_000),
+    }
+}
+
+fn object(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
+    let one = |member: &MemberStatus| {
+        json!({
+            "id": member.id,
+            "role": role(member),
+            "address": member.address.as_ref().map(ToString::to_string),
+            "disk": member.disk.map(|disk| disk.to_string()),
+            "reachable": is_reachable(member),
+            "heard_ms": member.heard_ms,
+            "matched": member.matched,
+            "lag": lag(members, member),
+        })
+    };
+    json!({
+        "cluster_id": cluster_id.map(|id| id.to_string()),
+        "leader": members.leader,
+        "level": members.level,
+        "era": members.era,
+        "index": members.index,
+        "voters": members.voters(),
+        "tolerates": members.tolerates,
+        "waits_for": members.waits_for,
+        "members": members.members.iter().map(one).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_that_has_begun_is_not_called_refused() {
+        let exit = |error| refused(error).print(Style::Human) as u8;
+        assert_eq!(
+            [MemberError::Unfinished { waits_for: "it".into() }, MemberError::LastVoter].map(exit),
+            [3, 1]
+        );
+    }
+
+    fn members(tolerates: Option<u32>, roles: &[MemberRole]) -> Members {
+        let mut members = Members::default();
+        (members.leader, members.level, members.tolerates) = (Some(1), 2, tolerates);
+        for (id, role) in (1..).zip(roles) {
+            let mut member = MemberStatus::default();
+            (member.id, member.role, member.matched) = (id, *role, 100 - 10 * (id - 1));
+            member.heard_ms = (id < 3).then_some(1_500 * (id - 1));
+            members.members.push(member);
+        }
+        members
+    }
+
+    #[test]
+    fn how_much_may_fail_is_said_in_words() {
+        let check = |tolerates, voters, words| {
+            assert_eq!(tolerance(&members(tolerates, &vec![MemberRole::Voter; voters])), words);
+        };
+        check(Some(1), 3, "of 3 voters 1 may fail");
+        check(Some(0), 2, "of 2 voters none may fail");
+        check(Some(0), 1, "the only voter may not fail");
+        check(None, 3, "3 voters, and no leader answers");
+    }
+
+    #[test]
+    fn the_cluster_id_is_shown_and_a_member_that_the_leader_does_not_hear_is_marked() {
+        let (mut members, id) = (members(Some(0), &[MemberRole::Voter; 4]), ClusterUuid::from_bytes([1; 16]));
+        members.members[3].heard_ms = Some(50);
+        let (list, object) = (list(&members, Some(id)), object(&members, Some(id)));
+        let marked: Vec<bool> =
+            list.lines().skip(1).take(4).map(|line| line.contains("unreachable")).collect();
+        assert_eq!(marked, [false, true, true, false], "{list}");
+        assert_eq!([0, 1, 2, 3].map(|at| object["members"][at]["reachable"] == false), marked[..]);
+        assert!(
+            list.ends_with(&format!("cluster id {id}")) && object["cluster_id"] == id.to_string(),
+            "{list}"
+        );
+    }
+
+    #[test]
+    fn each_member_has_a_row_and_what_is_under_way_a_line() {
+        let mut members = members(Some(0), &[MemberRole::Voter, MemberRole::Voter, MemberRole::Joining]);
+        members.waits_for = Some("node 3: 812 MiB to come".into());
+        let list = list(&members, None);
+        let lines: Vec<&str> = list.lines().collect();
+        assert!(lines[1].starts_with("1   voter, leads") && lines[1].ends_with("now    0"), "{list}");
+        assert!(lines[2].ends_with("1 s ago   10") && lines[3].ends_with("never   20"), "{list}");
+        assert_eq!(
+            lines[4..],
+            ["of 2 voters none may fail", "under way: waiting for node 3: 812 MiB to come"],
+            "{list}"
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! `raftmap restore`: a cluster begun anew from what is left of one that has lost its majority.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Source};
+use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
+use serde_json::{Value, json};
+
+use super::calls::parse_address;
+use crate::cli::args::members::parse_server;
+use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::terminal::output::{self, Style};
+use crate::cli::terminal::progress;
+
+const HELP: &str = "\
+For a cluster whose majority is gone for good. Where a majority can still be started, start it: nothing is lost then, and
+`raftmap member remove` and `raftmap serve` replace the others.
+
+Name every backup and every directory that is left: of the best log each entry is taken from whoever has it whole. The
+sources are not changed. Sources of different clusters are refused: run the command on each alone to see its cluster id.
+
+Stop every old member, for it could fill an empty one with the old data. Start the new member, and then the others with new
+data directories and --join in place of --peers: two of them could begin an empty cluster otherwise. Keep the old data
+directories until you have checked the restored data.
+
+Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is wrong, 5 the sources or the new directory cannot be
+used.
+
+Examples:
+  raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001
+  raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 --accept-lost-writes
+  raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1";
+
+const LOST: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
+
+/// Begin a cluster anew from backups, or from the directories of stopped members
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// Backups, and directories of stopped members, damaged ones too
+    #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
+    from: Vec<PathBuf>,
+    /// The new member's directory, empty or not there yet
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// The new member's id
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    id: u64,
+    /// Where it will listen
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    listen: SocketAddr,
+    /// Where others will reach it; otherwise --listen
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
+    advertise: Option<Address>,
+    /// Without this the command only says what it would restore
+    #[arg(long)]
+    accept_lost_writes: bool,
+}
+
+/// Looks at the sources, and restores where that is asked for.
+pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+    // Said first, because such a folder may also be the remedy for a refusal.
+    let unlisted = restore::unlisted_damaged(&args.from);
+    for folder in &unlisted {
+        let folder = folder.display();
+        output::note(&format!(
+            "raftmap: {folder} holds a quarantined log and is not a source: add it to --from"
+        ));
+    }
+    let found = progress::blocking("reading the sources", move || restore::look(&args.from))
+        .await
+        .map_err(refused)?;
+    if !args.accept_lost_writes {
+        if style == Style::Human {
+            style.print(|| words(&found), || Value::Null)?;
+        }
+        let missing = Failure::usage(format!("{LOST}: say --accept-lost-writes to restore the rest"));
+        return Err(missing.with_details(details(&found, &unlisted)));
+    }
+    let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
+    let options = match args.advertise {
+        Some(address) => options.advertise(address),
+        None => options,
+    };
+    let (mut fields, losses) = (details(&found, &unlisted), losses(&found));
+    let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
+    let restored = progress::blocking(&doing, move || found.restore(&options, AcceptLostWrites))
+        .await
+        .map_err(refused)?;
+    let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
+    let words = || {
+        format!(
+            "node {id} begins era {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
+             new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
+             cluster id of the sources: {}\nnew cluster id: {}",
+            id_or_none(restored.source_cluster_id),
+            restored.cluster_id
+        )
+    };
+    fields.extend(
+        [("id", id), ("era", era.into()), ("index", index)].map(|(name, value)| (name.into(), value.into())),
+    );
+    fields.insert("cluster_id".into(), restored.cluster_id.to_string().into());
+    losses.iter().for_each(|loss| output::note(&format!("raftmap: {loss}")));
+    style.print(words, || fields.into())?;
+    Ok(Exit::Done)
+}
+
+fn words(found: &Found) -> String {
+    let id = format!("cluster id of the sources: {}", id_or_none(found.cluster_id()));
+    let all = format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs());
+    let lines: Vec<String> =
+        found.sources().iter().map(source).chain(warnings(found)).chain([id, all]).collect();
+    lines.join("\n")
+}
+
+fn id_or_none(id: Option<ClusterUuid>) -> String {
+    id.map_or_else(|| "none".into(), |id| id.to_string())
+}
+
+/// What somebody who has not asked first must hear all the same.
+fn losses(found: &Found) -> Vec<String> {
+    let damaged = found.sources().iter().filter(|source| source.damage.is_some() || source.ignored);
+    damaged.map(source).chain(warnings(found)).collect()
+}
+
+fn source(Source { path, index, term, damage, ignored, .. }: &Source) -> String {
+    let damage = damage.as_ref().map_or(String::new(), |damage| format!("; damaged: {damage}"));
+    let ignored = if *ignored { "; not used: nothing shows that it belongs to this cluster" } else { "" };
+    format!("{}: up to entry {index} of term {term}{ignored}{damage}", path.display())
+}
+
+fn warnings(found: &Found) -> Vec<String> {
+    let missing = |entry| format!("entry {entry} is whole in no source: it is lost, and all behind it");
+    let below = |Source { path, index, .. }: &Source| {
+        format!(
+            "the result ends at entry {}, below entry {index} of {}: keep that source, it may hold acknowledged writes",
+            found.index(),
+            path.display()
+        )
+    };
+    found.missing().map(missing).into_iter().chain(found.ends_below().into_iter().map(below)).collect()
+}
+
+fn details(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value> {
+    let id = |id: Option<ClusterUuid>| Value::from(id.map(|id| id.to_string()));
+    let text = |path: &PathBuf| path.display().to_string();
+    let source = |Source { path, index, term, damage, cluster_id, ignored, .. }: &Source| {
+        json!({
+            "path": text(path), "index": index, "term": term, "damage": damage, "cluster_id": id(*cluster_id),
+            "ignored": ignored,
+        })
+    };
+    let fields: [(_, Value); 7] = [
+        ("sources", found.sources().iter().map(source).collect()),
+        ("index", found.index().into()),
+        ("pairs", found.pairs().into()),
+        ("missing", found.missing().into()),
+        ("source_cluster_id", id(found.cluster_id())),
+        ("ends_below", found.ends_below().iter().map(|source| text(&source.path)).collect()),
+        ("unlisted_damaged", unlisted.iter().map(text).collect()),
+    ];
+    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+fn refused(error: RestoreError) -> Failure {
+    let exit = match &error {
+        RestoreError::Node(error) if !error.is_storage() => Exit::Usage,
+        _ => Exit::Storage,
+    };
+    Failure::new(exit, chain(&error))
+}

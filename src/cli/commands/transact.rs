@@ -1,0 +1,125 @@
+//! `raftmap transact`: several keys at once, as a file of JSON lines says.
+
+use std::path::PathBuf;
+
+use raftmap::lines::parts::{self, Line, Part};
+use raftmap::{Condition, Error, Keys, Obstacle, Transacted, Transaction};
+use serde_json::json;
+
+use super::calls::{Cluster, call, done};
+use crate::cli::args::files;
+use crate::cli::exit::{Exit, Failure, Outcome};
+use crate::cli::terminal::output::Style;
+
+/// Conditions and steps together.
+const PARTS_MAX: usize = 1_024;
+
+const HELP: &str = "\
+FILE has a condition or a step on each line. All steps are done, or none; and only if all conditions are met:
+  {\"when\":\"at\",\"key\":\"stock\",\"version\":7}      the key has this version
+  {\"when\":\"absent\",\"key\":\"order/1\"}            also `present`
+  {\"when\":\"holds\",\"key\":\"state\",\"value\":\"open\"}
+  {\"do\":\"put\",\"key\":\"order/1\",\"value\":\"tea\"}   also `append`
+  {\"do\":\"add\",\"key\":\"orders\",\"by\":1}           a decimal number; an absent key counts as 0
+  {\"do\":\"insert\",\"key\":\"log/\",\"value\":\"…\"}     under a new key that begins so, behind earlier ones
+  {\"do\":\"delete\",\"key\":\"draft/1\"}
+  {\"do\":\"clear\",\"key\":\"tmp/\"}                  all keys that begin so, 1,024 at most; with \"all\":true for a key, any
+  {\"do\":\"touch\",\"key\":\"cart\",\"for_ms\":5000}    the key goes by itself then; `put`, `add` and `insert` take it too
+
+Bytes that are no text stand as base64 in `key_base64` and `value_base64`. With --json: done, version and
+number (what the last `add` made, or how many keys the last `clear` removed), or done, line and current.
+
+Exit codes: 0 done, 1 a condition is not met, 2 the file has a mistake, 3 unknown, 4 not done.
+
+Examples:
+  raftmap transact move.jsonl
+  echo '{\"do\":\"clear\",\"key\":\"tmp/\"}' | raftmap transact -";
+
+/// Change several keys at once, if conditions are met
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// The file; `-` is standard input
+    file: PathBuf,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+impl Args {
+    /// Reads the file, then carries it out.
+    pub(crate) async fn run(self, style: Style) -> Outcome {
+        let refused = |what: String| Failure::usage(format!("{}: {what}", self.file.display()));
+        let input = files::open(&self.file).map_err(|error| refused(format!("cannot be opened: {error}")))?;
+        let lines = parts::read(input, PARTS_MAX).map_err(|error| refused(error.to_string()))?;
+        if lines.is_empty() {
+            return Err(refused("has no condition and no step".into()));
+        }
+        let (conditions, steps): (Vec<Line>, Vec<Line>) = lines.into_iter().partition(is_condition);
+        let numbers: Vec<usize> = conditions.iter().map(|line| line.line).collect();
+        let tells = steps.iter().any(|line| matches!(line.part, Part::Add(_) | Part::Clear));
+        let places: Vec<usize> = steps.iter().map(|line| line.line).collect();
+        let transaction = conditions.into_iter().chain(steps).fold(Transaction::new(), with);
+        let outcome = call(&self.cluster, |clerk| async move {
+            match clerk.commit(transaction).await {
+                Err(Error::Undone(undone)) => Ok(Err(undone)),
+                other => other.map(Ok),
+            }
+        });
+        match outcome.await? {
+            Ok(Transacted::Done { version, number }) => {
+                let words = || {
+                    if tells {
+                        format!("version {version}, number {number}")
+                    } else {
+                        format!("version {version}")
+                    }
+                };
+                let json = || json!({ "done": true, "version": version, "number": number });
+                done(style.print(words, json), Exit::Done)
+            }
+            Ok(Transacted::Unmet { condition, current }) => {
+                let line = numbers.get(condition).copied().unwrap_or_default();
+                let words = || format!("not done: line {line} is not met, the version is {current}");
+                done(
+                    style.print(words, || json!({ "done": false, "line": line, "current": current })),
+                    Exit::No,
+                )
+            }
+            Err(undone) => {
+                let line = places.get(undone.step).copied().unwrap_or_default();
+                let failure = Failure::not_done(format!(
+                    "nothing was changed, line {line} cannot be done: {}",
+                    undone.why
+                ));
+                Err(if undone.why == Obstacle::TooMany {
+                    failure.and("raftmap delete --prefix does that")
+                } else {
+                    failure
+                })
+            }
+        }
+    }
+}
+
+fn is_condition(line: &Line) -> bool {
+    matches!(line.part, Part::At(_) | Part::Present | Part::Holds(_))
+}
+
+fn with(transaction: Transaction, Line { key, part, life, .. }: Line) -> Transaction {
+    match (part, life) {
+        (Part::At(version), _) => transaction.when(Condition::at(key, version)),
+        (Part::Present, _) => transaction.when(Condition::present(key)),
+        (Part::Holds(value), _) => transaction.when(Condition::holds(key, value)),
+        (Part::Put(value), Some(life)) => transaction.put_for(key, value, life),
+        (Part::Put(value), None) => transaction.put(key, value),
+        (Part::Append(value), _) => transaction.append(key, value),
+        (Part::Delete, _) => transaction.delete(key),
+        (Part::Add(by), Some(life)) => transaction.add_for(key, by, life),
+        (Part::Add(by), None) => transaction.add(key, by),
+        (Part::Insert(value), Some(life)) => transaction.insert_for(key, value, life),
+        (Part::Insert(value), None) => transaction.insert(key, value),
+        (Part::Touch, Some(life)) => transaction.touch(key, life),
+        (Part::Touch, None) => transaction.keep(key),
+        (Part::Clear, _) => transaction.clear(Keys::prefix(key)),
+    }
+}

@@ -1,0 +1,86 @@
+//! `raftmap watch`: each change of the keys behind a prefix, as it happens.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+use raftmap::{Change, Event, Keys};
+use serde_json::{Value, json};
+
+use super::calls::Cluster;
+use crate::cli::exit::{Exit, Outcome};
+use crate::cli::terminal::output::{self, List, ListStyle, Style};
+
+const HELP: &str = "\
+One line a change, separated by tabs: its index, `put`, `delete` or `expire`, the key, and the value, escaped as by
+`scan`. Changes of one transaction have one index. With --json each line is an object with index, event, key and value.
+
+It goes on across outages, and tells no change twice. A line `gap` says that changes up to its index may have been
+missed, or that the servers have become another cluster: read the keys again.
+
+Examples:
+  raftmap watch config/
+  raftmap watch jobs/ --after 812 --limit 1      waits for the first change behind version 812";
+
+/// Print each change of the keys that begin with a prefix
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// What the keys begin with; empty: all of them
+    prefix: OsString,
+    /// Begin behind this index or version; otherwise now
+    #[arg(long, value_name = "INDEX")]
+    after: Option<u64>,
+    /// End after so many entries of the log, or gaps
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+impl Args {
+    /// Prints until it is ended, or nobody reads any more.
+    pub(crate) async fn run(self, style: Style) -> Outcome {
+        let clerk = self.cluster.connect_across_clusters()?;
+        let mut watch = clerk.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;
+        let style = if style == Style::Json { ListStyle::JsonLines } else { ListStyle::Human };
+        let mut list = List::new(style, "changes");
+        for _ in 0..self.limit.unwrap_or(u64::MAX) {
+            match watch.next().await? {
+                Event::Changes { index, changes } => {
+                    changes.iter().try_for_each(|change| {
+                        list.push(|| words(index, change), || object(index, change))
+                    })?;
+                }
+                Event::Gap { after, until } => {
+                    list.push(
+                        || format!("{until}\tgap"),
+                        || json!({ "index": until, "event": "gap", "after": after }),
+                    )?;
+                }
+            }
+            list.flush()?;
+        }
+        Ok(Exit::Done)
+    }
+}
+
+fn event(change: &Change) -> &'static str {
+    match change.now {
+        Some(_) => "put",
+        None if change.expired => "expire",
+        None => "delete",
+    }
+}
+
+fn words(index: u64, change: &Change) -> String {
+    let value =
+        change.now.as_ref().map(|now| format!("\t{}", output::escape(&now.value))).unwrap_or_default();
+    format!("{index}\t{}\t{}{value}", event(change), output::escape(&change.key))
+}
+
+fn object(index: u64, change: &Change) -> Value {
+    let mut object = output::keyed(&change.key);
+    object.extend([("index".into(), index.into()), ("event".into(), event(change).into())]);
+    change.now.iter().for_each(|now| output::insert_bytes(&mut object, "value", &now.value));
+    object.into()
+}

@@ -1,0 +1,6 @@
+//! Standard output, standard error, progress lines and signals.
+
+pub(super) mod output;
+pub(super) mod progress;
+pub(super) mod signals;
+pub(super) mod stderr;

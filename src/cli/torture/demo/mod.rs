@@ -1,0 +1,153 @@
+//! `raftmap demo`: the main job, seen. A run of `torture` with one kind of fault, a node killed at an
+//! interval, and with a report of its own (`report`).
+
+mod report;
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use self::report::Summary;
+use super::catalogue::Kind;
+use super::cluster::place::Place;
+use super::ledger::{Ledger, LedgerThread};
+use super::report::Report;
+use super::run::{Course, Play};
+use crate::cli::args::duration;
+use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::random::fresh_seed;
+use crate::cli::terminal::output::Style;
+use crate::cli::terminal::signals;
+
+/// Whatever happens, a run ends this long after its seconds; the promise is 30 s.
+const OVERTIME: Duration = Duration::from_secs(28);
+/// Within that, nodes, replicas and calls have this long to come to rest.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+const HELP: &str = "\
+Clients append unique tokens to shared keys, and put, compare, delete and get others. Every interval a node gets
+SIGKILL, the leader at least every other time, and is restarted; never two are down at once. Then it is checked:
+every acknowledged write is there exactly once, in an order that respects real time; nothing that was never sent;
+every read saw what had been acknowledged before it began, and never less than another one; all replicas are equal,
+and their logs sound. A longer run is checked every 20 to 50 s. `torture` does the same with more kinds of faults.
+
+It ends within --seconds + 30 s. Exit codes: 0 all is well and a leader was killed, 1 not, and the data is kept.
+
+Examples:
+  raftmap demo
+  raftmap demo --seconds 60 --clients 16 --kill-every 1s --json";
+
+/// Run three nodes, kill them under load, and check that nothing is lost or counted twice.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// Nodes
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
+    nodes: u64,
+    /// How long the load runs
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    seconds: u64,
+    /// Clients, each with one operation under way
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
+    clients: u16,
+    /// Time from one kill to the next; a node that is not back yet is waited for
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse_positive)]
+    kill_every: Duration,
+    /// Empty directory for the nodes' data and logs, always kept; otherwise a temporary one, kept only if a
+    /// check fails
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Decides who is killed when and what clients do; drawn and printed where it is not given
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Write every operation as a line of JSON into this file, for `raftmap check` or another tool
+    #[arg(long, value_name = "FILE")]
+    history: Option<PathBuf>,
+}
+
+impl Args {
+    fn validate(&self) -> Result<(), Failure> {
+        let load = Duration::from_secs(self.seconds);
+        if self.kill_every >= load {
+            return Err(Failure::usage(format!(
+                "--kill-every {:?} leaves no time for a kill within --seconds {}: choose a shorter interval",
+                self.kill_every, self.seconds
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Plays, reports, and keeps the data where something is wrong.
+pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+    args.validate()?;
+    let asked = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
+    let place = Place::new(args.dir.as_deref(), "raftmap-demo-")?;
+    let ledger = ledger(args.history.as_deref())?;
+    let report = Report {
+        seed: args.seed.unwrap_or_else(fresh_seed),
+        nodes: args.nodes,
+        clients: args.clients.into(),
+        asked: [Kind::Kill].into(),
+        ..Report::default()
+    };
+    let load = Duration::from_secs(args.seconds);
+    let (dir, kill_every) = (place.path().to_owned(), Some(args.kill_every));
+    let course = Course { dir, load, kill_every, patience: PATIENCE, ledger: None };
+    // Nobody asks it to stop early and check: a signal ends it at once.
+    let (_never, stop) = watch::channel(None);
+    let mut play = Play::new(report, course, ledger, stop);
+    let limit = load + OVERTIME;
+    let cut_off = tokio::select! {
+        done = tokio::time::timeout(limit, play.run()) => done.is_err().then(|| format!("cut off after {limit:?}")),
+        signal = asked => Some(format!("stopped by {signal}")),
+    };
+    let mut summary = Summary(play.end().await);
+    if let Some(words) = cut_off {
+        summary.0.tally.problem(words);
+    }
+    summary.0.kept = place.leave(summary.passed());
+    signals::end_at_once();
+    style.print(|| summary.to_string(), || summary.json())?;
+    Ok(if summary.passed() { Exit::Done } else { Exit::No })
+}
+
+/// Where operations are written down, if anywhere: in a new file, or in a device or pipe that is there.
+fn ledger(path: Option<&Path>) -> Result<(Ledger, LedgerThread), Failure> {
+    let Some(path) = path else { return Ok(Default::default()) };
+    if path.is_file() {
+        let words =
+            format!("--history {} exists: name a new file, a history is never written over", path.display());
+        return Err(Failure::usage(words));
+    }
+    let made: io::Result<_> = File::create(path).and_then(Ledger::in_file);
+    made.map_err(|error| Failure::usage(format!("cannot write the history to {}: {error}", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn args(seconds: u64, kill_every: Duration) -> Args {
+        Args { nodes: 3, seconds, clients: 8, kill_every, dir: None, seed: None, history: None }
+    }
+
+    #[test]
+    fn a_history_is_never_written_over() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "kept").unwrap();
+        assert!(ledger(Some(file.path())).is_err());
+        assert_eq!(std::fs::read(file.path()).unwrap(), b"kept");
+    }
+
+    #[test]
+    fn an_interval_without_a_kill_is_refused_with_both_numbers() {
+        assert!(args(4, Duration::from_secs(2)).validate().is_ok());
+        let failure = args(2, Duration::from_secs(2)).validate().expect_err("no kill");
+        let words = format!("{failure:?}");
+        assert!(words.contains("--kill-every 2s") && words.contains("--seconds 2"), "{words}");
+    }
+}

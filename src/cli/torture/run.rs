@@ -1,0 +1,442 @@
+//! A run from beginning to end: cycles of faults, healing and check, and a last look at what is on the disks.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use raftmap::check::{History, Verdict};
+use raftmap::lines;
+use raftmap::storage::os::OsFs;
+use raftmap::{Clerk, ConnectOptions};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::audit::{self, Auditor, CYCLES_OPEN};
+use super::catalogue::{Kind, Slip, Sort};
+use super::clients::{Client, Shared, Work, cycle_of};
+use super::cluster::nodes::{Line, Nodes};
+use super::faults::Faults;
+use super::invariants::Books;
+use super::ledger::{Ledger, LedgerThread};
+use super::network::Network;
+use super::plan::{Act, Plan};
+use super::report::{ACKNOWLEDGED_MIN, Report};
+use super::settings::SERVE;
+use super::slips::Stage;
+use super::tally::{Problem, Tally};
+use super::workloads::Recipes;
+use crate::cli::exit::chain;
+
+/// However patient a run is: its first leader, and calls whose outcome is unknown once all is healed, have
+/// this long.
+const ANSWER_MAX: Duration = Duration::from_secs(20);
+
+/// A ledger with more operations is checked cycle by cycle, for each takes some hundred bytes of memory.
+const AT_ONCE_MAX: u64 = 5_000_000;
+
+/// How a run goes.
+pub(crate) struct Course {
+    /// Where the nodes' directories are.
+    pub(crate) dir: PathBuf,
+    /// Faults under load go on for this long.
+    pub(crate) load: Duration,
+    /// Kills alone, one so often, and what is checked meanwhile takes its time from the load's. Otherwise
+    /// faults of the kinds asked for, and as many of them however long a check takes.
+    pub(crate) kill_every: Option<Duration>,
+    /// Nodes, replicas and calls have this long each to come to rest once everything is healed.
+    pub(crate) patience: Duration,
+    /// Where the ledger can be read again, if it is to be checked as a whole.
+    pub(crate) ledger: Option<PathBuf>,
+}
+
+/// A run, and what is known of it so far.
+pub(crate) struct Play {
+    course: Course,
+    shared: Arc<Shared>,
+    /// Until there are clients to write into it.
+    ledger: Option<(Ledger, LedgerThread)>,
+    report: Report,
+    /// Tells the reason once it is to stop early.
+    stop: watch::Receiver<Option<&'static str>>,
+    begun: Instant,
+    nodes: Option<Nodes>,
+    network: Option<Network>,
+}
+
+/// What goes on from cycle to cycle.
+struct Workload {
+    shared: Arc<Shared>,
+    clients: Vec<Client>,
+    /// For transactions, followers and locks.
+    builders: [Clerk; 2],
+    auditor: Auditor,
+    plan: Plan,
+}
+
+impl Play {
+    /// A run that begins now, of which `report` knows what was asked for.
+    pub(crate) fn new(
+        report: Report,
+        course: Course,
+        ledger: (Ledger, LedgerThread),
+        stop: watch::Receiver<Option<&'static str>>,
+    ) -> Self {
+        let (shared, begun) = (Shared::new(), Instant::now());
+        Self { course, shared, ledger: Some(ledger), report, stop, begun, nodes: None, network: None }
+    }
+
+    /// Plays. What goes wrong ends it, and stands in the report.
+    pub(crate) async fn run(&mut self) {
+        match self.phases().await {
+            Ok(()) => self.report.complete = true,
+            Err(problem) => self.report.tally.problem(problem),
+        }
+    }
+
+    /// Ends all nodes and gives the report, also of a run that was cut off.
+    pub(crate) async fn end(mut self) -> Report {
+        self.shared.screen.clear();
+        if let Some(nodes) = &mut self.nodes {
+            nodes.kill_all().await;
+        }
+        self.report.ran = self.begun.elapsed();
+        if let Some(network) = &self.network {
+            self.report.datagrams = network.counts();
+        }
+        self.report
+    }
+
+    async fn phases(&mut self) -> Result<(), Problem> {
+        let cannot = |error: &dyn std::error::Error| format!("cannot start: {}", chain(error));
+        let (seed, screen) = (self.report.seed, self.shared.screen);
+        let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
+        screen.now(&format!("starting {} nodes", self.report.nodes));
+        let nodes = Nodes::new(&self.course.dir, self.report.nodes).map_err(|error| cannot(&error))?;
+        let nodes = self.nodes.insert(nodes.with_settings(&SERVE));
+        let network = match self.report.asked.contains(&Kind::Partition) {
+            true => Network::between(nodes, seed).await.map_err(|error| cannot(&error))?,
+            false => Network::direct(),
+        };
+        let leader = bootstrap(nodes, &mut self.report, self.course.patience.min(ANSWER_MAX)).await?;
+        screen.tell(&format!("node {leader} leads; seed {seed}, in {}", self.course.dir.display()));
+        let plan = match self.course.kill_every {
+            Some(every) => Plan::of_kills(seed, nodes.ids(), every),
+            None => Plan::new(seed, nodes.ids(), &self.report.asked),
+        };
+        let shared = self.shared.clone();
+        let addresses = network.addresses(nodes);
+        self.network = Some(network);
+        let workload =
+            workload(&self.report, plan, shared, &addresses, ledger).map_err(|error| cannot(&error))?;
+        let ended = self.cycles(workload).await;
+        screen.now("checking");
+        let written = finish(ledger_thread).await;
+        self.report.tally.audited = self.shared.audited.load(Ordering::Relaxed);
+        self.verify().await;
+        self.check_ledger().await;
+        ended.and(written)
+    }
+
+    /// Cycle after cycle, until the time is over or somebody says stop.
+    async fn cycles(&mut self, mut workload: Workload) -> Result<(), Problem> {
+        let (begun, mut left) = (Instant::now(), self.course.load);
+        for cycle in 1.. {
+            let (acts, length) = workload.plan.cycle(left);
+            self.cycle(&mut workload, cycle, acts, length, left).await?;
+            left = match self.course.kill_every.is_some() || workload.plan.has_only_slips() {
+                true => self.course.load.saturating_sub(begun.elapsed()),
+                false => left.saturating_sub(length),
+            };
+            if let Some(why) = *self.stop.borrow() {
+                return Err(format!("stopped by {why} after {} s", self.begun.elapsed().as_secs()));
+            }
+            if left.is_zero() {
+                break;
+            }
+            workload.auditor.sweep().await?;
+        }
+        let closing: Vec<_> =
+            workload.clients.into_iter().map(|client| tokio::spawn(client.close())).collect();
+        for closed in closing {
+            closed.await.map_err(|error| format!("a client ended early: {error}"))?;
+        }
+        Ok(())
+    }
+
+    /// Faults under load, healing, and what all of it came to. One thing that is wrong hides no other: a
+    /// majority may be well, and what clients saw of it is worth a check.
+    async fn cycle(
+        &mut self,
+        workload: &mut Workload,
+        cycle: u64,
+        acts: Vec<Act>,
+        length: Duration,
+        left: Duration,
+    ) -> Result<(), Problem> {
+        let (screen, shared, load) = (self.shared.screen, self.shared.clone(), self.course.load);
+        let working = workload.begin(cycle, self.course.patience.min(ANSWER_MAX));
+        let (begun, ends) = (Instant::now(), self.course.kill_every.is_some());
+        let recipes = Recipes::new(&workload.builders, cycle, shared.clone(), self.course.patience);
+        let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
+        let stopping = async {
+            tokio::time::sleep(length).await;
+            // Kills leave clients nothing to do later; a disk is only found full where somebody writes.
+            if ends {
+                shared.stop();
+            }
+            std::future::pending().await
+        };
+        let healed = tokio::select! {
+            healed = self.strike_and_heal(workload.plan.slips(), acts, length) => healed,
+            never = screen.follow(&shared, load.saturating_sub(left), load) => never,
+            never = stopping => never,
+        };
+        shared.stop();
+        let since = Instant::now();
+        screen.now("healed; unknown outcomes are asked about, and all of it is checked");
+        let tally = &mut self.report.tally;
+        tally.load += begun.elapsed().min(length);
+        let healed = tally.went_well(healed);
+        let history = workload.collect(working).await?;
+        let books = self.judge_books(recipes).await;
+        let built = self.report.tally.went_well(books);
+        let acknowledged = self.count(&history);
+        let (rested, verdict) = self.judge(&mut workload.auditor, history, since).await?;
+        screen.tell(&format!("cycle {cycle}: {acknowledged} operations, {}", words(&verdict)));
+        match healed && built && rested && verdict.is_clean() {
+            true => Ok(()),
+            false => Err(format!("cycle {cycle} found what must not be")),
+        }
+    }
+
+    /// Carries out the slips and then the acts, until they are over or somebody says stop, and puts everything right.
+    async fn strike_and_heal(
+        &mut self,
+        slips: Vec<(Slip, Vec<u64>)>,
+        acts: Vec<Act>,
+        length: Duration,
+    ) -> Result<(), Problem> {
+        let (line, patience) = (self.report.line, self.course.patience);
+        let (nodes, network, tally) = running(&mut self.nodes, &mut self.network, &mut self.report)?;
+        for (slip, order) in slips.into_iter().take_while(|_| self.stop.borrow().is_none()) {
+            // A machine may have been replaced since the command lines were written.
+            nodes.ids().into_iter().for_each(|id| network.tell(nodes, id));
+            let played = Stage::new(nodes, &self.shared, tally, line, patience).play(slip, &order).await;
+            played.map_err(|problem| format!("{}: {problem}", Sort::Slip(slip)))?;
+        }
+        let mut faults = Faults::new(nodes, network, &self.shared, tally);
+        let struck = faults.run(acts, length, &mut self.stop).await;
+        struck.and(faults.heal().await)
+    }
+
+    async fn judge_books(
+        &mut self,
+        recipes: Option<JoinHandle<Result<Books, Problem>>>,
+    ) -> Result<(), Problem> {
+        let Some(recipes) = recipes else { return Ok(()) };
+        let books = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
+        for (name, size) in books.sizes() {
+            *self.report.tally.recipes.entry(name).or_default() += size;
+        }
+        books.judge()
+    }
+
+    /// Counts a cycle's operations, and says how many were acknowledged.
+    fn count(&mut self, history: &History) -> u64 {
+        let tally = &mut self.report.tally;
+        let before = tally.acknowledged();
+        tally.count(history);
+        tally.unresolved = self.shared.unresolved.load(Ordering::Relaxed);
+        let acknowledged = tally.acknowledged() - before;
+        tally.idle_cycles += u64::from(acknowledged < ACKNOWLEDGED_MIN);
+        acknowledged
+    }
+
+    /// What is asked of a healed cluster: whether it came to rest within its bounds, and what its clients
+    /// saw.
+    async fn judge(
+        &mut self,
+        auditor: &mut Auditor,
+        history: History,
+        since: Instant,
+    ) -> Result<(bool, Verdict), Problem> {
+        let patience = self.course.patience;
+        let (nodes, _, tally) = running(&mut self.nodes, &mut self.network, &mut self.report)?;
+        let rested = audit::come_to_rest(nodes, patience, tally).await;
+        let rested = tally.went_well(rested);
+        if rested {
+            tally.converged.push(since.elapsed());
+        }
+        let verdict = auditor.audit(history, tally).await?;
+        tally.judge(&verdict);
+        audit::within_bounds(nodes, auditor.map_bytes(), patience, tally).await?;
+        tally.cycles += 1;
+        Ok((rested, verdict))
+    }
+
+    /// Checks the whole run once more, from what is in its ledger: across cycles, and that it is all there.
+    async fn check_ledger(&mut self) {
+        let Some(path) = self.course.ledger.clone() else { return };
+        let tally = &mut self.report.tally;
+        let at_once = tally.operations() <= AT_ONCE_MAX;
+        match tokio::task::spawn_blocking(move || check(&path, at_once)).await {
+            Ok(Ok(verdict)) => tally.judge_ledger(&verdict),
+            Ok(Err(problem)) => tally.problem(problem),
+            Err(error) => tally.problem(format!("the check of the ledger ended early: {error}")),
+        }
+    }
+
+    /// Ends all nodes and reads what they left on their disks.
+    async fn verify(&mut self) {
+        let Some(nodes) = &mut self.nodes else { return };
+        nodes.kill_all().await;
+        for id in nodes.ids() {
+            let dir = nodes.directory(id);
+            let looked = tokio::task::spawn_blocking(move || raftmap::storage::verify(OsFs, &dir, |_| {}));
+            match looked.await.map_err(|error| error.to_string()) {
+                Ok(Ok(_)) => self.report.tally.verified += 1,
+                Ok(Err(error)) => self.report.tally.problem(format!("node {id}: {}", chain(&error))),
+                Err(error) => self.report.tally.problem(format!("node {id}: cannot verify: {error}")),
+            }
+        }
+    }
+}
+
+/// Starts all nodes with the run's command line, and says who leads.
+async fn bootstrap(nodes: &mut Nodes, report: &mut Report, limit: Duration) -> Result<u64, Problem> {
+    nodes.set_line(&nodes.ids(), report.line);
+    for id in nodes.ids() {
+        nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
+    }
+    if report.line == Line::Join
+        && let Err(error) = nodes.init(limit).await
+    {
+        return Err(nodes
+            .ended_by_itself()
+            .map_or_else(|| format!("init: {}", chain(&error)), |ended| ended.words));
+    }
+    let leader = audit::one_leader(nodes, limit).await?;
+    audit::one_cluster(nodes, &[], &mut report.tally).await?;
+    Ok(leader)
+}
+
+/// Reads the ledger as anybody can, and checks it.
+fn check(ledger: &Path, at_once: bool) -> Result<Verdict, Problem> {
+    let cannot = |error: &dyn std::fmt::Display| format!("the ledger {}: {error}", ledger.display());
+    let file = BufReader::new(File::open(ledger).map_err(|error| cannot(&error))?);
+    // Its keys are a cycle's own, so only what is said of places in the log is then not held against other
+    // cycles.
+    let part = |key: &[u8]| if at_once { 0 } else { cycle_of(key) };
+    let mut verdict = Verdict::default();
+    lines::read_parts(file, part, CYCLES_OPEN, |history| verdict += raftmap::check::check(&history))
+        .map_err(|error| cannot(&error))?;
+    Ok(verdict)
+}
+
+fn words(verdict: &Verdict) -> &'static str {
+    if verdict.is_clean() { "nothing is wrong" } else { "SOMETHING IS WRONG" }
+}
+
+/// What a cycle needs of a run, borrowed part by part.
+fn running<'a>(
+    nodes: &'a mut Option<Nodes>,
+    network: &'a mut Option<Network>,
+    report: &'a mut Report,
+) -> Result<(&'a mut Nodes, &'a mut Network, &'a mut Tally), Problem> {
+    match (nodes, network) {
+        (Some(nodes), Some(network)) => Ok((nodes, network, &mut report.tally)),
+        _ => Err("the nodes are not running".into()),
+    }
+}
+
+impl Workload {
+    /// Lets all clients work on the keys of a cycle.
+    fn begin(&mut self, cycle: u64, patience: Duration) -> Vec<JoinHandle<Work>> {
+        self.shared.begin();
+        self.clients.drain(..).map(|client| tokio::spawn(client.work(cycle, patience))).collect()
+    }
+
+    /// Waits for what they did. They have been told to stop.
+    async fn collect(&mut self, working: Vec<JoinHandle<Work>>) -> Result<History, Problem> {
+        let mut history = History::default();
+        for work in working {
+            let Work { client, history: done, written } =
+                work.await.map_err(|error| format!("a client ended early: {error}"))?;
+            self.clients.push(client);
+            history.extend(done);
+            written.map_err(audit::ledger)?;
+        }
+        Ok(history)
+    }
+}
+
+fn workload(
+    report: &Report,
+    plan: Plan,
+    shared: Arc<Shared>,
+    addresses: &[SocketAddr],
+    ledger: Ledger,
+) -> Result<Workload, raftmap::ConnectError> {
+    let seed = report.seed;
+    let clerk = || Clerk::connect(addresses, &ConnectOptions::default());
+    let count = u32::try_from(report.clients).unwrap_or(u32::MAX);
+    let client = |id| Ok(Client::new(id, seed, clerk()?, shared.clone(), ledger.clone()));
+    let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
+    let auditor = Auditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
+    Ok(Workload { shared, clients, builders: [clerk()?, clerk()?], auditor, plan })
+}
+
+async fn finish(thread: LedgerThread) -> Result<(), Problem> {
+    let finished = tokio::task::spawn_blocking(|| thread.finish()).await;
+    finished
+        .map_err(|error| error.to_string())?
+        .map_err(|error| format!("the ledger cannot be written: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap::check::{Call, Content, KeyId, Operation, Outcome, Reply};
+
+    use super::*;
+    use crate::cli::torture::clients::prefix;
+
+    /// A ledger in which each cycle puts, reads, and later removes its key; in one of them the read misses
+    /// the put.
+    fn ledger(dir: &Path, cycles: u64, stale: u64) -> PathBuf {
+        let line = |cycle: u64, invoked_ns: u64, call, reply| {
+            let outcome = Outcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
+            let operation = Operation { client: 1, number: 1, key: KeyId(0), call, invoked_ns, outcome };
+            lines::line(&operation, format!("{}x", prefix(cycle)).as_bytes(), Some(b"v")) + "\n"
+        };
+        let (mut text, value) = (String::new(), Content::of(b"v"));
+        for cycle in 1..=cycles {
+            let version = 100 * cycle;
+            let found = Reply::Found { version, value };
+            text += &line(cycle, version, Call::Put(value), Reply::Stored { version });
+            text += &line(cycle, version + 10, Call::Get, if cycle == stale { Reply::Absent } else { found });
+            if cycle > 2 {
+                text += &line(cycle - 2, version + 20, Call::Delete, Reply::Deleted { existed: true });
+            }
+        }
+        let path = dir.join("ledger");
+        std::fs::write(&path, text).expect("a ledger");
+        path
+    }
+
+    #[test]
+    fn a_long_ledger_is_checked_cycle_by_cycle() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        for at_once in [true, false] {
+            let fine = check(&ledger(dir.path(), 9, 0), at_once).expect("a ledger");
+            assert!(fine.passed() && (fine.operations, fine.keys) == (25, 9), "{fine}");
+            for stale in [1, 5, 9] {
+                let wrong = check(&ledger(dir.path(), 9, stale), at_once).expect("a ledger");
+                assert!(!wrong.is_clean() && wrong.operations == 25, "{stale}: {wrong}");
+            }
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! What people build with the map, beside the plain clients and through the same faults: transfers, reads on any
+//! member, a follower, a watch, a lock, permits, a registration and keys that go by themselves. What they
+//! see goes into `books`.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use raftmap::{Clerk, Error, Event, Keys, Reads, Scan, Transacted, Transaction, Versioned};
+use tokio::time::{sleep, timeout};
+
+use super::clients::Shared;
+use super::invariants::{ACCOUNTS, Balances, Books, Count, Sight, Transfer};
+use super::tally::Problem;
+use crate::cli::random::Random;
+
+const NAMES: [&str; ACCOUNTS] = ["account/0", "account/1", "account/2", "account/3"];
+const PAUSE: Duration = Duration::from_millis(25);
+/// Of a call, a lease and a key.
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The clients of one cycle.
+pub(super) struct Recipes {
+    clerks: [Clerk; 2],
+    shared: Arc<Shared>,
+    /// What a healed cluster is given.
+    patience: Duration,
+    books: Mutex<Books>,
+}
+
+impl Recipes {
+    pub(super) fn new(clerks: &[Clerk; 2], cycle: u64, shared: Arc<Shared>, patience: Duration) -> Self {
+        let clerks =
+            clerks.each_ref().map(|clerk| clerk.within(format!("recipes/{cycle}/")).with_deadline(SECOND));
+        Self { clerks, shared, patience, books: Mutex::default() }
+    }
+
+    /// Works until the clients are told to stop and all is healed, and clears its keys away.
+    pub(super) async fn work(self, seed: u64) -> Result<Books, Problem> {
+        let [one, other] = &self.clerks;
+        let all = async {
+            let [first, second] =
+                [0, 1].map(|at| self.transfer(&self.clerks[at], Random::branch(seed, at as u64)));
+            tokio::try_join!(
+                first,
+                second,
+                self.lock(one),
+                self.lock(other),
+                self.live(one),
+                self.permit(one),
+                self.permit(one),
+                self.permit(other),
+                self.register(other),
+                self.follow(one),
+                self.watch(other)
+            )?;
+            while !self.look(one, Reads::Newest).await {}
+            self.commit(one, Transaction::new().clear(Keys::prefix(""))).await?;
+            Ok::<_, Problem>(())
+        };
+        let late = async {
+            while self.goes_on().await {}
+            sleep(self.patience).await;
+        };
+        tokio::select! {
+            ended = all => ended?,
+            () = late => return Err("all is healed, and a transaction, a follower, a watch, a registration or a key's life has found no end".into()),
+        }
+        Ok(std::mem::take(&mut *self.books()))
+    }
+
+    async fn transfer(&self, clerk: &Clerk, mut random: Random) -> Result<(), Problem> {
+        while self.goes_on().await {
+            let mut moved: Balances = std::array::from_fn(|_| random.below(1_000) as i64);
+            moved[0] -= moved.iter().sum::<i64>();
+            let transfer =
+                NAMES.iter().zip(moved).fold(Transaction::new(), |all, (key, by)| all.add(key, by));
+            let called = self.shared.now();
+            if let Some(version) = self.commit(clerk, transfer).await? {
+                self.books().transfers.push(Transfer { version, moved, time: called..self.shared.now() });
+            }
+            self.look(clerk, [Reads::Newest, Reads::Own, Reads::Within(PAUSE * 4)][random.below(3) as usize])
+                .await;
+        }
+        Ok(())
+    }
+
+    /// Whether the accounts could be read.
+    async fn look(&self, clerk: &Clerk, reads: Reads) -> bool {
+        let (now, at_least) = (self.shared.now(), clerk.seen());
+        let (by, as_of) = match reads {
+            Reads::Newest => ("a read of the newest state", now),
+            Reads::Within(age) => ("a read within a time", now.saturating_sub(age.as_nanos() as u64)),
+            _ => ("a read in a client's own order", 0),
+        };
+        let Ok((index, found)) = clerk.with_reads(reads).get_many(NAMES).await else {
+            sleep(PAUSE).await;
+            return false;
+        };
+        let balances = std::array::from_fn(|at| number(found.get(at).and_then(Option::as_ref)));
+        self.books().sights.push(Sight { by, index, balances, as_of, at_least });
+        true
+    }
+
+    /// At whichever member is nearest.
+    async fn follow(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let nearby = clerk.with_reads(Reads::Own);
+        let Some(follower) = self.begin(|| nearby.follow(Keys::prefix("account/"))).await else {
+            return Ok(());
+        };
+        let mut at_least = 0;
+        while self.goes_on().await || at_least < self.last_transfer() {
+            let view = follower.view();
+            if view.index() != at_least {
+                let (index, balances) = (view.index(), NAMES.map(|key| number(view.get(key))));
+                self.books().sights.push(Sight { by: "a follower", index, balances, as_of: 0, at_least });
+                at_least = index;
+            }
+        }
+        Ok(())
+    }
+
+    async fn watch(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let mut after = clerk.seen();
+        let Some(mut watch) = self.begin(|| clerk.watch(Keys::prefix("account/"), Some(after))).await else {
+            return Ok(());
+        };
+        while !self.shared.stopped() || after < self.last_transfer() {
+            let Ok(event) = timeout(PAUSE, watch.next()).await else { continue };
+            after = match event.map_err(|error| format!("a watch has ended: {error}"))? {
+                Event::Gap { until, .. } => until,
+                Event::Changes { index, changes } => {
+                    let balances = std::array::from_fn(|at| {
+                        number(changes.get(at).and_then(|change| change.now.as_ref()))
+                    });
+                    self.books().sights.push(Sight {
+                        by: "a watch",
+                        index,
+                        balances,
+                        as_of: 0,
+                        at_least: after,
+                    });
+                    self.books().events.push(after..index);
+                    index
+                }
+            };
+        }
+        Ok(())
+    }
+
+    /// Nothing but the lock keeps the counter right.
+    async fn lock(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(lease) = self.begin(|| clerk.lease(SECOND)).await else { return Ok(()) };
+        while self.goes_on().await {
+            let Ok(lock) = lease.lock("lock").await else { continue };
+            let Ok(found) = clerk.get("counter").await else { continue };
+            sleep(PAUSE * 2).await;
+            let written = number(found.as_ref()) + 1;
+            let store = Transaction::new().when(lock.held()).put("counter", written.to_string());
+            if let Some(version) = self.commit(clerk, store).await? {
+                self.books().counts.push(Count { version, token: lock.token(), written });
+            }
+            let _goes_by_itself = lock.release().await;
+        }
+        Ok(())
+    }
+
+    /// Three want one of two.
+    async fn permit(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(lease) = self.begin(|| clerk.lease(SECOND)).await else { return Ok(()) };
+        while self.goes_on().await {
+            let Ok(permit) = lease.permit("permits", 2).await else { continue };
+            let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
+            if line.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
+                return Err(format!("a third of two permits was given, with token {}", permit.token()));
+            }
+            sleep(PAUSE * 8).await;
+            let _goes_by_itself = permit.release().await;
+        }
+        Ok(())
+    }
+
+    /// Whatever has taken its key away, it comes back.
+    async fn register(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(here) = self.begin(|| clerk.register("here", "", SECOND)).await else { return Ok(()) };
+        while self.goes_on().await {
+            self.commit(clerk, Transaction::new().delete("here")).await?;
+            while !matches!(clerk.get("here").await, Ok(Some(_))) {
+                sleep(PAUSE * 4).await;
+            }
+        }
+        let _goes_by_itself = here.end().await;
+        Ok(())
+    }
+
+    async fn live(&self, clerk: &Clerk) -> Result<(), Problem> {
+        while self.goes_on().await {
+            let called = Instant::now();
+            if self.commit(clerk, Transaction::new().put_for("brief", "", SECOND)).await?.is_none() {
+                continue;
+            }
+            while !matches!(clerk.get("brief").await, Ok(None)) {
+                sleep(PAUSE * 2).await;
+            }
+            // Log time counts whole milliseconds.
+            if called.elapsed() + Duration::from_millis(1) < SECOND {
+                return Err(format!(
+                    "a key that was to live for {SECOND:?} was gone after {:?}",
+                    called.elapsed()
+                ));
+            }
+            self.books().lives += 1;
+        }
+        Ok(())
+    }
+
+    /// Its version; `None`: definitely not done. Asks until that is known.
+    async fn commit(&self, clerk: &Clerk, transaction: Transaction) -> Result<Option<u64>, Problem> {
+        let mut result = clerk.commit(transaction).await;
+        loop {
+            result = match result {
+                Ok(Transacted::Done { version, .. }) => return Ok(Some(version)),
+                Err(Error::Unknown(pending)) => pending.transacted(SECOND).await,
+                Err(error @ (Error::SessionExpired | Error::Undone(_))) => {
+                    return Err(format!("a transaction: {error}"));
+                }
+                Ok(Transacted::Unmet { .. }) | Err(_) => return Ok(None),
+            };
+        }
+    }
+
+    /// Tries until it succeeds, or the cycle is over.
+    async fn begin<T, F: Future<Output = raftmap::Result<T>>>(&self, begin: impl Fn() -> F) -> Option<T> {
+        while self.goes_on().await {
+            if let Ok(begun) = begin().await {
+                return Some(begun);
+            }
+        }
+        None
+    }
+
+    async fn goes_on(&self) -> bool {
+        sleep(if self.shared.is_slow() { PAUSE * 16 } else { PAUSE }).await;
+        !self.shared.stopped()
+    }
+
+    fn last_transfer(&self) -> u64 {
+        self.books().transfers.iter().map(|transfer| transfer.version).max().unwrap_or(0)
+    }
+
+    fn books(&self) -> MutexGuard<'_, Books> {
+        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// An absent key counts as 0, and what is no number as one that no sum comes to.
+fn number(found: Option<&Versioned>) -> i64 {
+    found.map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap_or(i64::MIN))
+}

@@ -1,0 +1,98 @@
+//! What a session keeps of each request that was executed, until its client has the answer: a kind and two numbers, in
+//! memory as in a snapshot.
+//!
+//! | kind   | stands for                        | first            | second                |
+//! |--------|-----------------------------------|------------------|-----------------------|
+//! | 1 to 5 | a write that was executed         | version          | length                |
+//! | 6 to 8 | a write outside the limits        | length           | limit                 |
+//! | 9      | a transaction that was done       | version          | number                |
+//! | 10     | one with a condition unmet        | which condition  | what was found        |
+//! | 11     | one that could not be done        | which step       | what stood in its way |
+//!
+//! A number that a kind does not use is 0. From 9 on they stand in contents of version 2 alone.
+
+use super::command::Reply;
+use super::limits::LimitError;
+use super::snapshot::format::FIRST_VERSION;
+use super::transaction::{Obstacle, Transacted, Undone};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Kept {
+    pub(super) kind: u8,
+    pub(super) first: u64,
+    pub(super) second: u64,
+}
+
+/// Obstacles by their numbers, from 1.
+const OBSTACLES: [Obstacle; 5] =
+    [Obstacle::NoNumber, Obstacle::Overflow, Obstacle::TooLong, Obstacle::TooMany, Obstacle::Outside];
+
+impl From<Reply> for Kept {
+    fn from(reply: Reply) -> Self {
+        let (kind, first, second) = match reply {
+            Reply::Put { version } => (1, version, 0),
+            Reply::Append { version, length } => (2, version, length),
+            Reply::Delete { existed } => (3, u64::from(existed), 0),
+            Reply::Swapped { version } => (4, version, 0),
+            Reply::Mismatch { current } => (5, current, 0),
+            Reply::OutsideLimits(LimitError::KeyEmpty) => (6, 0, 0),
+            Reply::OutsideLimits(LimitError::KeyTooLong { length, limit }) => (7, length, u64::from(limit)),
+            Reply::OutsideLimits(LimitError::ValueTooLong { length, limit }) => (8, length, u64::from(limit)),
+        };
+        Self { kind, first, second }
+    }
+}
+
+impl From<Result<Transacted, Undone>> for Kept {
+    fn from(result: Result<Transacted, Undone>) -> Self {
+        let (kind, first, second) = match result {
+            Ok(Transacted::Done { version, number }) => (9, version, number.cast_unsigned()),
+            Ok(Transacted::Unmet { condition, current }) => (10, condition as u64, current),
+            Err(Undone { step, why }) => {
+                let place = OBSTACLES.iter().position(|obstacle| *obstacle == why);
+                (11, step as u64, place.map_or(0, |place| place as u64 + 1))
+            }
+        };
+        Self { kind, first, second }
+    }
+}
+
+impl Kept {
+    /// The reply to a write; `None`: it was none.
+    pub(super) fn reply(self) -> Option<Reply> {
+        Some(match (self.kind, self.first, self.second) {
+            (1, version, 0) => Reply::Put { version },
+            (2, version, length) => Reply::Append { version, length },
+            (3, existed @ 0..=1, 0) => Reply::Delete { existed: existed == 1 },
+            (4, version, 0) => Reply::Swapped { version },
+            (5, current, 0) => Reply::Mismatch { current },
+            (6, 0, 0) => Reply::OutsideLimits(LimitError::KeyEmpty),
+            (7, length, limit) => {
+                Reply::OutsideLimits(LimitError::KeyTooLong { length, limit: u32::try_from(limit).ok()? })
+            }
+            (8, length, limit) => {
+                Reply::OutsideLimits(LimitError::ValueTooLong { length, limit: u32::try_from(limit).ok()? })
+            }
+            _ => return None,
+        })
+    }
+
+    /// What came of a transaction; `None`: it was none.
+    pub(super) fn transacted(self) -> Option<Result<Transacted, Undone>> {
+        let place = |number: u64| usize::try_from(number).ok();
+        Some(match (self.kind, self.first, self.second) {
+            (9, version, number) => Ok(Transacted::Done { version, number: number.cast_signed() }),
+            (10, condition, current) => Ok(Transacted::Unmet { condition: place(condition)?, current }),
+            (11, step, obstacle) => {
+                let why = *OBSTACLES.get(place(obstacle.checked_sub(1)?)?)?;
+                Err(Undone { step: place(step)?, why })
+            }
+            _ => return None,
+        })
+    }
+
+    /// Whether it stands for anything in a content of this version.
+    pub(super) fn is_known(self, version: u8) -> bool {
+        self.reply().is_some() || version > FIRST_VERSION && self.transacted().is_some()
+    }
+}

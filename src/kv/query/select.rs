@@ -1,0 +1,153 @@
+//! Reading under conditions: what a transaction reads belongs to one state, or it begins anew.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::scan::{Page, Scan};
+use crate::codec::{self, octets};
+use crate::kv::command::LogTime;
+use crate::kv::machine::StateMachine;
+use crate::kv::store::pairs::Versioned;
+use crate::kv::transaction::{Condition, PARTS_MAX};
+
+/// Bytes of all values of one answer, at most: 2 MiB.
+pub const SELECTED_BYTES_MAX: usize = 2 << 20;
+
+/// A question that is answered only if its conditions are met.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Select {
+    /// What must be so.
+    #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
+    pub conditions: Vec<Condition>,
+    /// What is asked for.
+    pub wanted: Wanted,
+}
+
+/// What is read at once.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Wanted {
+    /// The values of some keys.
+    Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+    /// A page of pairs.
+    Page(Scan),
+    /// The values of some keys, and how long they live.
+    Lives(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+}
+
+impl Wanted {
+    /// The keys that it names one by one.
+    pub fn keys(&self) -> &[WantedKey] {
+        match self {
+            Self::Keys(keys) | Self::Lives(keys) => keys,
+            Self::Page(_) => &[],
+        }
+    }
+}
+
+/// A value, and how long its key lives.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Living {
+    /// The value and its version.
+    pub found: Versioned,
+    /// What is left of its life; `None`: it lives for ever.
+    pub left: Option<Duration>,
+}
+
+/// One of many keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WantedKey(#[serde(with = "octets")] pub Bytes);
+
+/// What was found, all of it in one state of the map.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Selected {
+    /// The values of the keys, in the order in which they were asked for.
+    Values(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Versioned>>),
+    /// The pairs.
+    Page(Page),
+    /// A condition was not met.
+    Unmet,
+    /// The values have more bytes than [`SELECTED_BYTES_MAX`].
+    TooLong,
+    /// As `Values`, with their lives.
+    Lives(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Living>>),
+}
+
+impl Selected {
+    /// Bytes that were read for it, about.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Values(values) => values.iter().flatten().map(|found| found.value.len()).sum(),
+            Self::Lives(lives) => lives.iter().flatten().map(|living| living.found.value.len()).sum(),
+            Self::Page(page) => {
+                page.pairs.iter().map(|pair| size_of_val(pair) + pair.key.len() + pair.value.len()).sum()
+            }
+            Self::Unmet => 0,
+            Self::TooLong => SELECTED_BYTES_MAX,
+        }
+    }
+}
+
+impl Select {
+    /// Bytes of the longest key it names.
+    pub fn longest_key(&self) -> usize {
+        let conditions = self.conditions.iter().map(Condition::longest_key).max().unwrap_or_default();
+        conditions.max(match &self.wanted {
+            Wanted::Keys(keys) | Wanted::Lives(keys) => {
+                keys.iter().map(|key| key.0.len()).max().unwrap_or_default()
+            }
+            Wanted::Page(scan) => scan.longest_key(),
+        })
+    }
+
+    /// How many pairs it looks at, about.
+    pub fn cost(&self) -> usize {
+        let conditions: usize =
+            self.conditions.iter().map(|condition| 1 + condition.counted() as usize).sum();
+        conditions + self.wanted.keys().len()
+    }
+
+    /// Bytes of memory that it holds, about.
+    pub(crate) fn memory(&self) -> usize {
+        let keys: usize = self.wanted.keys().iter().map(|key| 32 + key.0.len()).sum();
+        keys + self
+            .conditions
+            .iter()
+            .map(|condition| size_of::<Condition>() + condition.length())
+            .sum::<usize>()
+    }
+}
+
+impl StateMachine {
+    /// What is there, if the conditions are met. Lives are counted from `now` on, or from the map's log time if
+    /// that is later.
+    pub fn select(&self, select: &Select, now: LogTime) -> Selected {
+        if self.pairs.first_unmet(&select.conditions).is_some() {
+            return Selected::Unmet;
+        }
+        let living = |key: &[u8], found| {
+            let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
+            Living { found, left: self.pairs.lives.ends.get(key).map(left) }
+        };
+        match &select.wanted {
+            Wanted::Page(scan) => Selected::Page(self.scan(scan)),
+            Wanted::Keys(keys) => {
+                self.each(keys, |_, found| found).map_or(Selected::TooLong, Selected::Values)
+            }
+            Wanted::Lives(keys) => self.each(keys, living).map_or(Selected::TooLong, Selected::Lives),
+        }
+    }
+
+    /// What `tell` makes of each value; `None` where they are too long together.
+    fn each<T>(&self, keys: &[WantedKey], tell: impl Fn(&[u8], Versioned) -> T) -> Option<Vec<Option<T>>> {
+        let mut bytes = 0;
+        let one = |WantedKey(key): &WantedKey| {
+            let found = self.get(key);
+            bytes += found.as_ref().map_or(0, |found| found.value.len());
+            (bytes <= SELECTED_BYTES_MAX).then(|| found.map(|found| tell(key, found)))
+        };
+        keys.iter().map(one).collect()
+    }
+}

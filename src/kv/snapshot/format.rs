@@ -1,0 +1,247 @@
+//! The bytes of a snapshot's content. Equal states give equal bytes; integers are little-endian.
+//!
+//! ```text
+//! content := version (1) head pair* session* life*
+//! record  := kind (1) body length (4) body            head is kind 1, pair 2, session 3, life 4
+//! ```
+//!
+//! | body    | fields and their bytes                                                                   |
+//! |---------|------------------------------------------------------------------------------------------|
+//! | head    | limits: key 4, value 4, sessions 4, window 4, time to live 8;                            |
+//! |         | log time 8, applied index 8, its term 8, number of pairs 8, number of sessions 8         |
+//! |         | in version 2: number of lives 8                                                          |
+//! | pair    | version 8, key length 4, key, value                                                      |
+//! | session | id 8, owner 16, last used 8, queued 8, acknowledged below 8, replies                     |
+//! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `kept`  |
+//! | life    | end 8, key: of those pairs that do not live for ever                                     |
+//!
+//! Pairs and lives rise by key, sessions by id, replies by sequence. There is no checksum: the file around it has them.
+//!
+//! Version 1 is what every release reads. A map has version 2 from the first entry on that not all of them know.
+
+use bytes::BufMut;
+use raftmap_storage::types::{Index, Position};
+use smallvec::SmallVec;
+
+use crate::kv::cached_reply::Kept;
+use crate::kv::command::{LogTime, Owner, SessionId};
+use crate::kv::limits::Limits;
+use crate::kv::machine::StateMachine;
+use crate::kv::session::{Executed, Session};
+
+/// The first byte of a content that every release reads.
+pub(in crate::kv) const FIRST_VERSION: u8 = 1;
+/// The first byte of the others.
+pub(in crate::kv) const VERSION: u8 = 2;
+/// Bytes before a record's body.
+pub(in crate::kv) const RECORD_HEADER: usize = 5;
+const HEAD_BODY: usize = 64;
+const LIFE_FIXED: usize = 8;
+const PAIR_FIXED: usize = 12;
+const SESSION_FIXED: usize = 48;
+const REPLY: usize = 33;
+
+/// Kinds of records, in the order in which they stand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::kv) enum Kind {
+    Head = 1,
+    Pair = 2,
+    Session = 3,
+    Life = 4,
+}
+
+/// What stands before everything else.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::kv) struct Head {
+    pub(in crate::kv) limits: Limits,
+    pub(in crate::kv) log_time: LogTime,
+    pub(in crate::kv) applied: Position,
+    pub(in crate::kv) pairs: u64,
+    pub(in crate::kv) sessions: u64,
+    /// 0 in version 1.
+    pub(in crate::kv) lives: u64,
+}
+
+impl Kind {
+    pub(in crate::kv) fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Head, Self::Pair, Self::Session, Self::Life].into_iter().find(|kind| *kind as u8 == byte)
+    }
+
+    /// Bytes that a body of this kind can have, at most: checked before any is taken in.
+    pub(in crate::kv) fn body_max(self, version: u8, limits: &Limits) -> usize {
+        match self {
+            Self::Head => Head::length(version),
+            Self::Pair => PAIR_FIXED + limits.key_bytes as usize + limits.value_bytes as usize,
+            Self::Session => SESSION_FIXED + limits.window as usize * REPLY,
+            Self::Life => LIFE_FIXED + limits.key_bytes as usize,
+        }
+    }
+}
+
+impl Head {
+    pub(in crate::kv) fn of(machine: &StateMachine) -> Self {
+        Self {
+            limits: machine.limits,
+            log_time: machine.log_time,
+            applied: machine.applied,
+            pairs: machine.pairs.length as u64,
+            sessions: machine.sessions.len() as u64,
+            lives: machine.lives_len() as u64,
+        }
+    }
+
+    fn length(version: u8) -> usize {
+        if version == FIRST_VERSION { HEAD_BODY } else { HEAD_BODY + 8 }
+    }
+
+    pub(in crate::kv) fn put(&self, version: u8, out: &mut Vec<u8>) {
+        put_header(out, Kind::Head, Self::length(version));
+        let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
+        [key_bytes, value_bytes, sessions, window].into_iter().for_each(|word| out.put_u32_le(word));
+        let Position { index, term } = self.applied;
+        [session_ttl_ms, self.log_time.0, index.0, term.0, self.pairs, self.sessions]
+            .into_iter()
+            .for_each(|word| out.put_u64_le(word));
+        if version != FIRST_VERSION {
+            out.put_u64_le(self.lives);
+        }
+    }
+
+    pub(in crate::kv) fn take(version: u8, mut body: Body<'_>) -> Option<Self> {
+        let (key_bytes, value_bytes) = (body.u32()?, body.u32()?);
+        let (sessions, window) = (body.u32()?, body.u32()?);
+        let limits = Limits { key_bytes, value_bytes, sessions, session_ttl_ms: body.u64()?, window };
+        let log_time = LogTime(body.u64()?);
+        let applied = Position::new(body.u64()?, body.u64()?);
+        let (pairs, sessions) = (body.u64()?, body.u64()?);
+        let lives = if version == FIRST_VERSION { 0 } else { body.u64()? };
+        body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, lives })
+    }
+}
+
+/// A pair where it lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::kv) struct StoredPair<'a> {
+    pub(in crate::kv) key: &'a [u8],
+    pub(in crate::kv) value: &'a [u8],
+    /// Log index of the last change.
+    pub(in crate::kv) version: u64,
+}
+
+impl StoredPair<'_> {
+    /// Bytes of its record.
+    pub(in crate::kv) fn length(&self) -> usize {
+        RECORD_HEADER + PAIR_FIXED + self.key.len() + self.value.len()
+    }
+
+    pub(in crate::kv) fn put(&self, out: &mut impl BufMut) {
+        put_header(out, Kind::Pair, self.length() - RECORD_HEADER);
+        out.put_u64_le(self.version);
+        out.put_u32_le(length(self.key.len()));
+        out.put_slice(self.key);
+        out.put_slice(self.value);
+    }
+}
+
+/// The pairs whose records these bytes are, one behind the other, and nothing else.
+#[derive(Clone)]
+pub(in crate::kv) struct Pairs<'a>(pub(in crate::kv) &'a [u8]);
+
+impl<'a> Iterator for Pairs<'a> {
+    type Item = StoredPair<'a>;
+
+    fn next(&mut self) -> Option<StoredPair<'a>> {
+        let (header, rest) = self.0.split_first_chunk::<RECORD_HEADER>()?;
+        let [_, length @ ..] = *header;
+        let (body, rest) = rest.split_at_checked(u32::from_le_bytes(length) as usize)?;
+        self.0 = rest;
+        take_pair(Body(body))
+    }
+}
+
+pub(in crate::kv) fn take_pair(mut body: Body<'_>) -> Option<StoredPair<'_>> {
+    let version = body.u64()?;
+    let key_length = body.u32()?;
+    let (key, value) = body.0.split_at_checked(key_length as usize)?;
+    Some(StoredPair { key, value, version })
+}
+
+pub(in crate::kv) fn put_session(out: &mut Vec<u8>, id: SessionId, session: &Session) {
+    put_header(out, Kind::Session, SESSION_FIXED + session.replies.len() * REPLY);
+    out.put_u64_le(id.0);
+    out.put_slice(&session.owner.0);
+    [session.last_used.0, session.queued.0, session.acked_below]
+        .into_iter()
+        .for_each(|word| out.put_u64_le(word));
+    for executed in &session.replies {
+        let Kept { kind, first, second } = executed.reply;
+        out.put_u64_le(executed.sequence);
+        out.put_u64_le(executed.at.0);
+        out.put_u8(kind);
+        out.put_u64_le(first);
+        out.put_u64_le(second);
+    }
+}
+
+pub(in crate::kv) fn put_life(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
+    put_header(out, Kind::Life, LIFE_FIXED + key.len());
+    out.put_u64_le(end.0);
+    out.put_slice(key);
+}
+
+pub(in crate::kv) fn take_life(mut body: Body<'_>) -> Option<(LogTime, &[u8])> {
+    Some((LogTime(body.u64()?), body.0))
+}
+
+/// The session in a content of this version.
+pub(in crate::kv) fn take_session(version: u8, mut body: Body<'_>) -> Option<(SessionId, Session)> {
+    let id = SessionId(body.u64()?);
+    let owner = Owner(body.array()?);
+    let (last_used, queued) = (LogTime(body.u64()?), LogTime(body.u64()?));
+    let acked_below = body.u64()?;
+    let mut replies = SmallVec::new();
+    while !body.is_empty() {
+        let (sequence, at) = (body.u64()?, Index(body.u64()?));
+        let [kind] = body.array()?;
+        let reply = Kept { kind, first: body.u64()?, second: body.u64()? };
+        if !reply.is_known(version) {
+            return None;
+        }
+        replies.push(Executed { sequence, at, reply, fingerprint: None });
+    }
+    Some((id, Session { owner, last_used, queued, acked_below, replies }))
+}
+
+fn put_header(out: &mut impl BufMut, kind: Kind, body: usize) {
+    out.put_u8(kind as u8);
+    out.put_u32_le(length(body));
+}
+
+/// Lengths here are sums of limits of at most 16 MiB each, so they fit; a length that did not would be read
+/// back as damage.
+fn length(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
+/// What is left to read of a record.
+pub(in crate::kv) struct Body<'a>(pub(in crate::kv) &'a [u8]);
+
+impl Body<'_> {
+    pub(in crate::kv) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(in crate::kv) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let (head, rest) = self.0.split_first_chunk::<N>()?;
+        self.0 = rest;
+        Some(*head)
+    }
+
+    pub(in crate::kv) fn u32(&mut self) -> Option<u32> {
+        self.array().map(u32::from_le_bytes)
+    }
+
+    pub(in crate::kv) fn u64(&mut self) -> Option<u64> {
+        self.array().map(u64::from_le_bytes)
+    }
+}

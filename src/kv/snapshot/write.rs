@@ -1,0 +1,108 @@
+//! A state held still, and its way out as bytes while the map goes on.
+
+use std::sync::Arc;
+
+use imbl::ordmap;
+use imbl::shared_ptr::DefaultSharedPtr;
+use raftmap_storage::types::Position;
+
+use super::format::{self, Head, StoredPair, put_life, put_session};
+use crate::kv::command::{LogTime, SessionId};
+use crate::kv::machine::StateMachine;
+use crate::kv::session::Session;
+use crate::kv::store::key::Key;
+use crate::kv::store::tree::Pages;
+
+/// A chunk ends with the record that fills it to this many bytes.
+const CHUNK_BYTES: usize = 64 * 1024;
+
+/// The state at one place in the log. Cheap to take and to clone, may be read in another thread; memory is shared with
+/// the map until the map changes it.
+#[derive(Clone, Debug)]
+pub struct Image {
+    machine: StateMachine,
+}
+
+impl Image {
+    pub(in crate::kv) fn new(machine: StateMachine) -> Self {
+        Self { machine }
+    }
+
+    /// The last entry whose effect it contains.
+    pub fn applied(&self) -> Position {
+        self.machine.applied()
+    }
+
+    /// The content of a snapshot, for [`Restore`](crate::kv::Restore): never empty, in chunks of at most 64 KiB and one
+    /// record, each made when it is asked for. The same state gives the same chunks.
+    pub fn chunks(&self) -> Chunks<'_> {
+        let mut start = vec![self.machine.version];
+        Head::of(&self.machine).put(self.machine.version, &mut start);
+        let pages = self.machine.pairs.tree.pages_from(&[]);
+        let (sessions, lives) = (self.machine.sessions.table.iter(), self.machine.pairs.lives.ends.iter());
+        Chunks { start, pages, pairs: format::Pairs(&[]), sessions, lives }
+    }
+
+    /// BLAKE3 of the content.
+    pub fn digest(&self) -> [u8; 32] {
+        let mut hasher = blake3::Hasher::new();
+        let (mut chunks, mut chunk) = (self.chunks(), Vec::new());
+        while chunks.fill(&mut chunk) {
+            hasher.update(&chunk);
+        }
+        *hasher.finalize().as_bytes()
+    }
+}
+
+/// The content of an [`Image`], piece by piece.
+pub struct Chunks<'a> {
+    /// Version and head, until they have left.
+    start: Vec<u8>,
+    pages: Pages<'a>,
+    /// What is left of the last page.
+    pairs: format::Pairs<'a>,
+    sessions: ordmap::Iter<'a, SessionId, Arc<Session>, DefaultSharedPtr>,
+    lives: ordmap::Iter<'a, Key, LogTime, DefaultSharedPtr>,
+}
+
+impl<'a> Chunks<'a> {
+    fn next_pair(&mut self) -> Option<StoredPair<'a>> {
+        loop {
+            match self.pairs.next() {
+                Some(pair) => return Some(pair),
+                None => self.pairs = self.pages.next()?.pairs(),
+            }
+        }
+    }
+
+    /// Appends the next record; `false` where there is none.
+    fn put_next(&mut self, chunk: &mut Vec<u8>) -> bool {
+        if let Some(pair) = self.next_pair() {
+            pair.put(chunk);
+        } else if let Some((id, session)) = self.sessions.next() {
+            put_session(chunk, *id, session);
+        } else if let Some((key, end)) = self.lives.next() {
+            put_life(chunk, key, *end);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Puts the next chunk in the place of what is there; `false` where there is none.
+    fn fill(&mut self, chunk: &mut Vec<u8>) -> bool {
+        chunk.clear();
+        chunk.append(&mut self.start);
+        while chunk.len() < CHUNK_BYTES && self.put_next(chunk) {}
+        !chunk.is_empty()
+    }
+}
+
+impl Iterator for Chunks<'_> {
+    type Item = Vec<u8>;
+
+    fn next(&mut self) -> Option<Vec<u8>> {
+        let mut chunk = Vec::new();
+        self.fill(&mut chunk).then_some(chunk)
+    }
+}

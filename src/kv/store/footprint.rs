@@ -1,0 +1,93 @@
+//! The map's size as the quota counts it, and by how much a write would change that.
+
+use super::pairs::Pairs;
+use crate::kv::command::Request;
+use crate::kv::machine::StateMachine;
+use crate::kv::query::history::Effect;
+use crate::kv::transaction::INSERTED_DIGITS;
+use crate::kv::write::{Change, Verb};
+
+/// Bytes that a pair takes beside its key and value: its header, and its share of a page and of the tree.
+const PAIR_BYTES: u64 = 64;
+/// Bytes that a TTL takes beside two more copies of its key.
+const TTL_BYTES: u64 = 160;
+/// Digits of the longest number that an addition stores.
+const NUMBER_DIGITS: u64 = 20;
+
+/// What a write would add to [`StateMachine::footprint`], in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Growth {
+    /// Less what it frees; nothing if its conditions are not met now.
+    pub net: u64,
+    /// Without what it frees under other keys. A concurrent write may free the same bytes, or meet its conditions.
+    pub gross: u64,
+}
+
+impl Pairs {
+    fn footprint(&self) -> u64 {
+        let ttls = self.lives.ends.len() as u64 * TTL_BYTES + 2 * self.lives.key_bytes;
+        self.bytes + self.length as u64 * PAIR_BYTES + ttls
+    }
+
+    fn footprint_of(&self, key: &[u8]) -> u64 {
+        self.find(key).map_or(0, |pair| (key.len() + pair.value.len()) as u64 + PAIR_BYTES)
+    }
+}
+
+impl Request {
+    /// An upper bound of this request's [`Growth`], whatever the map holds.
+    pub fn growth_bound(&self) -> u64 {
+        match self {
+            Self::Write { write, .. } => match Change::from(&write.command) {
+                Change { verb: Verb::Delete, .. } => 0,
+                Change { key, value, .. } => (key.len() + value.len()) as u64 + PAIR_BYTES,
+            },
+            Self::Transact { transact, .. } => {
+                let each = PAIR_BYTES + TTL_BYTES + NUMBER_DIGITS + 3 * INSERTED_DIGITS as u64;
+                transact.transaction.steps.iter().map(|step| 3 * step.length() as u64 + each).sum()
+            }
+            Self::Open { .. } | Self::Close { .. } | Self::Tick => 0,
+        }
+    }
+}
+
+impl StateMachine {
+    /// Bytes of all keys and values, and of what each pair and each TTL takes beside them.
+    pub fn footprint(&self) -> u64 {
+        self.pairs.footprint()
+    }
+
+    /// What this request would add if it were applied next.
+    pub fn growth(&self, request: &Request) -> Growth {
+        Growth { net: self.trial(request, true).net, gross: self.trial(request, false).gross }
+    }
+
+    fn trial(&self, request: &Request, checks_conditions: bool) -> Growth {
+        let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
+        let mut observer = |key: &[u8], _: Effect<'_>| changed.push(key.to_vec());
+        match request {
+            Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
+                let mut change = Change::from(&write.command);
+                if !checks_conditions && matches!(change.verb, Verb::CompareAndPut { .. }) {
+                    change.verb = Verb::Put;
+                }
+                trial.execute(change, version, &self.limits, &mut observer);
+            }
+            Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
+                let mut steps = transact.transaction.clone();
+                steps.conditions.retain(|_| checks_conditions);
+                let _undone_adds_nothing =
+                    trial.transact(&steps, version, self.log_time, &self.limits, &mut observer);
+            }
+            Request::Write { .. }
+            | Request::Transact { .. }
+            | Request::Open { .. }
+            | Request::Close { .. }
+            | Request::Tick => {}
+        }
+        let net = trial.footprint().saturating_sub(self.footprint());
+        let each =
+            changed.iter().map(|key| trial.footprint_of(key).saturating_sub(self.pairs.footprint_of(key)));
+        Growth { net, gross: each.sum::<u64>().max(net) }
+    }
+}

@@ -1,0 +1,8 @@
+//! The key-value pairs in memory: a copy-on-write tree of pages, TTLs, and the size that the quota counts.
+
+pub(super) mod footprint;
+pub(super) mod key;
+pub(super) mod page;
+pub(super) mod pairs;
+pub(super) mod tree;
+pub(super) mod ttl;

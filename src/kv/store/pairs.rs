@@ -1,0 +1,213 @@
+//! The pairs themselves, and what each command does to them.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::key::Key;
+use super::page::{PAGE_BYTES, Page};
+use super::tree::Tree;
+use super::ttl::Lives;
+use crate::codec::octets;
+use crate::kv::command::{LogTime, Reply};
+use crate::kv::limits::Limits;
+use crate::kv::query::history::{Effect, Observer};
+use crate::kv::snapshot::format::StoredPair;
+use crate::kv::write::{Change, Verb};
+
+/// A value and the log index of the entry that made it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Versioned {
+    /// The value, byte for byte.
+    #[serde(with = "octets")]
+    pub value: Bytes,
+    /// Log index of the last change, at least 1.
+    pub version: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::kv) struct Pairs {
+    pub(in crate::kv) tree: Tree,
+    /// Number of pairs.
+    pub(in crate::kv) length: usize,
+    /// Bytes of all keys and values.
+    pub(in crate::kv) bytes: u64,
+    /// Those of keys that are there.
+    pub(in crate::kv) lives: Lives,
+}
+
+impl Pairs {
+    pub(in crate::kv) fn find(&self, key: &[u8]) -> Option<StoredPair<'_>> {
+        self.tree.page(key)?.get(key)
+    }
+
+    pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<Versioned> {
+        let page = self.tree.page(key)?;
+        let found = page.get(key)?;
+        Some(Versioned { value: page.value(found), version: found.version })
+    }
+
+    /// Carries out one change for the entry at `version`.
+    pub(in crate::kv) fn execute(
+        &mut self,
+        change: Change<'_>,
+        version: u64,
+        limits: &Limits,
+        observer: &mut impl Observer,
+    ) -> Reply {
+        if let Err(error) = change.check(limits) {
+            return Reply::OutsideLimits(error);
+        }
+        let Change { verb, key, value } = change;
+        match verb {
+            Verb::Put => {
+                self.store(key, value, version, observer);
+                self.let_live(key, None);
+                Reply::Put { version }
+            }
+            Verb::Append => self.append(key, value, version, limits, observer),
+            Verb::Delete => Reply::Delete { existed: self.remove(key, observer) },
+            Verb::CompareAndPut { version: expected } => {
+                let current = self.find(key).map_or(0, |found| found.version);
+                if current != expected {
+                    return Reply::Mismatch { current };
+                }
+                self.store(key, value, version, observer);
+                self.let_live(key, None);
+                Reply::Swapped { version }
+            }
+        }
+    }
+
+    pub(in crate::kv) fn store(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        version: u64,
+        observer: &mut impl Observer,
+    ) {
+        self.put(key, value, version);
+        observer(key, Effect::Stored(value));
+    }
+
+    /// Whether the key was there.
+    pub(in crate::kv) fn remove(&mut self, key: &[u8], observer: &mut impl Observer) -> bool {
+        let existed = self.delete(key);
+        if existed {
+            observer(key, Effect::Removed);
+        }
+        existed
+    }
+
+    pub(in crate::kv) fn put(&mut self, key: &[u8], value: &[u8], version: u64) {
+        self.bytes += value.len() as u64;
+        match self.tree.put(StoredPair { key, value, version }) {
+            Some(replaced) => self.bytes -= replaced as u64,
+            None => {
+                self.bytes += key.len() as u64;
+                self.length += 1;
+            }
+        }
+    }
+
+    fn append(
+        &mut self,
+        key: &[u8],
+        tail: &[u8],
+        version: u64,
+        limits: &Limits,
+        observer: &mut impl Observer,
+    ) -> Reply {
+        let head = self.find(key).map_or(&[][..], |found| found.value);
+        let length = head.len() as u64 + tail.len() as u64;
+        if let Err(error) = limits.check_value(length) {
+            return Reply::OutsideLimits(error);
+        }
+        let value = [head, tail].concat();
+        self.store(key, &value, version, observer);
+        Reply::Append { version, length }
+    }
+
+    pub(in crate::kv) fn delete(&mut self, key: &[u8]) -> bool {
+        let Some(found) = self.find(key) else { return false };
+        self.bytes -= key.len() as u64 + found.value.len() as u64;
+        self.length -= 1;
+        self.tree.remove(key);
+        self.let_live(key, None);
+        true
+    }
+
+    /// `key`, which is there, lives until `end`; `None`: for ever, as most do.
+    pub(in crate::kv) fn let_live(&mut self, key: &[u8], end: Option<LogTime>) {
+        if end.is_some() || !self.lives.is_empty() {
+            self.lives.set(key, end);
+        }
+    }
+
+    /// Removes pairs whose lives are over, `most` of them at most.
+    pub(in crate::kv) fn end_lives(&mut self, now: LogTime, most: usize, observer: &mut impl Observer) {
+        for _ in 0..most {
+            let Some((_, key)) = self.lives.next().filter(|(end, _)| *end <= now).cloned() else { return };
+            sometimes!("a key went by itself");
+            self.delete(&key);
+            observer(&key, Effect::Expired);
+        }
+    }
+}
+
+/// The way from pairs whose keys rise to a map: pages are filled one after the other, and the tree is built over them.
+#[derive(Default)]
+pub(in crate::kv) struct Builder {
+    /// All but their tree.
+    pairs: Pairs,
+    /// Whole pages, each with its first key.
+    pages: Vec<(Key, Page)>,
+    /// The pairs of the next one.
+    filling: Vec<u8>,
+    last_key: Vec<u8>,
+}
+
+/// Its numbers, not its content.
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder").field("keys", &self.pairs.length).finish_non_exhaustive()
+    }
+}
+
+impl Builder {
+    /// Pairs so far.
+    pub(in crate::kv) fn length(&self) -> u64 {
+        self.pairs.length as u64
+    }
+
+    /// Empty before the first pair.
+    pub(in crate::kv) fn last_key(&self) -> &[u8] {
+        &self.last_key
+    }
+
+    /// Takes a pair whose key is behind [`Builder::last_key`].
+    pub(in crate::kv) fn push(&mut self, pair: StoredPair<'_>) {
+        if self.filling.len() + pair.length() > PAGE_BYTES {
+            self.end_page();
+        }
+        pair.put(&mut self.filling);
+        self.pairs.length += 1;
+        self.pairs.bytes += (pair.key.len() + pair.value.len()) as u64;
+        self.last_key.clear();
+        self.last_key.extend_from_slice(pair.key);
+    }
+
+    fn end_page(&mut self) {
+        if !self.filling.is_empty() {
+            let page = Page::copy(&self.filling);
+            self.pages.push((page.first(), page));
+            self.filling.clear();
+        }
+    }
+
+    pub(in crate::kv) fn finish(mut self) -> Pairs {
+        self.end_page();
+        Pairs { tree: Tree::build(self.pages), ..self.pairs }
+    }
+}

@@ -1,0 +1,143 @@
+//! The replica's task: inputs from the inbox, the clock's ticks, and everything that comes of them. It runs beside
+//! the network's tasks, on the node's own runtime: a request goes through without a change of thread.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::inbox::Inbox;
+use crate::config::TICK;
+use crate::node::replica::{Advanced, Host, Input, Replica};
+use crate::node::stop::StopReason;
+use crate::wire::client::{Refusal, Response};
+
+/// Runs until the inbox is closed, the replica may leave, a crash is asked for, or the replica cannot go on.
+/// Everyone who waits has been answered then, except after a crash.
+pub async fn run(
+    mut replica: Replica,
+    inbox: &Inbox,
+    crashed: &AtomicBool,
+    host: &mut impl Host,
+) -> Result<(), StopReason> {
+    let started = Instant::now();
+    let result = work(&mut replica, started, inbox, crashed, host).await;
+    if !crashed.load(Ordering::Acquire) {
+        inbox.close();
+        let unread = inbox.drain().unwrap_or_default();
+        unread.into_iter().for_each(|input| refuse(input, host));
+        replica.step(started.elapsed(), Input::Stop, host);
+    }
+    result
+}
+
+async fn work(
+    replica: &mut Replica,
+    started: Instant,
+    inbox: &Inbox,
+    crashed: &AtomicBool,
+    host: &mut impl Host,
+) -> Result<(), StopReason> {
+    let (mut ticker, mut advanced) = (Ticker::new(Duration::ZERO), Advanced::Wholly);
+    loop {
+        let wait = match advanced {
+            Advanced::Wholly => ticker.doze(replica).saturating_sub(started.elapsed()),
+            Advanced::Partly => Duration::ZERO,
+        };
+        inbox.wait(wait).await;
+        let inputs = inbox.drain();
+        if crashed.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let Some(inputs) = inputs else { return Ok(()) };
+        ticker.step(started.elapsed(), inputs, replica, host);
+        advanced = replica.advance(started.elapsed(), host)?;
+        if replica.may_leave() {
+            return Ok(());
+        }
+    }
+}
+
+/// Answers a client whose request came too late.
+fn refuse(input: Input, host: &mut impl Host) {
+    if let Input::Client { client, request, .. } = input {
+        host.reply(client, Response { id: request.id, body: Err(Refusal::Stopping) });
+    }
+}
+
+/// Most late ticks that are made up for, so that a leader with much to do still sends heartbeats. Fewer than
+/// the shortest election timeout has: no message is heard between them.
+pub const LATE_MAX: u32 = 3;
+
+/// Ticks that an idle node lets come together: to wake costs more than all that it does then.
+const TOGETHER_MAX: u32 = 8;
+
+/// Makes ticks of a host's clock.
+#[derive(Debug)]
+pub struct Ticker {
+    next: Duration,
+    /// So many ticks from `next` on do nothing, and wait for whatever comes first.
+    idle: u32,
+}
+
+impl Ticker {
+    /// For a replica that starts `now`.
+    pub fn new(now: Duration) -> Self {
+        Self { next: now + TICK, idle: 0 }
+    }
+
+    /// When to wake for the clock's sake.
+    pub fn wake_at(&self) -> Duration {
+        self.next + TICK * self.idle
+    }
+
+    /// The replica has nothing to do: the same, once ticks that would do nothing are put off.
+    pub fn doze(&mut self, replica: &Replica) -> Duration {
+        self.idle = replica.acts_in().clamp(1, TOGETHER_MAX) - 1;
+        self.wake_at()
+    }
+
+    /// Gives the replica its inputs, and the ticks that are due. Returns how many those were.
+    pub fn step(
+        &mut self,
+        now: Duration,
+        inputs: impl IntoIterator<Item = Input>,
+        replica: &mut Replica,
+        host: &mut impl Host,
+    ) -> u32 {
+        let mut put_off = 0;
+        while put_off < self.idle && self.next <= now {
+            replica.step(now, Input::Tick, host);
+            (put_off, self.next) = (put_off + 1, self.next + TICK);
+        }
+        // What has arrived comes before a tick that acts: after a pause a leader is heard before patience ends.
+        inputs.into_iter().for_each(|input| replica.step(now, input, host));
+        let (ticks, next) = due(self.next, now);
+        (0..ticks).for_each(|_| replica.step(now, Input::Tick, host));
+        *self = Self { next, idle: 0 };
+        put_off + ticks
+    }
+}
+
+/// How many ticks are due at `now` if the next one was due at `next`, and when the one after them is. Those
+/// that a pause of the process swallowed are not made up for: time in which nothing could be heard is no
+/// reason to lose patience.
+pub fn due(next: Duration, now: Duration) -> (u32, Duration) {
+    let Some(late) = now.checked_sub(next) else { return (0, next) };
+    let ticks = late.as_nanos() / TICK.as_nanos() + 1;
+    match u32::try_from(ticks) {
+        Ok(ticks) if ticks <= LATE_MAX => (ticks, next + TICK * ticks),
+        _ => (LATE_MAX, now + TICK),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_keep_pace_and_a_pause_swallows_them() {
+        assert_eq!(due(TICK, TICK / 2), (0, TICK));
+        assert_eq!(due(TICK, TICK), (1, TICK * 2));
+        assert_eq!(due(TICK, TICK * 3 + TICK / 2), (3, TICK * 4));
+        assert_eq!(due(TICK, TICK * 100), (LATE_MAX, TICK * 101));
+    }
+}

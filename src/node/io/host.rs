@@ -1,0 +1,160 @@
+//! The host of a running node: the real network, log and threads.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftmap_net::Peers;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::{Batch, NodeId};
+use tokio::sync::{mpsc, watch};
+
+use super::peers::PeerOutput;
+use super::state_files::StateFiles;
+use crate::node::log::threads::WriterHandle;
+use crate::node::membership::files::{NotStored, StateFile};
+use crate::node::membership::revocation;
+use crate::node::membership::{Admission, Question};
+use crate::node::replica::{ClientId, Host, Job};
+use crate::node::shared::{Shared, lock};
+use crate::node::snapshot::jobs::JobSender;
+use crate::node::snapshot::receive::{Gauge, Progress};
+use crate::raft::membership::configuration::Roster;
+use crate::raft::{BatchNumber, Outbound, SoftState};
+use crate::wire::client::Response;
+use crate::wire::handshake::Note;
+use crate::wire::hello::Hello;
+use crate::wire::members::About;
+
+/// What the replica acts through in a running node.
+pub(in crate::node) struct LiveHost<F: Fs> {
+    pub(in crate::node) peers: PeerOutput,
+    pub(in crate::node) writer: WriterHandle<F>,
+    pub(in crate::node) shared: Arc<Shared>,
+    pub(in crate::node) jobs: JobSender,
+    pub(in crate::node) soft: watch::Sender<SoftState>,
+    pub(in crate::node) files: StateFiles<F>,
+    /// Questions for the leader: see [`leader_client`](super::leader_client).
+    pub(in crate::node) questions: mpsc::Sender<Question>,
+    pub(in crate::node) started: Instant,
+    /// What this start says of itself.
+    pub(in crate::node) hello: Hello,
+    /// How much of a snapshot has come.
+    pub(in crate::node) progress: Gauge,
+    /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
+    pub(in crate::node) memory: Option<u64>,
+}
+
+impl<F: Fs> Host for LiveHost<F> {
+    fn roster(&mut self, roster: &Arc<Roster>) {
+        self.peers.peers.revoke(&roster.revoked);
+    }
+
+    fn admission(&mut self, admission: &Arc<Admission>) {
+        self.shared.set_admission(admission);
+        dial(&self.peers.peers, admission);
+    }
+
+    fn note(&mut self, to: NodeId, note: Note) {
+        self.peers.note(to, &note);
+    }
+
+    fn disconnect(&mut self, peer: NodeId, why: &str) {
+        self.peers.peers.disconnect(peer.0, why);
+    }
+
+    fn reconnect(&mut self) {
+        self.peers.peers.meet_again();
+    }
+
+    fn ask_leader(&mut self, question: Question) {
+        let _asked_again_in_a_second = self.questions.try_send(question);
+    }
+
+    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+        match file {
+            StateFile::Cluster(_) | StateFile::Fenced(_) => return self.files.store(&file),
+            StateFile::Commit { .. } | StateFile::Peers(_) => self.jobs.store(file),
+        }
+        Ok(())
+    }
+
+    fn delete_quarantine(&mut self) {
+        let files = self.files.clone();
+        // Nobody waits for it.
+        tokio::task::spawn_blocking(move || files.delete_quarantine());
+    }
+
+    fn snapshot_progress(&self) -> Option<(u64, u64)> {
+        self.progress.read().map(|Progress { here, of }| (here, of))
+    }
+
+    fn may_revoke(&self, key: [u8; 32], roster: &Roster) -> Result<(), String> {
+        let peers = &self.peers.peers;
+        revocation::check(key, roster, peers.own_key(), &peers.keys())
+    }
+
+    fn forgot(&mut self, why: &str) {
+        self.files.note_rollback(why);
+    }
+
+    fn send(&mut self, outbound: Outbound) {
+        self.peers.send(&outbound);
+    }
+
+    fn submit(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit(number, batch);
+    }
+
+    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit_at_once(number, batch);
+    }
+
+    fn reply(&mut self, client: ClientId, response: Response) {
+        self.shared.clients.reply(client, response);
+    }
+
+    fn start(&mut self, job: Job) {
+        self.jobs.start(job);
+    }
+
+    fn changed(&mut self, state: SoftState) {
+        tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
+        self.soft.send_replace(state);
+    }
+
+    fn memory(&self) -> Option<u64> {
+        crate::node::start::memory::usable(self.memory)
+    }
+
+    fn address_of(&self, member: NodeId) -> Option<SocketAddr> {
+        self.peers.peers.address(member.0)
+    }
+
+    fn time(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn about(&self) -> About {
+        About { disk: self.hello.disk, ..lock(&self.shared.about).clone() }
+    }
+
+    fn counters(&self) -> Vec<(&'static str, u64)> {
+        let mut counters = self.peers.peers.counters();
+        counters.extend(self.shared.inbox.counters());
+        let Progress { here, of } = self.progress.read().unwrap_or_default();
+        counters.extend([
+            ("node_boot", self.hello.boot),
+            ("node_speaks", self.hello.protocol_max.0.into()),
+            ("node_filled_bytes_now", here),
+            ("node_fill_bytes_now", of),
+        ]);
+        counters
+    }
+}
+
+/// Tells the network where the members are.
+pub(in crate::node) fn dial(peers: &Peers, admission: &Admission) {
+    let members = admission.addresses_to_dial().into_iter();
+    peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());
+}

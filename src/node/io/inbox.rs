@@ -1,0 +1,279 @@
+//! The replica's inbox: whatever may happen to it, in order of arrival, from any thread. Each kind has a
+//! bound, and says what happens there, so that no sender can fill the node's memory or hold another one up.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Notify;
+
+use crate::node::replica::Input;
+use crate::raft::{Body, Message};
+
+/// Inputs for which an empty inbox has room beforehand, at most.
+const ROOM_MAX: usize = 256;
+
+/// What may wait here at most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bounds {
+    /// Bytes of entries from members, or one message. One more is dropped: the leader sends it again.
+    pub peer_bytes: usize,
+    /// Bytes of other messages from members. One more is dropped, as any message may be lost.
+    pub urgent_bytes: usize,
+    /// Requests of clients. One more is answered `Busy`.
+    pub clients: usize,
+    /// Bytes of those requests.
+    pub client_bytes: usize,
+}
+
+impl Default for Bounds {
+    fn default() -> Self {
+        Self { peer_bytes: 32 << 20, urgent_bytes: 4 << 20, clients: 16_384, client_bytes: 64 << 20 }
+    }
+}
+
+/// Where an input comes from, and so which of the [`Bounds`] is for it.
+#[derive(Clone, Copy, Debug)]
+pub enum Lane {
+    /// The node's own threads; bounded by what they were given to do.
+    Own,
+    /// Members' votes, heartbeats and acknowledgements, with the bytes of the message.
+    Urgent(usize),
+    /// Members' entries, with the bytes of the message.
+    Peer(usize),
+    /// Clients, with the bytes of the request.
+    Client(usize),
+}
+
+impl Lane {
+    /// The lane of a member's message of so many bytes.
+    pub fn of(message: &Message, bytes: usize) -> Self {
+        match message.body {
+            Body::Append(_) => Self::Peer(bytes),
+            Body::PreVote { .. }
+            | Body::PreVoteReply { .. }
+            | Body::Vote { .. }
+            | Body::VoteReply { .. }
+            | Body::AppendReply(_)
+            | Body::Heartbeat { .. }
+            | Body::HeartbeatReply { .. }
+            | Body::InstallSnapshot { .. }
+            | Body::TimeoutNow
+            | Body::Call { .. }
+            | Body::Greeting(_) => Self::Urgent(bytes),
+        }
+    }
+}
+
+/// Why an input was not taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refused {
+    /// The input's lane is at its bound: try later.
+    Full,
+    /// Nobody reads it any more.
+    Closed,
+}
+
+#[derive(Default)]
+struct State {
+    bounds: Bounds,
+    inputs: VecDeque<Input>,
+    urgent_bytes: usize,
+    peer_bytes: usize,
+    clients: usize,
+    client_bytes: usize,
+    closed: bool,
+    sleeping: bool,
+    /// When the requests that wait came, in all.
+    came: Duration,
+    /// Requests that were drained, and how long they had waited in all.
+    taken: (u64, Duration),
+}
+
+/// See the module's description.
+pub struct Inbox {
+    state: Mutex<State>,
+    filled: Notify,
+    started: Instant,
+}
+
+impl Default for Inbox {
+    fn default() -> Self {
+        Self::new(Bounds::default())
+    }
+}
+
+impl std::fmt::Debug for Inbox {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Inbox").field("waiting", &self.lock().inputs.len()).finish()
+    }
+}
+
+impl Inbox {
+    /// An inbox for as much; production's is the default.
+    pub fn new(bounds: Bounds) -> Self {
+        Self {
+            state: Mutex::new(State { bounds, ..State::default() }),
+            filled: Notify::new(),
+            started: Instant::now(),
+        }
+    }
+
+    /// Puts an input in; never blocks.
+    pub fn push(&self, lane: Lane, input: Input) -> Result<(), Refused> {
+        let now = match lane {
+            Lane::Client(_) => self.started.elapsed(),
+            Lane::Own | Lane::Urgent(_) | Lane::Peer(_) => Duration::ZERO,
+        };
+        let mut state = self.lock();
+        if state.closed {
+            return Err(Refused::Closed);
+        }
+        if !state.admit(lane) {
+            return Err(Refused::Full);
+        }
+        state.inputs.push_back(input);
+        state.came += now;
+        let wake = std::mem::take(&mut state.sleeping);
+        drop(state);
+        if wake {
+            self.filled.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Waits until there is something to drain, or `timeout` has passed. Lets the other tasks of its thread go
+    /// first: what they have for the inbox by then comes along.
+    pub async fn wait(&self, timeout: Duration) {
+        let sleeps = {
+            let mut state = self.lock();
+            state.sleeping = state.inputs.is_empty() && !state.closed && !timeout.is_zero();
+            state.sleeping
+        };
+        if sleeps {
+            let _passed = tokio::time::timeout(timeout, self.filled.notified()).await;
+            self.lock().sleeping = false;
+        }
+        tokio::task::yield_now().await;
+    }
+
+    /// Takes everything that waits. `None` once closed and empty.
+    pub fn drain(&self) -> Option<VecDeque<Input>> {
+        let mut state = self.lock();
+        if state.closed && state.inputs.is_empty() {
+            return None;
+        }
+        if let Ok(clients @ 1..) = u32::try_from(state.clients) {
+            let waited = (self.started.elapsed() * clients).saturating_sub(std::mem::take(&mut state.came));
+            state.taken.0 += u64::from(clients);
+            state.taken.1 += waited;
+        }
+        state.urgent_bytes = 0;
+        state.peer_bytes = 0;
+        state.clients = 0;
+        state.client_bytes = 0;
+        // About as many come next, and none of them is moved for want of room.
+        let next = VecDeque::with_capacity(state.inputs.len().min(ROOM_MAX));
+        Some(std::mem::replace(&mut state.inputs, next))
+    }
+
+    /// How many requests of clients were taken from here, and the microseconds that they had waited.
+    pub fn counters(&self) -> [(&'static str, u64); 2] {
+        let (requests, waited) = self.lock().taken;
+        let micros = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
+        [("node_requests", requests), ("node_requests_us_queue", micros)]
+    }
+
+    /// Nothing comes in any more; what is in can still be drained.
+    pub fn close(&self) {
+        self.lock().closed = true;
+        self.filled.notify_one();
+    }
+
+    /// A thread that panicked while pushing left the queue whole: each change is one step.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn admit(&mut self, lane: Lane) -> bool {
+        match lane {
+            Lane::Own => true,
+            Lane::Urgent(bytes) => {
+                let fits = self.urgent_bytes + bytes <= self.bounds.urgent_bytes;
+                self.urgent_bytes += if fits { bytes } else { 0 };
+                fits
+            }
+            Lane::Peer(bytes) => {
+                let fits = self.peer_bytes + bytes <= self.bounds.peer_bytes || self.peer_bytes == 0;
+                self.peer_bytes += if fits { bytes } else { 0 };
+                fits
+            }
+            Lane::Client(bytes) => {
+                let Bounds { clients, client_bytes, .. } = self.bounds;
+                let fits = self.clients < clients && self.client_bytes + bytes <= client_bytes;
+                if fits {
+                    self.clients += 1;
+                    self.client_bytes += bytes;
+                }
+                fits
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_lane_has_its_bound_and_a_drain_makes_room() {
+        let (inbox, bounds) = (Inbox::default(), Bounds::default());
+        assert!(inbox.push(Lane::Peer(bounds.peer_bytes), Input::Tick).is_ok());
+        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(Refused::Full));
+        assert!(inbox.push(Lane::Urgent(bounds.urgent_bytes), Input::Tick).is_ok());
+        assert_eq!(inbox.push(Lane::Urgent(1), Input::Tick), Err(Refused::Full));
+        assert!(inbox.push(Lane::Client(bounds.client_bytes), Input::Tick).is_ok());
+        assert_eq!(inbox.push(Lane::Client(1), Input::Tick), Err(Refused::Full));
+        assert!(inbox.push(Lane::Own, Input::Tick).is_ok());
+        assert_eq!(inbox.drain().map(|inputs| inputs.len()), Some(4));
+        assert!(inbox.push(Lane::Peer(1), Input::Tick).is_ok());
+        assert!(inbox.push(Lane::Client(1), Input::Tick).is_ok());
+    }
+
+    #[test]
+    fn one_large_append_always_has_its_place_and_requests_are_counted_too() {
+        let inbox = Inbox::new(Bounds { peer_bytes: 10, urgent_bytes: 10, clients: 2, client_bytes: 100 });
+        assert!(inbox.push(Lane::Peer(11), Input::Tick).is_ok());
+        assert_eq!(inbox.push(Lane::Peer(1), Input::Tick), Err(Refused::Full));
+        assert_eq!(inbox.push(Lane::Urgent(11), Input::Tick), Err(Refused::Full));
+        for taken in [Ok(()), Ok(()), Err(Refused::Full)] {
+            assert_eq!(inbox.push(Lane::Client(1), Input::Tick), taken);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn whoever_waits_hears_of_an_input_of_the_end_and_of_the_time() {
+        let (inbox, long) = (Inbox::default(), Duration::from_secs(60));
+        let started = tokio::time::Instant::now();
+        tokio::join!(inbox.wait(long), async { inbox.push(Lane::Own, Input::Tick) }).1.expect("open");
+        inbox.wait(long).await;
+        assert_eq!((inbox.drain().map(|inputs| inputs.len()), started.elapsed()), (Some(1), Duration::ZERO));
+        inbox.wait(long).await;
+        assert!(started.elapsed() >= long, "nothing came");
+        tokio::join!(inbox.wait(long), async { inbox.close() });
+        inbox.wait(long).await;
+        assert!(started.elapsed() < long * 2 && inbox.drain().is_none());
+    }
+
+    #[test]
+    fn closed_means_no_more_in_but_all_out() {
+        let inbox = Inbox::default();
+        assert!(inbox.push(Lane::Own, Input::Tick).is_ok());
+        inbox.close();
+        assert_eq!(inbox.push(Lane::Own, Input::Tick), Err(Refused::Closed));
+        assert_eq!(inbox.drain().map(|inputs| inputs.len()), Some(1));
+        assert!(inbox.drain().is_none());
+    }
+}

@@ -1,0 +1,112 @@
+//! The short cut from a clerk to the node of its own process.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::oneshot;
+
+use super::clients::ReplyTo;
+use super::serve;
+use crate::clerk::LinkEvents;
+use crate::clerk::connection::link::{Handed, LocalServer};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::machine::ServerInfo;
+use crate::kv::Owner;
+use crate::node::replica::ClientId;
+use crate::node::shared::{Shared, lock};
+use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
+
+/// Ways into the node.
+#[derive(Clone, Debug)]
+pub(in crate::node) struct LocalClients {
+    shared: Arc<Shared>,
+    owner: Owner,
+    own: Arc<Asked>,
+    own_client: ClientId,
+}
+
+/// Questions of the node's own handle that wait for an answer.
+#[derive(Debug, Default)]
+struct Asked {
+    next: AtomicU64,
+    waiting: Mutex<HashMap<u64, oneshot::Sender<Response>>>,
+}
+
+impl ReplyTo for Asked {
+    fn reply(&self, response: Response) {
+        let waiting = lock(&self.waiting).remove(&response.id);
+        if let Some(waiting) = waiting {
+            let _gone = waiting.send(response);
+        }
+    }
+}
+
+impl LocalClients {
+    pub(in crate::node) fn new(shared: Arc<Shared>, owner: Owner) -> Self {
+        let own = Arc::new(Asked::default());
+        let own_client = shared.clients.add(own.clone());
+        Self { shared, owner, own, own_client }
+    }
+
+    /// Asks the node itself.
+    pub(in crate::node) async fn ask(&self, body: Ask) -> Result<Answer> {
+        let id = self.own.next.fetch_add(1, Ordering::Relaxed);
+        let (sender, receiver) = oneshot::channel();
+        lock(&self.own.waiting).insert(id, sender);
+        let request = Request { id, body };
+        if let Err(refused) = serve::submit(&self.shared.inbox, self.own_client, self.owner, request, 0) {
+            self.own.reply(refused);
+        }
+        let response = receiver.await.map_err(|_| Error::Stopped)?;
+        response.body.map_err(Error::from)
+    }
+
+    /// A clerk's connection.
+    pub(in crate::node) fn link(&self, events: LinkEvents) -> Arc<dyn LocalServer> {
+        let replies = Arc::new(ToClerk { events });
+        let client = self.shared.clients.add(replies.clone());
+        Arc::new(ClerkLink { shared: self.shared.clone(), owner: self.owner, client, replies })
+    }
+}
+
+struct ToClerk {
+    events: LinkEvents,
+}
+
+impl ReplyTo for ToClerk {
+    fn reply(&self, response: Response) {
+        self.events.response(response);
+    }
+}
+
+struct ClerkLink {
+    shared: Arc<Shared>,
+    owner: Owner,
+    client: ClientId,
+    replies: Arc<ToClerk>,
+}
+
+impl LocalServer for ClerkLink {
+    fn info(&self) -> ServerInfo {
+        ServerInfo { cluster: self.shared.cluster_id().into(), era: self.shared.era() }
+    }
+
+    fn send(&self, request: Request) -> Handed {
+        let length = request.approximate_len();
+        match serve::submit(&self.shared.inbox, self.client, self.owner, request, length) {
+            Ok(()) => Handed::Sent,
+            Err(Response { body: Err(Refusal::Stopping), .. }) => Handed::Gone,
+            Err(response) => {
+                self.replies.reply(response);
+                Handed::Sent
+            }
+        }
+    }
+}
+
+impl Drop for ClerkLink {
+    fn drop(&mut self) {
+        self.shared.clients.remove(self.client);
+    }
+}

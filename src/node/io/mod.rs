@@ -1,0 +1,14 @@
+//! The replica's surroundings: its task and inbox, connections to peers and clients, and small files.
+
+pub mod clients;
+pub mod driver;
+pub(super) mod host;
+pub mod inbox;
+pub(super) mod leader_client;
+pub(super) mod local;
+pub mod peers;
+pub(super) mod reachability;
+pub(super) mod renewal;
+pub(super) mod runtime;
+pub mod serve;
+pub mod state_files;

@@ -1,0 +1,204 @@
+//! The members' side of the network: messages in and out of the replica, and snapshots on streams of their
+//! own.
+
+mod output;
+#[cfg(test)]
+mod tests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftmap_net::{Event, PeerHandler, Rival, SnapshotAccept, SnapshotOffer, SnapshotWriter};
+use raftmap_storage::DirGuard;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::NodeId;
+
+pub use self::output::{PeerOutput, send_snapshot};
+use super::inbox::{Inbox, Lane};
+use crate::node::membership::{Admission, Contact, PeerEvent};
+use crate::node::replica::Input;
+use crate::node::shared::{Connected, Shared, lock};
+use crate::node::snapshot::receive::{Arrivals, Arriving, Refused};
+use crate::raft::Seat;
+use crate::raft::membership::configuration::ANY_DISK;
+use crate::wire::handshake::{Handshake, Note};
+use crate::wire::peer::{self};
+use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
+
+/// Takes in what members send.
+pub struct PeerInput<F: Fs> {
+    /// Where messages go.
+    pub shared: Arc<Shared>,
+    /// The admission with which the node has started.
+    pub first: Arc<Admission>,
+    /// Where snapshots come in.
+    pub arrivals: Arrivals<F>,
+    /// The directory's lock.
+    pub guard: DirGuard<F>,
+}
+
+impl<F: Fs> PeerHandler for PeerInput<F> {
+    // A handshake is far below its limit; an empty one is refused by the other side, and said so there.
+    fn hello(&self, peer: u64) -> Bytes {
+        self.admission().hello(NodeId(peer)).encode().unwrap_or_default()
+    }
+
+    fn extended_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
+        self.admission().handshake(NodeId(peer), socket).encode().unwrap_or_default()
+    }
+
+    fn seeks_peers(&self) -> bool {
+        self.admission().seeks_peers()
+    }
+
+    fn members_may_change(&self) -> bool {
+        self.admission().members_may_change()
+    }
+
+    fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String> {
+        let nowhere = SocketAddr::from(([0; 4], 0));
+        self.check_peer(peer, &Rival::new(nowhere, Bytes::copy_from_slice(hello)), None)
+    }
+
+    fn check_peer(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<(), String> {
+        let contact = self.contact(peer, who, dialled)?;
+        self.admission().judge(&contact).map_err(|refusal| {
+            let words = refusal.words.clone();
+            self.report(PeerEvent::Refused(contact, refusal));
+            words
+        })
+    }
+
+    fn is_another(&self, peer: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {
+        let contact = |who| self.contact(peer, who, None);
+        self.admission().displaces(&contact(standing)?, &contact(newer)?)
+    }
+
+    fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
+        // It was read when it was checked.
+        let Ok(contact) = self.contact(peer, &Rival::new(address, hello), None) else { return };
+        let theirs = contact.hello();
+        tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
+        lock(&self.shared.members)
+            .insert(contact.id, Connected { disk: theirs.disk, speaks: theirs.protocol_max });
+        self.report(PeerEvent::Connected(contact));
+    }
+
+    fn event(&self, event: Event) -> Result<(), String> {
+        match event {
+            Event::Connected { .. } => {}
+            Event::Disconnected { peer } => {
+                tracing::debug!(peer, "disconnected");
+                lock(&self.shared.members).remove(&NodeId(peer));
+                self.report(PeerEvent::Disconnected(NodeId(peer)));
+            }
+            // The inbox has bounds of its own: the transport's credit for the frame is given back at once.
+            Event::Frame { peer, kind: KIND_RAFT | KIND_GREETING, payload, .. } => {
+                return self.message(peer, &payload);
+            }
+            Event::Frame { peer, kind: KIND_NOTE, payload, .. } => {
+                let note = Note::decode(&payload).map_err(|error| error.to_string())?;
+                let input = Input::Link(PeerEvent::Note(NodeId(peer), note));
+                // A new connection begins with all that notes have said.
+                self.shared
+                    .inbox
+                    .push(Lane::Urgent(payload.len()), input)
+                    .map_err(|_| "no room for a note")?;
+            }
+            Event::Frame { peer, kind, .. } => {
+                tracing::warn!(peer, kind, "a message of an unknown kind was ignored: the sender is newer");
+            }
+        }
+        Ok(())
+    }
+
+    fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
+        let from = NodeId(offer.peer);
+        let is_old =
+            self.shared.connected(from).is_some_and(|connected| connected.speaks.has_static_membership());
+        let is_empty = self.admission().era().is_none();
+        if is_old && is_empty {
+            return Err("this disk has no vote before all members speak protocol 2".into());
+        }
+        let arriving = self.arrivals.accept(from, &offer.announcement, offer.length);
+        let arriving = arriving.map_err(|refused| report(&self.shared.inbox, refused))?;
+        let offset = arriving.offset();
+        let writer = IncomingSnapshot { arriving, shared: self.shared.clone(), _guard: self.guard.clone() };
+        Ok(SnapshotAccept { offset, writer: Box::new(writer) })
+    }
+
+    fn rivals(&self, peer: u64, [one, other]: [Rival; 2]) {
+        let disk =
+            |rival: &Rival| Handshake::decode(&rival.hello).map(|said| said.hello.disk).unwrap_or_default();
+        tracing::error!(
+            peer,
+            one = %one.addr,
+            one_disk = %disk(&one),
+            other = %other.addr,
+            other_disk = %disk(&other),
+            "two processes run as this one member and take turns: stop the copy, or acknowledged writes may be lost"
+        );
+    }
+}
+
+impl<F: Fs> PeerInput<F> {
+    fn admission(&self) -> Arc<Admission> {
+        self.shared.admission().unwrap_or_else(|| self.first.clone())
+    }
+
+    fn contact(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<Contact, String> {
+        let handshake = Handshake::decode(&who.hello).map_err(|error| error.to_string())?;
+        Ok(self.admission().contact(
+            NodeId(peer),
+            who.addr,
+            dialled.and_then(|address| address.parse().ok()),
+            handshake,
+        ))
+    }
+
+    fn report(&self, event: PeerEvent) {
+        let _stopping = self.shared.inbox.push(Lane::Own, Input::Link(event));
+    }
+
+    fn message(&self, peer: u64, payload: &Bytes) -> Result<(), String> {
+        let message = peer::decode(payload).map_err(|error| error.to_string())?;
+        let lane = Lane::of(&message, payload.len());
+        let id = NodeId(peer);
+        let disk = self.shared.connected(id).map_or(ANY_DISK, |connected| connected.disk);
+        let from = Seat { id, disk };
+        if self.shared.inbox.push(lane, Input::Peer { from, message }).is_err() {
+            tracing::debug!(peer, "the inbox is full: a message was dropped");
+        }
+        Ok(())
+    }
+}
+
+/// A snapshot on its way in.
+struct IncomingSnapshot<F: Fs> {
+    arriving: Arriving<F>,
+    shared: Arc<Shared>,
+    /// Nobody else opens the directory while a snapshot comes in.
+    _guard: DirGuard<F>,
+}
+
+impl<F: Fs> SnapshotWriter for IncomingSnapshot<F> {
+    fn chunk(&mut self, bytes: Bytes) -> Result<(), String> {
+        self.arriving.chunk(&bytes).map_err(|refused| report(&self.shared.inbox, refused))
+    }
+
+    fn finish(self: Box<Self>) -> Result<(), String> {
+        let Self { arriving, shared, _guard } = *self;
+        let arrived = arriving.finish().map_err(|refused| report(&shared.inbox, refused))?;
+        let input = Input::SnapshotArrived(Box::new(arrived));
+        shared.inbox.push(Lane::Own, input).map_err(|_| "the node is stopping".into())
+    }
+}
+
+/// Hands a failed disk to the replica. Returns the words for the sender.
+fn report(inbox: &Inbox, refused: Refused) -> String {
+    if let Some(fault) = refused.fault {
+        let _stopping = inbox.push(Lane::Own, Input::Failed(fault));
+    }
+    refused.why
+}

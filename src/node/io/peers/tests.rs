@@ -1,0 +1,242 @@
+//! What members are let in, and what becomes of their snapshots.
+
+use std::path::PathBuf;
+
+use raftmap_net::Class;
+use raftmap_storage::model::{self, ModelFs};
+use raftmap_storage::snapshot::{Header, Writer};
+use raftmap_storage::types::{ClusterId, Entry, Index, Membership, Position, Term};
+
+use super::*;
+use crate::kv::{
+    Command, KEY_BYTES_MAX, Limits, Page, Pair, RequestId, SessionId, StateMachine, VALUE_BYTES_MAX, Write,
+};
+use crate::node::membership::tests::Plan;
+use crate::node::stop::StopReason;
+use crate::raft::Append;
+use crate::raft::{Body, Message};
+use crate::wire::client::{Answer, Ask, Request, Response, encode_request, encode_response};
+use crate::wire::peer::Announcement;
+use raftmap_storage::snapshot::Reader;
+use raftmap_storage::types::DiskId;
+use std::path::Path;
+
+const CLUSTER: ClusterId = ClusterId([1; 16]);
+
+/// A snapshot file of node 2, and what node 1 hears about it.
+fn offered() -> (SnapshotOffer, Bytes) {
+    let (fs, dir) = (ModelFs::new(2), Path::new("/theirs"));
+    fs.create_dir_all(dir).unwrap();
+    let mut map = StateMachine::new(Limits::default());
+    (1..=5).for_each(|at| map.skip(Position::new(at, 1)));
+    let membership = Membership { voters: [NodeId(1), NodeId(2)].into() };
+    let header = Header { position: map.applied(), cluster: CLUSTER, membership: membership.clone() };
+    let mut writer = Writer::create(fs.clone(), dir, header).unwrap();
+    map.image().chunks().for_each(|chunk| writer.write(&chunk).unwrap());
+    let snapshot = writer.publish().unwrap();
+    let announcement = Announcement { term: Term(2), snapshot, membership }.encode().unwrap();
+    let body = Reader::open(&fs, dir, &snapshot).unwrap().raw();
+    (SnapshotOffer { peer: 2, announcement, length: snapshot.length }, body)
+}
+
+fn peer_input(fs: &ModelFs) -> PeerInput<ModelFs> {
+    let dir = PathBuf::from("/ours");
+    let identity = raftmap_storage::Identity { cluster: CLUSTER, node: NodeId(1) };
+    let options = raftmap_storage::Options::new(Some(1_000), 512);
+    let (wal, _) = raftmap_storage::open(fs.clone(), &dir, identity, options).unwrap();
+    let first = Plan::level_1(1).admission();
+    let arrivals = Arrivals::new(fs.clone(), dir, CLUSTER);
+    PeerInput { shared: Arc::default(), first, arrivals, guard: wal.guard() }
+}
+
+fn receive(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &Bytes) -> Result<(), String> {
+    let accept = input.snapshot(offer.clone())?;
+    let mut writer = accept.writer;
+    writer.chunk(body.slice(usize::try_from(accept.offset).unwrap()..))?;
+    writer.finish()
+}
+
+/// An answer of a disk that was replaced must not count for the one that came in its place.
+#[tokio::test]
+async fn a_message_comes_from_the_disk_of_its_connection() {
+    let input = peer_input(&ModelFs::new(7));
+    let address = ([127, 0, 0, 1], 7002).into();
+    let mut seats = Vec::new();
+    for disk in [DiskId([3; 16]), DiskId([4; 16])] {
+        let handshake =
+            Plan::level_1(2).on(disk.0[0]).admission().handshake(NodeId(1), ([127, 0, 0, 1], 7001).into());
+        input.connected(2, address, handshake.encode().unwrap());
+        let message = Message { term: Term(1), body: Body::Heartbeat { commit: Index(1), round: 1 } };
+        let payload = peer::encode(&message).unwrap().unwrap();
+        let credit = raftmap_net::Credit::default();
+        let frame = Event::Frame { peer: 2, class: Class::Urgent, kind: KIND_RAFT, payload, credit };
+        input.event(frame).unwrap();
+        input.event(Event::Disconnected { peer: 2 }).unwrap();
+        let contact = Contact { id: NodeId(2), socket: address, dialled: None, handshake: handshake.into() };
+        let expected = [
+            Input::Link(PeerEvent::Connected(contact)),
+            Input::Peer { from: Seat { id: NodeId(2), disk }, message },
+            Input::Link(PeerEvent::Disconnected(NodeId(2))),
+        ];
+        seats.extend(expected.map(|input| format!("{input:?}")));
+    }
+    let inputs = input.shared.inbox.drain().unwrap();
+    assert_eq!(inputs.iter().map(|input| format!("{input:?}")).collect::<Vec<_>>(), seats);
+}
+
+/// It would be sent the same one again and again until the upgrade is over.
+#[tokio::test]
+async fn an_empty_disk_takes_no_snapshot_from_a_member_of_protocol_1() {
+    let (offer, _) = offered();
+    let input = peer_input(&ModelFs::new(9));
+    input.shared.set_admission(&Plan::empty(1).admission());
+    for (protocol_max, taken) in [(1, false), (2, true)] {
+        let hello = Plan::level_1(2).speaking(protocol_max).admission().hello(NodeId(1));
+        input.connected(2, ([127, 0, 0, 1], 7002).into(), hello.encode().unwrap());
+        assert_eq!(input.snapshot(offer.clone()).is_ok(), taken, "protocol {protocol_max}");
+    }
+}
+
+/// Only the replica can fence the node, and no connection follows that would tell it.
+#[test]
+fn the_replica_hears_of_a_handshake_that_the_network_refuses() {
+    let input = peer_input(&ModelFs::new(10));
+    let hello = Plan::level_1(2).admission().hello(NodeId(1)).encode().unwrap();
+    assert_eq!(input.check_hello(2, &hello), Ok(()));
+    assert!(input.check_hello(2, &hello[1..]).is_err());
+    assert!(input.check_hello(3, &hello).is_err());
+    let inputs = Vec::from(input.shared.inbox.drain().unwrap());
+    assert!(
+        matches!(inputs[..], [Input::Link(PeerEvent::Refused(Contact { id: NodeId(3), .. }, _))]),
+        "{inputs:?}"
+    );
+}
+
+#[test]
+fn a_transfer_that_ran_out_of_space_begins_anew() {
+    let (offer, body) = offered();
+    let fs = ModelFs::new(3);
+    let input = peer_input(&fs);
+    let mut writer = input.snapshot(offer.clone()).unwrap().writer;
+    fs.set_quota(Some(fs.used() + 10));
+    assert!(writer.chunk(body.clone()).is_err());
+    drop(writer);
+    fs.set_quota(None);
+    receive(&input, &offer, &body).unwrap();
+    let inputs = input.shared.inbox.drain().unwrap();
+    assert!(
+        matches!(inputs.front(), Some(Input::SnapshotArrived(arrived)) if arrived.map.applied().index.0 == 5)
+    );
+}
+
+/// Found out at the end, it would be tried again and again, and fill the disk each time.
+#[test]
+fn a_snapshot_larger_than_the_room_for_it_is_refused_before_it_comes() {
+    let (offer, _) = offered();
+    let fs = ModelFs::new(3);
+    let input = peer_input(&fs);
+    for (room, taken) in [(offer.length - 1, false), (offer.length, true)] {
+        fs.set_quota(Some(fs.used() + room));
+        assert_eq!(input.snapshot(offer.clone()).is_ok(), taken, "{room} bytes");
+    }
+}
+
+/// Where the log has no room, a part that cannot become whole is in its way.
+#[test]
+fn what_came_of_a_snapshot_does_not_stay_on_a_full_disk() {
+    let (offer, body) = offered();
+    let fs = ModelFs::new(3);
+    let input = peer_input(&fs);
+    let (before, half) = (fs.used(), body.slice(..body.len() / 2));
+    for full_when_it_breaks_off in [true, false] {
+        let mut writer = input.snapshot(offer.clone()).unwrap().writer;
+        writer.chunk(half.clone()).unwrap();
+        if full_when_it_breaks_off {
+            fs.set_quota(Some(fs.used()));
+        }
+        drop(writer);
+        fs.set_quota(Some(fs.used()));
+        assert!(input.snapshot(offer.clone()).is_err());
+        assert_eq!(fs.used(), before);
+        fs.set_quota(None);
+    }
+}
+
+#[test]
+fn a_transfer_that_broke_off_goes_on_where_it_stopped() {
+    let (offer, body) = offered();
+    let temporary =
+        |fs: &ModelFs| fs.files().iter().filter(|path| path.to_string_lossy().contains("tmp-")).count();
+    for at in 0..=body.len() {
+        let fs = ModelFs::new(4);
+        let input = peer_input(&fs);
+        let accept = input.snapshot(offer.clone()).unwrap();
+        let mut writer = accept.writer;
+        writer.chunk(body.slice(..at)).unwrap();
+        drop(writer);
+        assert_eq!(temporary(&fs), 1, "cut at {at}: what came is kept");
+        assert_eq!(input.snapshot(offer.clone()).unwrap().offset, at as u64);
+        receive(&input, &offer, &body).unwrap();
+        assert_eq!(temporary(&fs), 0, "cut at {at}: a file is left");
+    }
+}
+
+#[test]
+fn a_disk_that_fails_under_a_transfer_stops_the_node() {
+    let (offer, body) = offered();
+    // Among the bytes, and when all are there: before a byte has come, nothing is in doubt.
+    for (on, effect) in [
+        (model::Op::WriteAt, model::Effect::Eio),
+        (model::Op::SyncData, model::Effect::SyncDropped),
+        (model::Op::Persist, model::Effect::Eio),
+        (model::Op::SyncDir, model::Effect::SyncDropped),
+    ] {
+        let fs = ModelFs::new(5);
+        let input = peer_input(&fs);
+        fs.fail(model::Fault { on: Some(on), after: 0, effect, lasting: false });
+        assert!(receive(&input, &offer, &body).is_err(), "{on:?}");
+        let inputs = input.shared.inbox.drain().unwrap();
+        assert!(matches!(inputs.front(), Some(Input::Failed(StopReason::Storage(_)))), "{on:?}: {inputs:?}");
+    }
+}
+
+#[test]
+fn a_snapshot_of_another_cluster_is_not_read() {
+    let (offer, body) = offered();
+    let fs = ModelFs::new(6);
+    let mut input = peer_input(&fs);
+    input.arrivals = Arrivals::new(fs, PathBuf::from("/ours"), ClusterId([2; 16]));
+    let error = receive(&input, &offer, &body).unwrap_err();
+    assert!(error.contains("is of cluster 0101"), "{error}");
+}
+
+/// One frame that could never be sent would stop a leader for good.
+#[test]
+fn the_largest_of_everything_fits_its_frame() {
+    let frames = raftmap_net::Limits::default();
+    let limits = Limits { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Limits::default() };
+    limits.validate().unwrap();
+    let (key, value) = (vec![1; KEY_BYTES_MAX as usize], vec![2; VALUE_BYTES_MAX as usize]);
+    let (key, value) = (Bytes::from(key), Bytes::from(value));
+
+    let command = Command::CompareAndPut { key: key.clone(), version: u64::MAX, value: value.clone() };
+    let (session, last) = (SessionId(u64::MAX), u64::MAX);
+    let body = Ask::Write(Write { id: RequestId { session, sequence: last, acked_below: last }, command });
+    let request = encode_request(&Request { id: last, body }).unwrap();
+    assert!(request.len() <= frames.request_frame, "{} bytes", request.len());
+
+    let page = Page { pairs: vec![Pair { key, value, version: last }], more: true };
+    assert!(limits.page_bytes() + 64 <= frames.reply_frame);
+    let body = Ok(Answer::Page { index: raftmap_storage::types::Index(last), page });
+    assert!(encode_response(&Response { id: last, body }).unwrap().len() <= frames.reply_frame);
+
+    let entry = Entry::new(Position::new(2, 1), vec![0; limits.proposal_bytes() + 1].into());
+    let append = Body::Append(Append {
+        number: 1,
+        prev: Position::new(1, 1),
+        entries: vec![entry],
+        commit: Position::ZERO.index,
+    });
+    let frame = peer::encode(&Message { term: Term(1), body: append }).unwrap().unwrap();
+    assert!(frame.len() <= frames.log_frame);
+}

@@ -1,0 +1,318 @@
+//! The clients' side of the network: requests in, answers out, each client under the identity of its
+//! certificate.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySender, Role, SendError};
+use raftmap_storage::types::NodeId;
+use tokio::sync::watch;
+
+use super::clients::ReplyTo;
+use super::inbox::{Inbox, Lane, Refused};
+use super::reachability::Reachability;
+use crate::kv::Owner;
+use crate::node::replica::{ClientId, Input};
+use crate::node::shared::{Shared, lock};
+use crate::raft::membership::request::{Joiner, Wish, WishError};
+use crate::raft::{RoleKind, SoftState};
+use crate::wire::client::{
+    Answer, Ask, ClientHello, NodeCluster, Refusal, Request, Response, Welcome, decode_request,
+    encode_response,
+};
+
+/// Whose sessions a certificate may use: its cluster and role, so that a renewed certificate keeps them.
+pub fn owner(name: &Name) -> Owner {
+    let digest = blake3::hash(name.to_string().as_bytes());
+    let mut owner = Owner::default();
+    owner.0.iter_mut().zip(digest.as_bytes()).for_each(|(to, from)| *to = *from);
+    owner
+}
+
+/// Whether the holder of a certificate may ask this. A backup has what no call gives, as who owns which
+/// session, and members are everybody's: not every client may have a hand in them. A node asks for itself.
+fn may_ask(role: &Role, ask: &Ask) -> bool {
+    match ask {
+        Ask::Image { .. }
+        | Ask::Part { .. }
+        | Ask::Init(_)
+        | Ask::Wish(Wish::Remove(_) | Wish::Allow(_) | Wish::Lead(_) | Wish::Revoke(_) | Wish::Quota(_)) => {
+            is_operator(role)
+        }
+        Ask::Wish(Wish::Join(joiner)) => *role == Role::Node(joiner.seat.id.0),
+        Ask::Open
+        | Ask::Close { .. }
+        | Ask::Write(_)
+        | Ask::Transact(_)
+        | Ask::Read(_)
+        | Ask::Stale(_)
+        | Ask::ReadAt { .. }
+        | Ask::Status
+        | Ask::Digest
+        | Ask::Figures
+        | Ask::About
+        | Ask::ClusterInfo
+        | Ask::Quota
+        | Ask::Members => true,
+    }
+}
+
+fn is_operator(role: &Role) -> bool {
+    match role {
+        Role::Node(_) => true,
+        Role::Client(name) => name == "operator" || name.starts_with("operator-"),
+    }
+}
+
+/// Takes clients in.
+pub(in crate::node) struct Service {
+    /// Where requests go, and who is connected.
+    pub(in crate::node) shared: Arc<Shared>,
+    /// This node.
+    pub(in crate::node) node: NodeId,
+    /// Its role.
+    pub(in crate::node) soft: watch::Receiver<SoftState>,
+    pub(in crate::node) reachability: Arc<Reachability>,
+}
+
+impl ClientService for Service {
+    fn connected(
+        &self,
+        client: Certified,
+        hello: Bytes,
+        replies: ReplySender,
+    ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
+        let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
+        hello.check()?;
+        let cluster = self.shared.cluster_id().into();
+        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster };
+        let answer = welcome.encode(&hello).map_err(|error| error.to_string())?;
+        let notices = hello.takes_cluster_id().then(|| Notices {
+            shared: self.shared.clone(),
+            node: self.node,
+            told: Mutex::new(cluster),
+            has_told_id: AtomicBool::new(cluster.id().is_some()),
+        });
+        let replies = Arc::new(Remote { replies, notices });
+        let connection = Connection {
+            client: self.shared.clients.add(replies.clone()),
+            owner: owner(&client.name),
+            role: client.name.role,
+            key: client.fingerprint,
+            replies,
+            shared: self.shared.clone(),
+            soft: self.soft.clone(),
+            reachability: self.reachability.clone(),
+        };
+        Ok((answer, Box::new(connection)))
+    }
+}
+
+struct Remote {
+    replies: ReplySender,
+    /// `None` for a client of version 0.2.0 or earlier.
+    notices: Option<Notices>,
+}
+
+/// Tells a client the cluster id that the node got after the welcome.
+struct Notices {
+    shared: Arc<Shared>,
+    node: NodeId,
+    /// Locked until a notice is queued, so that no response of another thread overtakes it.
+    told: Mutex<NodeCluster>,
+    has_told_id: AtomicBool,
+}
+
+impl Notices {
+    fn send_before(&self, response: &Response, replies: &ReplySender) {
+        if response.proves_session() && self.has_told_id.load(Ordering::Acquire) {
+            return;
+        }
+        let mut told = lock(&self.told);
+        let cluster = self.shared.cluster_id().into();
+        if cluster == *told {
+            return;
+        }
+        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster };
+        if let Ok(notice) = welcome.encode_notice() {
+            replies.send(&[notice]);
+            *told = cluster;
+            self.has_told_id.store(cluster.id().is_some(), Ordering::Release);
+        }
+    }
+}
+
+impl ReplyTo for Remote {
+    fn reply(&self, mut response: Response) {
+        match (&self.notices, &response.body) {
+            (Some(notices), _) => notices.send_before(&response, &self.replies),
+            // The one refusal that such a client knows which is final, and leaves a write in doubt if it was.
+            (None, Err(Refusal::QuotaExceeded { .. })) => response.body = Err(Refusal::NoSpace),
+            (None, _) => {}
+        }
+        let id = response.id;
+        let bytes = encode_response(&response).or_else(|error| {
+            let body = Err(Refusal::TooLarge { what: error.to_string() });
+            encode_response(&Response { id, body })
+        });
+        let Ok(bytes) = bytes else { return };
+        if !may_be_asked_again(&response) {
+            self.replies.send(&[bytes]);
+        } else if self.replies.try_send(&[bytes]) == Err(SendError::Busy) {
+            // A client that asked for much at once is no slow reader: it is told to ask again.
+            if let Ok(busy) = encode_response(&Response { id, body: Err(Refusal::Busy) }) {
+                self.replies.send(&[busy]);
+            }
+        }
+    }
+}
+
+/// Whether this answers a read: the only answers that are large, and that can be given another time.
+fn may_be_asked_again(response: &Response) -> bool {
+    match &response.body {
+        Ok(
+            Answer::Got { .. }
+            | Answer::Page { .. }
+            | Answer::Len { .. }
+            | Answer::Part { .. }
+            | Answer::Selected { .. }
+            | Answer::Followed(_),
+        ) => true,
+        Ok(
+            Answer::Opened { .. }
+            | Answer::Closed
+            | Answer::Written { .. }
+            | Answer::Transacted { .. }
+            | Answer::Status(_)
+            | Answer::Digest { .. }
+            | Answer::Figures(_)
+            | Answer::Image { .. }
+            | Answer::Members(_)
+            | Answer::About(_)
+            | Answer::ClusterInfo(_)
+            | Answer::Quota(_)
+            | Answer::Granted,
+        )
+        | Err(_) => false,
+    }
+}
+
+/// One client's connection.
+struct Connection {
+    client: ClientId,
+    owner: Owner,
+    /// Whose certificate it is.
+    role: Role,
+    /// Its fingerprint.
+    key: [u8; 32],
+    replies: Arc<Remote>,
+    shared: Arc<Shared>,
+    soft: watch::Receiver<SoftState>,
+    reachability: Arc<Reachability>,
+}
+
+impl Connection {
+    /// Submits a request to join once the node has answered at its address.
+    fn join(&self, id: u64, joiner: Joiner, length: usize) {
+        let (shared, replies, client, owner) =
+            (self.shared.clone(), self.replies.clone(), self.client, self.owner);
+        self.reachability.check(joiner.seat.id, joiner.address.clone(), move |reached| {
+            let request = Request { id, body: Ask::Wish(Wish::Join(joiner)) };
+            let refused = |error| Response { id, body: Err(Refusal::Wish(error)) };
+            let submitted =
+                reached.map_err(refused).and_then(|()| submit(&shared.inbox, client, owner, request, length));
+            submitted.unwrap_or_else(|response| replies.reply(response));
+        });
+    }
+}
+
+impl ClientSession for Connection {
+    /// The inbox has bounds of its own: the credit is given back at once.
+    fn request(&mut self, payload: Bytes, _credit: Credit) {
+        match decode_request(&payload) {
+            Ok(Request { id, body }) if !may_ask(&self.role, &body) => {
+                self.replies.reply(Response { id, body: Err(Refusal::NotAllowed) });
+            }
+            Ok(Request { id, body: Ask::Wish(Wish::Revoke(key)) }) if key == self.key => {
+                let what = "it is the key of the identity that asks: ask with another one".into();
+                let body = Err(Refusal::Wish(WishError::Refused(what)));
+                self.replies.reply(Response { id, body });
+            }
+            Ok(Request { id, body: Ask::Wish(Wish::Join(joiner)) })
+                if self.soft.borrow().role == RoleKind::Leader =>
+            {
+                self.join(id, joiner, payload.len());
+            }
+            Ok(request) => {
+                // A transaction of many short parts takes more memory than bytes.
+                let length = payload.len().max(request.approximate_len());
+                if let Err(response) = submit(&self.shared.inbox, self.client, self.owner, request, length) {
+                    self.replies.reply(response);
+                }
+            }
+            Err(error) => {
+                tracing::debug!(%error, "a request was refused");
+                let body = Err(Refusal::BadRequest { what: error.to_string() });
+                self.replies.reply(Response { id: 0, body });
+            }
+        }
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.shared.clients.remove(self.client);
+    }
+}
+
+/// Puts a request into the inbox, or says at once why not.
+pub fn submit(
+    inbox: &Inbox,
+    client: ClientId,
+    owner: Owner,
+    request: Request,
+    length: usize,
+) -> Result<(), Response> {
+    let id = request.id;
+    inbox.push(Lane::Client(length), Input::Client { client, owner, request }).map_err(|refused| {
+        let body = Err(match refused {
+            Refused::Full => Refusal::Busy,
+            Refused::Closed => Refusal::Stopping,
+        });
+        Response { id, body }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::DiskId;
+
+    use super::*;
+    use crate::raft::{Seat, Version};
+    use crate::wire::members::Seeks;
+
+    #[test]
+    fn an_ordinary_client_may_change_neither_members_nor_keys_nor_the_quota() {
+        let id = NodeId(2);
+        let wishes =
+            [Wish::Remove(id), Wish::Allow(id), Wish::Lead(None), Wish::Revoke([0; 32]), Wish::Quota(None)];
+        for ask in wishes.map(Ask::Wish) {
+            for (name, may) in
+                [("app", false), ("operators", false), ("operator", true), ("operator-2", true)]
+            {
+                assert_eq!(may_ask(&Role::Client(name.into()), &ask), may, "{name}: {ask:?}");
+            }
+            assert!(may_ask(&Role::Node(1), &ask));
+        }
+    }
+
+    #[test]
+    fn a_node_joins_under_its_own_id_alone() {
+        let seat = Seat { id: NodeId(2), disk: DiskId([2; 16]) };
+        let (address, seeks) = ("a:1".parse().unwrap(), Seeks::Copy);
+        let join = Ask::Wish(Wish::Join(Joiner { seat, speaks: Version::V2, address, seeks, origin: None }));
+        let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
+        assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
+    }
+}

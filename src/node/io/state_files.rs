@@ -1,0 +1,248 @@
+//! Reads and writes the small files that a node keeps beside its log. What they say is in
+//! [`membership::files`](crate::node::membership::files).
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
+use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS};
+use raftmap_storage::types::DiskId;
+use raftmap_storage::{DirGuard, disk_of};
+
+use crate::node::membership::files::{
+    self, ClusterRecord, FILE_BYTES_MAX, Incarnations, NotStored, StateFile,
+};
+use crate::node::stop::chain;
+use crate::raft::membership::configuration::ClusterUuid;
+use crate::wire::cluster::CommitMark;
+
+/// The files of one open data directory. Every call blocks on the disk.
+#[derive(Clone)]
+pub struct StateFiles<F: Fs> {
+    fs: F,
+    dir: PathBuf,
+    disk: DiskId,
+    /// Nobody else opens the directory while a file is written.
+    guard: DirGuard<F>,
+}
+
+impl<F: Fs> StateFiles<F> {
+    /// The files in `dir`, whose id is `disk`.
+    pub fn new(fs: F, dir: &Path, disk: DiskId, guard: DirGuard<F>) -> Self {
+        Self { fs, dir: dir.into(), disk, guard }
+    }
+
+    /// The content of `CLUSTER`. A corrupt file still says that this node has heard of a cluster.
+    pub(in crate::node) fn cluster(&self) -> io::Result<Option<ClusterRecord>> {
+        let Some(bytes) = read(&self.fs, &self.dir, CLUSTER)? else { return Ok(None) };
+        let Some((disk, record)) = ClusterRecord::decode(&bytes) else {
+            tracing::warn!(dir = %self.dir.display(), "{CLUSTER} is corrupt: the cluster id is taken from the log");
+            return Ok(Some(ClusterRecord::default()));
+        };
+        Ok((disk == self.disk).then_some(record))
+    }
+
+    /// The mark in `COMMIT`, which a power cut may have torn.
+    pub(in crate::node) fn commit(&self) -> io::Result<Option<CommitMark>> {
+        let found = read(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit(&bytes));
+        Ok(found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark))
+    }
+
+    /// The content of `PEERS`.
+    pub(in crate::node) fn peers(&self) -> io::Result<Incarnations> {
+        let Some(bytes) = read(&self.fs, &self.dir, PEERS)? else { return Ok(Incarnations::new()) };
+        Ok(files::decode_peers(&bytes).unwrap_or_else(|| {
+            tracing::warn!(dir = %self.dir.display(), "{PEERS} cannot be read: the other members are met anew");
+            Incarnations::new()
+        }))
+    }
+
+    /// Writes one file.
+    ///
+    /// # Errors
+    /// See [`NotStored`]. Nothing depends on `COMMIT` and `PEERS`: a failure there is only logged.
+    pub fn store(&self, file: &StateFile) -> Result<(), NotStored> {
+        let (name, written) = match file {
+            StateFile::Cluster(record) => return self.replace_durably(CLUSTER, &record.encode(self.disk)),
+            StateFile::Fenced(why) => {
+                return self.replace_durably(FENCED, &files::encode_fenced(self.disk, why));
+            }
+            StateFile::Commit { mark, sync } => (COMMIT, self.mark_commit(*mark, *sync)),
+            // Without a sync of the directory: one that fails says so only once, and the log must hear of it.
+            StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers(peers))),
+        };
+        match written {
+            Err(error) if !is_no_space(&error) => {
+                tracing::warn!(dir = %self.dir.display(), %error, "{name} was not written");
+            }
+            Ok(()) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Notes why this data directory lacks something: the next start takes it for damaged.
+    pub fn note_rollback(&self, why: &str) {
+        if let Err(error) = raftmap_storage::forgot::note(&self.fs, &self.dir, why) {
+            tracing::warn!(dir = %self.dir.display(), %error, "the others will have to say it again: {why}");
+        }
+    }
+
+    /// Deletes the files in `damaged/`.
+    pub fn delete_quarantine(&self) {
+        if let Err(error) = raftmap_storage::clear_aside(&self.fs, &self.dir) {
+            tracing::warn!(dir = %self.dir.display(), error = chain(&error), "the damaged files stay where they are");
+        }
+    }
+
+    fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), NotStored> {
+        let failed =
+            |error| NotStored::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()));
+        match self.replace(name, bytes) {
+            Err(error) if is_no_space(&error) => Err(NotStored::NoSpace),
+            replaced => replaced.and_then(|()| self.fs.sync_dir(&self.dir)).map_err(failed),
+        }
+    }
+
+    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let temp = self.fs.temp(&self.dir)?;
+        write_all_at(&temp, bytes, 0)?;
+        temp.sync_data()?;
+        self.guard.check()?;
+        self.fs.persist(temp, &self.dir.join(name)).map(drop)
+    }
+
+    fn mark_commit(&self, mark: CommitMark, sync: bool) -> io::Result<()> {
+        let bytes = files::encode_commit(self.disk, mark);
+        let file = match self.fs.open(&self.dir.join(COMMIT), true) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.replace(COMMIT, &bytes),
+            file => file?,
+        };
+        self.guard.check()?;
+        write_all_at(&file, &bytes, 0)?;
+        if sync { file.sync_data() } else { Ok(()) }
+    }
+}
+
+/// The cluster id that `CLUSTER` records for the data directory `dir`, which may be damaged and need not be open.
+pub fn cluster_id_of(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
+    let (disk, record) = ClusterRecord::decode(&read(fs, dir, CLUSTER).ok()??)?;
+    record.id.filter(|_| disk_of(fs, dir).is_none_or(|own| own == disk))
+}
+
+/// Why the node in `dir` was fenced, if it was.
+pub fn fenced(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
+    let Some(disk) = disk_of(fs, dir) else { return Ok(None) };
+    Ok(read(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced(&bytes, disk)))
+}
+
+/// The content of a file, if it exists. What is cut off at the limit fails its checksum.
+fn read(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
+    let file = match fs.open(&dir.join(name), false) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let mut bytes = vec![0; file.len()?.min(FILE_BYTES_MAX as u64) as usize];
+    read_exact_at(&file, &mut bytes, 0)?;
+    Ok(Some(bytes))
+}
+
+fn is_no_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::Wal;
+    use raftmap_storage::model::{ModelFs, Op};
+    use raftmap_storage::types::{ClusterId, NodeId, Position};
+
+    use super::*;
+    use crate::node::membership::files::Incarnation;
+
+    const DIR: &str = "/ours";
+    const ID: ClusterUuid = ClusterUuid::from_bytes([7; 16]);
+
+    fn open(fs: &ModelFs) -> (StateFiles<ModelFs>, Wal<ModelFs>) {
+        let identity = raftmap_storage::Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let options = raftmap_storage::Options::new(Some(1_000), 512);
+        let (wal, _) = raftmap_storage::open(fs.clone(), Path::new(DIR), identity, options).unwrap();
+        (StateFiles::new(fs.clone(), Path::new(DIR), wal.disk_id(), wal.guard()), wal)
+    }
+
+    fn record() -> ClusterRecord {
+        ClusterRecord { id: Some(ID), ..ClusterRecord::default() }
+    }
+
+    fn mark(index: u64) -> CommitMark {
+        CommitMark { position: Position::new(index, 2), checksum: 3 }
+    }
+
+    fn peers() -> Incarnations {
+        [(NodeId(3), Incarnation { disk: DiskId([3; 16]), boot: 5, memory: None })].into()
+    }
+
+    fn all() -> [(&'static str, StateFile); 4] {
+        [
+            (CLUSTER, StateFile::Cluster(record())),
+            (FENCED, StateFile::Fenced("why".into())),
+            (COMMIT, StateFile::Commit { mark: mark(9), sync: false }),
+            (PEERS, StateFile::Peers(peers())),
+        ]
+    }
+
+    /// A sync for the other two would be told of a failure that the log has to hear of.
+    #[test]
+    fn files_are_read_back_and_the_directory_is_synced_for_cluster_and_fenced_alone() {
+        let fs = ModelFs::new(1);
+        let (files, _wal) = open(&fs);
+        for (name, file) in all() {
+            let before = fs.count(Op::SyncDir);
+            assert_eq!(files.store(&file), Ok(()));
+            assert_eq!(fs.count(Op::SyncDir) > before, [CLUSTER, FENCED].contains(&name), "{name}");
+        }
+        assert_eq!(
+            (files.cluster().unwrap(), cluster_id_of(&fs, Path::new(DIR))),
+            (Some(record()), Some(ID))
+        );
+        assert_eq!(fenced(&fs, Path::new(DIR)).unwrap().as_deref(), Some("why"));
+        assert_eq!((files.commit().unwrap(), files.peers().unwrap()), (Some(mark(9)), peers()));
+    }
+
+    #[test]
+    fn the_commit_mark_is_overwritten_in_place_and_synced_only_on_request() {
+        let fs = ModelFs::new(1);
+        let (files, _wal) = open(&fs);
+        files.store(&StateFile::Commit { mark: mark(1), sync: false }).unwrap();
+        for (index, sync) in [(2, false), (3, true)] {
+            let (renames, syncs) = (fs.count(Op::Persist), fs.count(Op::SyncData));
+            files.store(&StateFile::Commit { mark: mark(index), sync }).unwrap();
+            assert_eq!((fs.count(Op::Persist), fs.count(Op::SyncData) > syncs), (renames, sync));
+            assert_eq!(files.commit().unwrap(), Some(mark(index)));
+        }
+    }
+
+    #[test]
+    fn files_of_another_data_directory_do_not_count_and_a_corrupt_cluster_does() {
+        let (fs, dir, other) = (ModelFs::new(1), Path::new(DIR), DiskId([8; 16]));
+        let (files, _wal) = open(&fs);
+        fs.put(&dir.join(CLUSTER), record().encode(other));
+        fs.put(&dir.join(COMMIT), files::encode_commit(other, mark(9)));
+        fs.put(&dir.join(FENCED), files::encode_fenced(other, "why"));
+        assert_eq!((files.cluster().unwrap(), cluster_id_of(&fs, dir)), (None, None));
+        assert_eq!((files.commit().unwrap(), fenced(&fs, dir).unwrap()), (None, None));
+        fs.put(&dir.join(CLUSTER), b"torn".to_vec());
+        assert_eq!(files.cluster().unwrap(), Some(ClusterRecord::default()));
+    }
+
+    #[test]
+    fn nothing_is_written_into_a_directory_that_was_put_in_place_of_ours() {
+        let (fs, theirs) = (ModelFs::new(1), ModelFs::new(2));
+        let (files, _wal) = open(&fs);
+        drop(open(&theirs));
+        theirs.files().iter().for_each(|path| fs.put(path, theirs.peek(path).unwrap()));
+        for (name, file) in all() {
+            assert_eq!(files.store(&file).is_err(), [CLUSTER, FENCED].contains(&name), "{name}");
+            assert_eq!(fs.peek(&Path::new(DIR).join(name)), None);
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! Entries that left the heap, read back from sealed segments: which are wanted, in whose turn, and what has
+//! come.
+//!
+//! Touching a segment may wait for the disk, and so may letting go of one whose file is unlinked. Both are
+//! [`Errand`]s for a thread beside the replica, one read after another: a slow disk holds up those who need
+//! it, and nobody else.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use raftmap_storage::SealedSegment;
+use raftmap_storage::types::{Entry, Index};
+
+use crate::node::host::Input;
+use crate::raft::{OlderEntries, ReadError};
+
+/// Reads that may wait for their turn. Whoever finds no place asks again after the next one: there is one for
+/// each member, and one for the map.
+const WANTED_MAX: usize = 16;
+
+/// The sealed segments, each with the part of it that is still the log.
+#[derive(Debug)]
+pub struct Older {
+    /// By the last entry that counts.
+    segments: BTreeMap<Index, Arc<SealedSegment>>,
+    /// Asked for and not here, in the order of asking.
+    wanted: VecDeque<Wanted>,
+    /// What was read last. The next `Ready` takes it, or nobody.
+    here: Option<(Ask, Vec<Entry>)>,
+    /// Segments of no more use.
+    gone: Vec<Arc<SealedSegment>>,
+}
+
+/// Where a read begins, and how many payload bytes it may bring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Ask {
+    from: Index,
+    bytes_max: usize,
+}
+
+#[derive(Debug)]
+struct Wanted {
+    ask: Ask,
+    /// `None` while it is being read.
+    reading: Option<Reading>,
+    /// The log was cut since: what comes may be what was cut.
+    is_stale: bool,
+}
+
+/// An entry that cannot be read back.
+#[derive(Debug)]
+pub struct Unreadable {
+    /// Its place.
+    pub from: Index,
+    /// Why.
+    pub error: ReadError,
+}
+
+/// What may wait for the disk.
+#[derive(Debug)]
+pub enum Errand {
+    /// Read entries and answer by [`Input::OlderRead`].
+    Read(Reading),
+    /// Let go of them: the file system frees the file with the last one who had it.
+    LetGo(Vec<Arc<SealedSegment>>),
+}
+
+/// Entries to be read, and where they stand, whatever is forgotten meanwhile.
+#[derive(Debug)]
+pub struct Reading {
+    segments: BTreeMap<Index, Arc<SealedSegment>>,
+    ask: Ask,
+    through: Index,
+}
+
+impl Errand {
+    /// Runs it, for as long as the disk takes. Returns what the replica must hear.
+    pub fn run(self) -> Option<Input> {
+        match self {
+            Self::Read(reading) => Some(Input::OlderRead(reading.run())),
+            Self::LetGo(segments) => {
+                drop(segments);
+                None
+            }
+        }
+    }
+}
+
+impl Reading {
+    fn run(self) -> Result<Vec<Entry>, ReadError> {
+        let Self { segments, ask: Ask { from, bytes_max }, through } = self;
+        let (mut entries, mut bytes, mut index) = (Vec::new(), 0, from);
+        while index <= through {
+            let (last, segment) = segments
+                .range(index..)
+                .next()
+                .ok_or_else(|| ReadError::store(format!("no sealed segment holds entry {index}")))?;
+            for entry in segment.entries(index..=through.min(*last)) {
+                let entry = match entry {
+                    Ok(entry) => entry,
+                    Err(error) if entries.is_empty() => return Err(ReadError::store(error)),
+                    Err(_) => return Ok(entries), // whoever needs this one asks for it next
+                };
+                bytes += entry.payload.len();
+                if bytes > bytes_max && !entries.is_empty() {
+                    return Ok(entries);
+                }
+                entries.push(entry);
+                index = index.next();
+            }
+        }
+        Ok(entries)
+    }
+}
+
+impl Older {
+    /// Starts with the segments found at opening, oldest first.
+    pub fn new(segments: Vec<Arc<SealedSegment>>) -> Self {
+        let mut older =
+            Self { segments: BTreeMap::new(), wanted: VecDeque::new(), here: None, gone: Vec::new() };
+        segments.into_iter().for_each(|segment| older.add(segment));
+        older
+    }
+
+    /// One more was sealed.
+    pub fn add(&mut self, segment: Arc<SealedSegment>) {
+        if segment.first() > segment.last() {
+            return;
+        }
+        // Where it begins below the end of an older one lies a truncation: the older one counts up to there
+        // only.
+        let mut cut = self.segments.split_off(&segment.first()).into_values();
+        if let Some(older) = cut.next() {
+            if older.first() < segment.first() {
+                self.segments.insert(segment.first().prev(), older);
+            } else {
+                self.gone.push(older);
+            }
+        }
+        self.gone.extend(cut);
+        self.segments.insert(segment.last(), segment);
+    }
+
+    /// Nobody asks for anything up to `through` any more: segments wholly below are let go.
+    pub fn forget_through(&mut self, through: Index) {
+        if self.segments.first_key_value().is_some_and(|(last, _)| *last <= through) {
+            let kept = self.segments.split_off(&through.next());
+            self.gone.extend(std::mem::replace(&mut self.segments, kept).into_values());
+        }
+    }
+
+    /// The log was cut, and may go on otherwise.
+    pub fn log_was_cut(&mut self) {
+        self.here = None;
+        self.wanted.iter_mut().for_each(|wanted| wanted.is_stale = true);
+    }
+
+    /// What was being read has come. Whoever waits for anything asks again.
+    ///
+    /// # Errors
+    /// It could not be read, and is still the log.
+    pub fn arrived(&mut self, entries: Result<Vec<Entry>, ReadError>) -> Result<(), Unreadable> {
+        self.here = None;
+        if let Some(Wanted { ask, .. }) = self.wanted.pop_front().filter(|wanted| !wanted.is_stale) {
+            let entries = entries.map_err(|error| Unreadable { from: ask.from, error })?;
+            self.here = Some((ask, entries));
+        }
+        Ok(())
+    }
+
+    /// What is to be done beside the replica now. To be asked after each `Ready`.
+    pub fn errands(&mut self) -> impl Iterator<Item = Errand> + use<> {
+        self.here = None;
+        let gone = std::mem::take(&mut self.gone);
+        let let_go = (!gone.is_empty()).then_some(Errand::LetGo(gone));
+        self.new_read().into_iter().chain(let_go)
+    }
+
+    /// The read whose turn has come, if it has not been started.
+    pub fn new_read(&mut self) -> Option<Errand> {
+        self.wanted.front_mut().and_then(|wanted| wanted.reading.take()).map(Errand::Read)
+    }
+
+    fn reading(&self, ask: Ask, through: Index) -> Reading {
+        let last = self.segments.range(through..).next().map_or(through, |(last, _)| *last);
+        let segments = self.segments.range(ask.from..=last).map(|(last, segment)| (*last, segment.clone()));
+        Reading { segments: segments.collect(), ask, through }
+    }
+}
+
+impl OlderEntries for Older {
+    fn read(
+        &mut self,
+        from: Index,
+        through: Index,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, ReadError> {
+        let ask = Ask { from, bytes_max };
+        if let Some((_, entries)) = self.here.as_ref().filter(|(here, _)| *here == ask) {
+            return Ok(Some(entries.clone()));
+        }
+        if self.wanted.len() < WANTED_MAX && self.wanted.iter().all(|wanted| wanted.ask != ask) {
+            let reading = Some(self.reading(ask, through));
+            self.wanted.push_back(Wanted { ask, reading, is_stale: false });
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raftmap_storage::os::OsFs;
+    use raftmap_storage::types::{Batch, ClusterId, HardState, NodeId, Position, Term};
+    use raftmap_storage::{Identity, Options, Wal};
+
+    use super::*;
+
+    const PAYLOAD: usize = 500;
+
+    /// A log of 64 KiB segments, which hold some 120 entries each.
+    fn log(dir: &std::path::Path) -> Wal<OsFs> {
+        let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let options = Options::new(Some(1_000), 512);
+        let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).expect("opens");
+        let hard_state = Some(HardState { term: Term(2), vote: None });
+        wal.push(1, Batch { hard_state, ..Batch::default() }).expect("queued");
+        wal
+    }
+
+    fn entries(indexes: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
+        indexes.map(|index| Entry::new(Position::new(index, term), Bytes::from(vec![7; PAYLOAD]))).collect()
+    }
+
+    fn write(wal: &mut Wal<OsFs>, older: &mut Older, number: u64, batch: Batch) {
+        wal.push(number, batch).expect("queued");
+        while wal.queued() {
+            let synced = wal.sync().expect("synced");
+            synced.sealed.into_iter().for_each(|segment| older.add(segment));
+            while let Some(chore) = wal.next_chore() {
+                wal.chore_done(chore.run().expect("done")).expect("taken");
+            }
+        }
+    }
+
+    /// Asks, has it read, and asks again.
+    fn read(older: &mut Older, from: u64, through: u64, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
+        let ask = |older: &mut Older| older.read(Index(from), Index(through), bytes_max);
+        assert!(ask(older)?.is_none(), "nobody has read it yet");
+        for errand in older.errands() {
+            if let Some(Input::OlderRead(entries)) = errand.run() {
+                older.arrived(entries).map_err(|unreadable| unreadable.error)?;
+            }
+        }
+        Ok(ask(older)?.expect("it is here"))
+    }
+
+    fn terms(older: &mut Older, from: u64, through: u64) -> Vec<u64> {
+        let entries = read(older, from, through, usize::MAX).expect("is there");
+        let indexes: Vec<u64> = entries.iter().map(|entry| entry.position.index.0).collect();
+        assert_eq!(indexes, (from..=through).collect::<Vec<_>>());
+        entries.iter().map(|entry| entry.position.term.0).collect()
+    }
+
+    #[test]
+    fn entries_are_read_across_segments_and_within_the_bytes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut wal, mut older) = (log(dir.path()), Older::new(vec![]));
+        write(&mut wal, &mut older, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
+        assert!(older.segments.len() >= 3, "{}", older.segments.len());
+        assert_eq!(terms(&mut older, 1, 300), vec![1; 300]);
+        assert_eq!(read(&mut older, 5, 300, 3 * PAYLOAD).expect("is there").len(), 3);
+        assert_eq!(read(&mut older, 5, 300, 1).expect("one always fits").len(), 1);
+        assert!(read(&mut older, 399, 400, usize::MAX).is_err(), "not sealed yet");
+    }
+
+    #[test]
+    fn what_was_replaced_later_is_not_read() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut wal, mut older) = (log(dir.path()), Older::new(vec![]));
+        write(&mut wal, &mut older, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
+        let truncate = Some(Position::new(100, 1));
+        write(
+            &mut wal,
+            &mut older,
+            3,
+            Batch { truncate, entries: entries(101..=600, 2), ..Batch::default() },
+        );
+        assert_eq!(terms(&mut older, 50, 100), vec![1; 51]);
+        assert_eq!(terms(&mut older, 101, 200), vec![2; 100]);
+        older.forget_through(Index(300));
+        assert!(read(&mut older, 10, 20, usize::MAX).is_err(), "in the snapshot");
+        older.log_was_cut();
+        assert_eq!(terms(&mut older, 301, 310), vec![2; 10]);
+    }
+
+    /// Two members behind and the map ask, and ask again, while one read after another is done.
+    #[test]
+    fn each_range_is_read_once_in_its_turn_whatever_is_forgotten_meanwhile() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut wal, mut older) = (log(dir.path()), Older::new(vec![]));
+        write(&mut wal, &mut older, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
+        let ask = |older: &mut Older, from: u64| {
+            let found = older.read(Index(from), Index(300), PAYLOAD).expect("can be read");
+            found.map(|entries| entries.iter().map(|entry| entry.position.index.0).collect::<Vec<_>>())
+        };
+        for from in [7, 9, 7, 9] {
+            assert_eq!(ask(&mut older, from), None);
+        }
+        for turn in [7, 9] {
+            let Some(Errand::Read(reading)) = older.errands().next() else { panic!("nothing to read") };
+            assert_eq!(older.errands().count(), 0, "one read at a time");
+            older.forget_through(Index(300));
+            older.arrived(reading.run()).expect("can be read");
+            assert_eq!(ask(&mut older, turn), Some(vec![turn]));
+        }
+        assert_eq!(older.errands().count(), 0, "each is read once");
+        // What comes after a cut may be what was cut.
+        assert_eq!(ask(&mut older, 301), None);
+        let Some(Errand::Read(reading)) = older.errands().next() else { panic!("nothing to read") };
+        older.log_was_cut();
+        older.arrived(reading.run()).expect("can be read");
+        assert_eq!(ask(&mut older, 301), None);
+        // So may what cannot be read.
+        assert_eq!(older.errands().count(), 1);
+        older.log_was_cut();
+        older.arrived(Err(ReadError::store("damaged"))).expect("nobody needs it");
+    }
+}

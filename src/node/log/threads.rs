@@ -1,0 +1,222 @@
+//! The log's two threads: one owns the log writer and waits for orders and for the disk, the other one does
+//! its chores. While the first one sleeps, the replica may borrow the writer for a small batch.
+
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::Batch;
+use raftmap_storage::{Chore, StoreError, Wal};
+
+use super::writer::{LogWriter, Order, Step, Turn};
+use crate::node::io::inbox::Lane;
+use crate::node::replica::Input;
+use crate::node::shared::{CloseOnDrop, Shared, lock};
+use crate::node::stop::StopReason;
+use crate::raft::BatchNumber;
+
+/// Hands batches to the writer, in order.
+pub struct WriterHandle<F: Fs> {
+    orders: Sender<Call<F>>,
+    writer: Weak<Mutex<Writer<F>>>,
+    /// The latest batch that was handed in.
+    submitted: Option<BatchNumber>,
+}
+
+/// What wakes the log's thread.
+enum Call<F: Fs> {
+    Order(Order<F>),
+    /// The replica gives the writer back with work left, or failed.
+    GoOn(Result<(), StoreError>),
+}
+
+impl<F: Fs> WriterHandle<F> {
+    /// Queues a batch. A writer that has stopped takes none; the node is stopping then.
+    pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
+        self.submitted = Some(number);
+        let _stopped = self.orders.send(Call::Order(Order::Write(number, batch)));
+    }
+
+    /// Writes and syncs a batch on this thread where the log is idle and its disk is quick; otherwise queues it.
+    pub fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+        let writer = self.writer.upgrade();
+        let idle = writer.as_ref().and_then(|writer| writer.try_lock().ok());
+        let Some(mut writer) = idle.filter(|writer| writer.taken == self.submitted && writer.log.is_quick())
+        else {
+            return self.submit(number, batch);
+        };
+        self.submitted = Some(number);
+        match writer.at_once(number, batch) {
+            Ok(Step::Wait(_)) => {}
+            left => _ = self.orders.send(Call::GoOn(left.map(drop))),
+        }
+    }
+}
+
+/// Ends the writer when it is dropped, so that a node that does not come up lets go of its directory: the
+/// writer finishes what is queued and syncs the last witness first.
+pub struct StopOnDrop<F: Fs>(Sender<Call<F>>);
+
+impl<F: Fs> Drop for StopOnDrop<F> {
+    fn drop(&mut self) {
+        let _stopped = self.0.send(Call::Order(Order::Stop));
+    }
+}
+
+/// The two threads.
+pub struct WriterThreads<F: Fs> {
+    /// Ends with the fault that stopped the log, if one did.
+    pub writer: JoinHandle<Option<StopReason>>,
+    /// Ends after the writer.
+    pub chores: JoinHandle<()>,
+    /// Drop it before waiting for them.
+    pub stop: StopOnDrop<F>,
+}
+
+/// Starts both threads. Where the node crashes, they end at once, without a last sync.
+pub fn start<F: Fs>(
+    wal: Wal<F>,
+    shared: Arc<Shared>,
+) -> std::io::Result<(WriterHandle<F>, WriterThreads<F>)> {
+    let (orders, received) = channel();
+    let (chores, to_do) = channel::<Chore<F>>();
+    let done = orders.clone();
+    // Whatever ends one of these threads ends the node: a leader without a disk must not stay one.
+    let close = CloseOnDrop(shared.clone());
+    let chores_thread = std::thread::Builder::new().name("raftmap-chores".into()).spawn(move || {
+        let _close = close;
+        while let Ok(chore) = to_do.recv() {
+            if done.send(Call::Order(Order::ChoreDone(chore.run()))).is_err() {
+                return;
+            }
+        }
+    })?;
+    let log = LogWriter::new(wal);
+    let close = CloseOnDrop(shared.clone());
+    let writer = Arc::new(Mutex::new(Writer { log, shared, taken: None, chores, started: Instant::now() }));
+    let handle = WriterHandle { orders: orders.clone(), writer: Arc::downgrade(&writer), submitted: None };
+    let writer_thread = std::thread::Builder::new().name("raftmap-log".into()).spawn(move || {
+        let _close = close;
+        work(&writer, &received).err().map(|error| StopReason::Storage(crate::node::stop::chain(&error)))
+    })?;
+    let stop = StopOnDrop(orders);
+    Ok((handle, WriterThreads { writer: writer_thread, chores: chores_thread, stop }))
+}
+
+/// The log's thread. It holds the writer at all times but in its sleep.
+fn work<F: Fs>(shared: &Mutex<Writer<F>>, calls: &Receiver<Call<F>>) -> Result<(), StoreError> {
+    let mut writer = lock(shared);
+    loop {
+        // Everything that came while the disk was at work.
+        calls.try_iter().try_for_each(|call| writer.take(call))?;
+        // After a panic in the midst of a write nothing more is written.
+        if writer.shared.crashed.load(Ordering::Acquire) || shared.is_poisoned() {
+            return Ok(());
+        }
+        match writer.turn() {
+            Step::Sync => writer.sync()?,
+            Step::SyncWitness => writer.log.sync_witness()?,
+            Step::End => return Ok(()),
+            Step::Wait(until) => {
+                let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
+                drop(writer);
+                let call = calls.recv_timeout(time).unwrap_or_else(|error| match error {
+                    RecvTimeoutError::Timeout => Call::GoOn(Ok(())),
+                    RecvTimeoutError::Disconnected => Call::Order(Order::Stop),
+                });
+                writer = lock(shared);
+                writer.take(call)?;
+            }
+        }
+    }
+}
+
+struct Writer<F: Fs> {
+    log: LogWriter<F>,
+    shared: Arc<Shared>,
+    /// The latest batch that it has taken.
+    taken: Option<BatchNumber>,
+    chores: Sender<Chore<F>>,
+    started: Instant,
+}
+
+impl<F: Fs> Writer<F> {
+    fn take(&mut self, call: Call<F>) -> Result<(), StoreError> {
+        if let Call::Order(Order::Write(number, _)) = call {
+            self.taken = Some(number);
+        }
+        match call {
+            Call::Order(order) => self.log.take(order, self.now()),
+            Call::GoOn(result) => result,
+        }
+    }
+
+    fn turn(&mut self) -> Step {
+        let Turn { tell, chore, step } = self.log.turn(self.now());
+        tell.into_iter().for_each(|input| self.tell(input));
+        chore.into_iter().for_each(|chore| self.hand_out(chore));
+        step
+    }
+
+    /// One batch and one sync. Returns what is left for the log's thread.
+    fn at_once(&mut self, number: BatchNumber, batch: Batch) -> Result<Step, StoreError> {
+        self.take(Call::Order(Order::Write(number, batch)))?;
+        if self.turn() == Step::Sync {
+            self.sync()?;
+        }
+        Ok(self.turn())
+    }
+
+    fn sync(&mut self) -> Result<(), StoreError> {
+        let synced = self.log.sync()?;
+        let news = self.log.synced(synced, self.now());
+        news.into_iter().for_each(|input| self.tell(input));
+        Ok(())
+    }
+
+    fn hand_out(&self, chore: Chore<F>) {
+        let _stopped = self.chores.send(chore);
+    }
+
+    fn tell(&self, input: Input) {
+        // Refused only when the node is stopping: nobody waits for it then.
+        let _stopping = self.shared.inbox.push(Lane::Own, input);
+    }
+
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use raftmap_storage::model::ModelFs;
+    use raftmap_storage::types::{ClusterId, NodeId};
+    use raftmap_storage::{Identity, Options};
+
+    use super::*;
+
+    #[test]
+    fn threads_that_nobody_took_let_go_of_the_directory() {
+        let fs = ModelFs::new(1);
+        let open = || {
+            let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+            let options = Options::new(Some(1_000), 512);
+            raftmap_storage::open(fs.clone(), Path::new("/log"), identity, options)
+        };
+        let (wal, _) = open().unwrap();
+        let started = start(wal, Arc::default()).unwrap();
+        assert!(open().is_err(), "in use");
+        drop(started);
+        let end = Instant::now() + Duration::from_secs(30);
+        while open().is_err() {
+            assert!(Instant::now() < end, "still in use");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}

@@ -1,0 +1,361 @@
+//! Everyone who waits for the log: writes by the place of their entry, reads by their round of confirmations
+//! and then by the index they must see applied. Each gets exactly one answer, also when leadership or the
+//! node ends.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raftmap_storage::types::{Index, Position};
+
+use super::{ClientId, Host};
+use crate::kv::{Fingerprint, Owner, SessionId};
+use crate::raft::ReadId;
+use crate::wire::client::{Query, Refusal, Response};
+
+/// Bytes of the questions of all reads that wait; one more gets [`Refusal::Busy`].
+const READ_BYTES_MAX: usize = 64 << 20;
+
+/// A read and where its answer goes.
+#[derive(Debug)]
+pub struct ReadWaiter {
+    /// The connection.
+    pub client: ClientId,
+    /// The request's id.
+    pub id: u64,
+    /// The question.
+    pub query: Query,
+}
+
+/// What tells a write from all others: its session, its number there, the session's owner, and the command's
+/// fingerprint. A program whose memory was copied, or a session of another log, may use the same numbers for
+/// another command.
+pub type WriteId = (SessionId, u64, Owner, Fingerprint);
+
+/// A connection, and a request's id there.
+type Asker = (ClientId, u64);
+
+#[derive(Debug)]
+struct WriteWaiter {
+    /// The entry that the write became.
+    position: Position,
+    /// What the write is known by; `None` for requests without a number.
+    write: Option<WriteId>,
+    /// Who asked first.
+    asker: Asker,
+    /// Who asked for the same write since.
+    again: Vec<Asker>,
+}
+
+impl WriteWaiter {
+    fn askers(self) -> impl Iterator<Item = Asker> {
+        [self.asker].into_iter().chain(self.again)
+    }
+}
+
+/// See the module's description.
+#[derive(Debug)]
+pub struct Waiting {
+    /// In the order of their entries. Whoever lost its entry is refused before another one takes the index.
+    writes: VecDeque<WriteWaiter>,
+    /// The index of each write that has a number.
+    places: BTreeMap<WriteId, Index>,
+    /// Requests that wait for an entry together with an earlier one.
+    again: usize,
+    /// Reads for which no round has begun.
+    queued: Vec<ReadWaiter>,
+    /// Reads by the round that confirms them, oldest first.
+    rounds: VecDeque<(ReadId, Vec<ReadWaiter>)>,
+    /// Confirmed reads by the index they wait for.
+    confirmed: BTreeMap<Index, Vec<ReadWaiter>>,
+    /// Stale reads that wait until everything is applied that was found on the disk at the start.
+    starting: Vec<ReadWaiter>,
+    /// Reads that can be answered.
+    readable: VecDeque<ReadWaiter>,
+    reads: usize,
+    /// Bytes of their questions.
+    read_bytes: usize,
+    max: usize,
+}
+
+impl Waiting {
+    /// Nobody waits; at most `max` writes and as many reads may.
+    pub fn new(max: usize) -> Self {
+        Self {
+            writes: VecDeque::new(),
+            places: BTreeMap::new(),
+            again: 0,
+            queued: Vec::new(),
+            rounds: VecDeque::new(),
+            confirmed: BTreeMap::new(),
+            starting: Vec::new(),
+            readable: VecDeque::new(),
+            reads: 0,
+            read_bytes: 0,
+            max,
+        }
+    }
+
+    /// Whether one more write would be too many.
+    pub fn is_full_of_writes(&self) -> bool {
+        self.writes.len() + self.again >= self.max
+    }
+
+    /// Whether one more read would be too many. Writes that cannot be committed do not count: reads go on.
+    pub fn is_full_of_reads(&self) -> bool {
+        self.reads >= self.max || self.read_bytes >= READ_BYTES_MAX
+    }
+
+    /// How many requests wait.
+    pub fn count(&self) -> usize {
+        self.writes.len() + self.again + self.reads
+    }
+
+    /// A write waits for its entry.
+    pub fn write(&mut self, position: Position, write: Option<WriteId>, client: ClientId, id: u64) {
+        if let Some(write) = write {
+            self.places.insert(write, position.index);
+        }
+        self.writes.push_back(WriteWaiter { position, write, asker: (client, id), again: Vec::new() });
+    }
+
+    /// A write that is in the log already: this request waits for the same entry. `false`: it is not.
+    pub fn write_again(&mut self, write: &WriteId, client: ClientId, id: u64) -> bool {
+        let place = self.places.get(write).map(|index| self.before(*index));
+        let Some(waiter) = place.and_then(|place| self.writes.get_mut(place)) else { return false };
+        waiter.again.push((client, id));
+        self.again += 1;
+        true
+    }
+
+    /// How many writes wait for entries before `index`.
+    fn before(&self, index: Index) -> usize {
+        self.writes.partition_point(|waiter| waiter.position.index < index)
+    }
+
+    /// The requests that wait for the entry applied at `position`. Those that waited there for another term's
+    /// entry are refused: it is lost.
+    pub fn take_write<H: Host>(
+        &mut self,
+        position: Position,
+        host: &mut H,
+    ) -> impl Iterator<Item = Asker> + use<H> {
+        let waits = self.writes.front().is_some_and(|waiter| waiter.position.index == position.index);
+        let waiter = if waits { self.writes.pop_front() } else { None };
+        let (here, lost) = match waiter {
+            Some(waiter) if waiter.position == position => (Some(waiter), None),
+            other => (None, other),
+        };
+        self.refuse_writes(lost, &Refusal::Lost, host);
+        here.map(|waiter| self.let_go(waiter)).into_iter().flatten()
+    }
+
+    fn let_go(&mut self, waiter: WriteWaiter) -> impl Iterator<Item = Asker> + use<> {
+        if let Some(write) = &waiter.write {
+            self.places.remove(write);
+        }
+        self.again -= waiter.again.len();
+        waiter.askers()
+    }
+
+    /// Entries from `from` on were replaced.
+    pub fn lost_from(&mut self, from: Index, host: &mut impl Host) {
+        let lost = self.writes.split_off(self.before(from));
+        self.refuse_writes(lost, &Refusal::Lost, host);
+    }
+
+    /// A snapshot took the place of all entries up to `through`: what became of them is not known.
+    pub fn lost_through(&mut self, through: Index, host: &mut impl Host) {
+        let kept = self.writes.split_off(self.before(through.next()));
+        let lost = std::mem::replace(&mut self.writes, kept);
+        self.refuse_writes(lost, &Refusal::Lost, host);
+    }
+
+    /// A read waits for the next round.
+    pub fn queue_read(&mut self, read: ReadWaiter) {
+        self.count_in(&read);
+        self.queued.push(read);
+    }
+
+    fn count_in(&mut self, read: &ReadWaiter) {
+        self.reads += 1;
+        self.read_bytes += read.query.memory();
+    }
+
+    /// Whether a round is wanted.
+    pub fn has_queued_reads(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// The queued reads wait for this round from now on.
+    pub fn start_round(&mut self, id: ReadId) {
+        self.rounds.push_back((id, std::mem::take(&mut self.queued)));
+    }
+
+    /// The round is confirmed: its reads wait for `index` to be applied.
+    pub fn read_confirmed(&mut self, id: ReadId, index: Index) {
+        if let Some(at) = self.rounds.iter().position(|(round, _)| *round == id)
+            && let Some((_, reads)) = self.rounds.remove(at)
+        {
+            self.confirmed.entry(index).or_default().extend(reads);
+        }
+    }
+
+    /// A stale read: whatever this node has applied will do.
+    pub fn read_as_it_is(&mut self, read: ReadWaiter) {
+        self.count_in(&read);
+        self.readable.push_back(read);
+    }
+
+    /// A stale read at a node that has not applied yet what it found on its disk at the start.
+    pub fn read_what_was_found(&mut self, read: ReadWaiter) {
+        self.count_in(&read);
+        self.starting.push(read);
+    }
+
+    /// Everything found at the start is applied: the reads that waited for it can be answered.
+    pub fn found_is_applied(&mut self) {
+        self.readable.extend(self.starting.drain(..));
+    }
+
+    /// No leader was heard in time to say what is committed of the log found at the start: reads that wait
+    /// for it are refused.
+    pub fn fail_starting(&mut self, refusal: &Refusal, host: &mut impl Host) {
+        let reads = std::mem::take(&mut self.starting);
+        self.refuse_reads(reads, refusal, host);
+    }
+
+    /// Everything up to here is applied.
+    pub fn applied(&mut self, through: Index) {
+        while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= through) {
+            self.readable.extend(first.remove());
+        }
+    }
+
+    /// Whether a read can be answered.
+    pub fn has_readable(&self) -> bool {
+        !self.readable.is_empty()
+    }
+
+    /// The next read that can be answered.
+    pub fn next_readable(&mut self) -> Option<ReadWaiter> {
+        let read = self.readable.pop_front()?;
+        self.reads -= 1;
+        self.read_bytes -= read.query.memory();
+        Some(read)
+    }
+
+    /// These rounds will never be confirmed here: their reads are refused.
+    pub fn reads_failed(&mut self, ids: &[ReadId], refusal: &Refusal, host: &mut impl Host) {
+        for id in ids {
+            if let Some(at) = self.rounds.iter().position(|(round, _)| round == id)
+                && let Some((_, reads)) = self.rounds.remove(at)
+            {
+                self.refuse_reads(reads, refusal, host);
+            }
+        }
+    }
+
+    /// No round can begin here: the reads that wait for one are refused.
+    pub fn fail_queued_reads(&mut self, refusal: &Refusal, host: &mut impl Host) {
+        let reads = std::mem::take(&mut self.queued);
+        self.refuse_reads(reads, refusal, host);
+    }
+
+    /// Leadership or the node ends: nobody waits any longer.
+    pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, host: &mut impl Host) {
+        let lost = std::mem::take(&mut self.writes);
+        self.refuse_writes(lost, writes, host);
+        let mut all = std::mem::take(&mut self.queued);
+        all.extend(std::mem::take(&mut self.rounds).into_iter().flat_map(|(_, reads)| reads));
+        all.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
+        all.extend(std::mem::take(&mut self.starting));
+        all.extend(std::mem::take(&mut self.readable));
+        self.refuse_reads(all, reads, host);
+    }
+
+    fn refuse_writes(
+        &mut self,
+        writes: impl IntoIterator<Item = WriteWaiter>,
+        refusal: &Refusal,
+        host: &mut impl Host,
+    ) {
+        for waiter in writes {
+            let askers = self.let_go(waiter);
+            askers.for_each(|(client, id)| refuse(client, id, refusal, host));
+        }
+    }
+
+    fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, host: &mut impl Host) {
+        self.reads -= reads.len();
+        self.read_bytes -= reads.iter().map(|read| read.query.memory()).sum::<usize>();
+        reads.into_iter().for_each(|read| refuse(read.client, read.id, refusal, host));
+    }
+}
+
+fn refuse(client: ClientId, id: u64, refusal: &Refusal, host: &mut impl Host) {
+    host.reply(client, Response { id, body: Err(refusal.clone()) });
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::Batch;
+
+    use super::*;
+    use crate::node::replica::Job;
+    use crate::raft::{BatchNumber, Outbound, SoftState};
+
+    #[derive(Default)]
+    struct Replies(Vec<Response>);
+
+    impl Host for Replies {
+        fn send(&mut self, _: Outbound) {}
+        fn submit(&mut self, _: BatchNumber, _: Batch) {}
+        fn reply(&mut self, _: ClientId, response: Response) {
+            self.0.push(response);
+        }
+        fn start(&mut self, _: Job) {}
+        fn changed(&mut self, _: SoftState) {}
+    }
+
+    #[test]
+    fn another_terms_entry_at_the_place_answers_nobody_but_says_lost() {
+        let (mut waiting, mut replies) = (Waiting::new(2), Replies::default());
+        waiting.write(Position::new(5, 2), None, ClientId(1), 10);
+        assert_eq!(waiting.take_write(Position::new(5, 3), &mut replies).count(), 0);
+        assert_eq!(replies.0, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
+        waiting.write(Position::new(6, 3), None, ClientId(1), 11);
+        assert!(waiting.take_write(Position::new(6, 3), &mut replies).eq([(ClientId(1), 11)]));
+        assert_eq!(replies.0.len(), 1);
+    }
+
+    #[test]
+    fn whoever_waits_below_a_snapshot_or_above_a_cut_has_lost_its_place() {
+        let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
+        (1..=6).for_each(|index| waiting.write(Position::new(index, 1), None, ClientId(1), index));
+        waiting.lost_through(Index(2), &mut replies);
+        waiting.lost_from(Index(5), &mut replies);
+        let lost: Vec<u64> = replies.0.iter().map(|response| response.id).collect();
+        assert_eq!(lost, vec![1, 2, 5, 6]);
+        assert!(waiting.take_write(Position::new(3, 1), &mut replies).eq([(ClientId(1), 3)]));
+    }
+
+    #[test]
+    fn whoever_asks_again_waits_at_the_same_place_and_gets_the_same_answer() {
+        let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
+        let write = |sequence| (SessionId(7), sequence, Owner([1; 16]), Fingerprint(5));
+        waiting.write(Position::new(1, 1), Some(write(1)), ClientId(1), 10);
+        waiting.write(Position::new(2, 1), Some(write(2)), ClientId(1), 11);
+        assert!(waiting.write_again(&write(1), ClientId(2), 20));
+        assert!(waiting.write_again(&write(2), ClientId(2), 21));
+        let other = (SessionId(7), 1, Owner([2; 16]), Fingerprint(5));
+        assert!(!waiting.write_again(&other, ClientId(3), 30), "another's");
+        let other = (SessionId(7), 1, Owner([1; 16]), Fingerprint(6));
+        assert!(!waiting.write_again(&other, ClientId(3), 31), "another command");
+        assert_eq!(waiting.count(), 4);
+        let askers = waiting.take_write(Position::new(1, 1), &mut replies);
+        assert!(askers.eq([(ClientId(1), 10), (ClientId(2), 20)]));
+        assert!(!waiting.write_again(&write(1), ClientId(1), 12), "that one is over");
+        waiting.lost_from(Index(2), &mut replies);
+        assert_eq!(replies.0.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
+        assert_eq!(waiting.count(), 0);
+    }
+}

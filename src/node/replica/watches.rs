@@ -1,0 +1,146 @@
+//! What a member tells those who follow its map: the changes at once where there are some, else when they come.
+
+use super::parked::{Followers, Parked};
+use super::reads::PAGE_COST;
+use super::{Asker, Host};
+use crate::config::TICK;
+use crate::kv::{Effect, Follow, Followed, History, PAGE_BYTES, StateMachine, Through};
+use crate::wire::client::{Answer, Refusal, Response};
+
+/// The longest that a question waits for a change.
+const WAIT_MS_MAX: u32 = 10_000;
+/// The longest that it waits for this member to catch up: a follower hears of a commit some ticks late.
+const CATCH_UP_MS: u32 = 200;
+/// Entries of history that cost as much to look through as a value to read.
+const LOOKED_THROUGH: u64 = 128;
+
+/// The latest changes of the map, and the requests that wait for the next ones.
+#[derive(Debug)]
+pub(super) struct Watches {
+    history: History,
+    /// The bound of `history` from the first request on. Before that it has a quarter.
+    history_bytes: usize,
+    parked: Followers,
+}
+
+/// What a replica lends to its watches for one call.
+pub(super) struct Source<'a> {
+    pub(super) map: &'a StateMachine,
+    pub(super) is_leader: bool,
+    /// The refusal that redirects a client to the leader.
+    pub(super) redirect: Refusal,
+}
+
+impl Watches {
+    pub(super) fn new(history_bytes: usize, applied: u64) -> Self {
+        let mut history = History::new(history_bytes / 4);
+        history.begin_at(applied);
+        Self { history, history_bytes, parked: Followers::default() }
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// How many requests wait.
+    pub(super) fn len(&self) -> usize {
+        self.parked.len()
+    }
+
+    /// The entry at `index` has changed `key`.
+    pub(super) fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
+        self.history.note(index, key, effect);
+        self.parked.changed(index, key);
+    }
+
+    pub(super) fn tick(&mut self, applied: u64) {
+        self.parked.tick(applied);
+    }
+
+    /// A snapshot at `index` replaces the map, which had applied the entries up to `applied`.
+    pub(super) fn skip_to(&mut self, applied: u64, index: u64) {
+        self.parked.wake_all(applied);
+        self.history.begin_at(index);
+    }
+
+    /// Answers a request, or parks it if there is no change to report. Returns the cost.
+    pub(super) fn answer(
+        &mut self,
+        asker: Asker,
+        follow: Box<Follow>,
+        source: Source<'_>,
+        host: &mut impl Host,
+    ) -> usize {
+        self.history.allow(self.history_bytes);
+        if follow.through != Through::Nothing && self.leader_may_know_more(&source, follow.after) {
+            tell(asker, Err(source.redirect), host);
+            return 1;
+        }
+        let followed = source.map.follow(&self.history, &follow);
+        let cost = cost(&followed);
+        match follow.wait_ms > 0 && followed == Followed::nothing(follow.after..followed.index) {
+            true => self.park(asker, follow, WAIT_MS_MAX, host),
+            false => tell(asker, Ok(followed), host),
+        }
+        cost
+    }
+
+    /// A follower that has restarted or installed a snapshot reports no gap: its leader may still have the history.
+    fn leader_may_know_more(&self, source: &Source<'_>, after: u64) -> bool {
+        !source.is_leader && after < self.history.since()
+    }
+
+    /// Parks the request of a client that has seen a later index than this member has applied.
+    pub(super) fn answer_later(&mut self, asker: Asker, follow: Box<Follow>, host: &mut impl Host) {
+        self.park(asker, follow, CATCH_UP_MS, host);
+    }
+
+    fn park(&mut self, asker: Asker, follow: Box<Follow>, wait_ms_max: u32, host: &mut impl Host) {
+        let ticks = follow.wait_ms.min(wait_ms_max) / TICK.as_millis() as u32;
+        if !self.parked.park(asker, follow, ticks) {
+            tell(asker, Err(Refusal::Busy), host);
+        }
+    }
+
+    pub(super) fn has_woken(&self) -> bool {
+        self.parked.has_woken()
+    }
+
+    /// Answers the next request that was woken, if there is one. Returns the cost.
+    pub(super) fn answer_woken(&mut self, source: &Source<'_>, host: &mut impl Host) -> Option<usize> {
+        let Parked { asker, mut follow, quiet_until } = self.parked.next_woken()?;
+        if source.map.applied().index.0 < follow.after || self.leader_may_know_more(source, quiet_until) {
+            tell(asker, Err(source.redirect.clone()), host);
+            return Some(1);
+        }
+        let asked_after = std::mem::replace(&mut follow.after, quiet_until);
+        let mut followed = source.map.follow(&self.history, &follow);
+        let cost = cost(&followed);
+        if followed.after == quiet_until {
+            followed.after = asked_after;
+        }
+        tell(asker, Ok(followed), host);
+        Some(cost)
+    }
+
+    /// Refuses all parked requests: this member is partitioned, or stops.
+    pub(super) fn refuse_all(&mut self, applied: u64, refusal: &Refusal, host: &mut impl Host) {
+        self.parked.wake_all(applied);
+        while let Some(parked) = self.parked.next_woken() {
+            tell(parked.asker, Err(refusal.clone()), host);
+        }
+    }
+}
+
+fn tell(Asker { client, id }: Asker, followed: Result<Followed, Refusal>, host: &mut impl Host) {
+    host.reply(client, Response { id, body: followed.map(|followed| Answer::Followed(Box::new(followed))) });
+}
+
+/// In reads of a value.
+fn cost(followed: &Followed) -> usize {
+    let looked = (followed.index - followed.after) / LOOKED_THROUGH;
+    let bytes: usize =
+        followed.changes.iter().flat_map(|change| &change.value).map(|value| value.len()).sum();
+    let page = if followed.page.is_some() { PAGE_COST } else { 0 };
+    1 + looked as usize + followed.changes.len() + bytes * PAGE_COST / PAGE_BYTES as usize + page
+}

@@ -1,0 +1,358 @@
+//! Work beside the replica: writing a snapshot file, reading one that arrived, hashing an image. One thread,
+//! one job after another, and a second one for what members wait for: older entries of the log, and between
+//! them the small files beside it. What comes of it goes back through the inbox.
+
+use std::mem::discriminant;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+
+use bytes::Bytes;
+use raftmap_net::Peers;
+use raftmap_storage::DirGuard;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name};
+use raftmap_storage::types::{ClusterId, Position, SnapshotId};
+
+use super::backup::Images;
+use super::load::Building;
+use crate::kv::{Image, RestoreError, StateMachine};
+use crate::node::io::inbox::{Inbox, Lane};
+use crate::node::io::peers;
+use crate::node::io::state_files::StateFiles;
+use crate::node::log::evicted::Errand;
+use crate::node::membership::files::StateFile;
+use crate::node::replica::{Input, Job};
+use crate::node::shared::{CloseOnDrop, Shared, lock};
+use crate::node::stop::{StopReason, chain};
+use crate::raft::membership::configuration::{Roster, RosterError};
+use crate::wire::client::{Answer, Refusal, Response};
+use crate::wire::peer::Announcement;
+
+/// Digests that may wait for the thread at once; one more is answered `Busy`.
+pub const DIGESTS_MAX: usize = 16;
+
+/// What the thread works with.
+pub struct Jobs<F: Fs> {
+    /// The disk.
+    pub fs: F,
+    /// The node's directory.
+    pub dir: PathBuf,
+    /// Whose snapshots these are.
+    pub cluster: ClusterId,
+    /// Where results and answers go.
+    pub shared: Arc<Shared>,
+    /// How members are reached.
+    pub peers: Arc<Peers>,
+    /// Nobody else opens the directory while a snapshot is being written.
+    pub guard: DirGuard<F>,
+    /// The small files beside the log.
+    pub files: StateFiles<F>,
+}
+
+/// What waits for the second thread.
+enum Short {
+    Errand(Errand),
+    /// [`Unwritten`] has a file.
+    Store,
+}
+
+/// The latest content of each file that waits to be written: a slow disk makes no queue.
+type Unwritten = Arc<Mutex<Vec<StateFile>>>;
+
+/// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
+pub struct JobSender {
+    jobs: Sender<Job>,
+    errands: Sender<Short>,
+    unwritten: Unwritten,
+    shared: Arc<Shared>,
+    /// How many digests wait.
+    digests: Arc<AtomicUsize>,
+    images: Images,
+}
+
+impl JobSender {
+    /// Starts a job, or answers that too many of its kind wait.
+    pub fn start(&mut self, job: Job) {
+        match job {
+            Job::HoldImage { asker, image, roster } => return self.images.hold(asker, image, &roster),
+            Job::GivePart { asker, image, offset } => return self.images.part(asker, image, offset),
+            Job::Older(errand) => {
+                let _stopping = self.errands.send(Short::Errand(errand));
+                return;
+            }
+            Job::Digest { client, id, .. } if self.digests.load(Ordering::Relaxed) >= DIGESTS_MAX => {
+                return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
+            }
+            Job::Digest { .. } => {
+                self.digests.fetch_add(1, Ordering::Relaxed);
+            }
+            Job::WriteSnapshot { .. } | Job::SendSnapshot { .. } | Job::Discard { .. } => {}
+        }
+        let _stopping = self.jobs.send(job);
+    }
+
+    /// Has a file written in the background, in place of earlier content that still waits.
+    pub fn store(&self, file: StateFile) {
+        let mut unwritten = lock(&self.unwritten);
+        if unwritten.is_empty() {
+            let _stopping = self.errands.send(Short::Store);
+        }
+        unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
+        unwritten.push(file);
+    }
+}
+
+impl<F: Fs> Jobs<F> {
+    /// Starts the threads. They end when the sender is dropped.
+    pub fn start(self) -> std::io::Result<(JobSender, JoinHandle<()>)> {
+        let unwritten = Unwritten::default();
+        let (errands, older) = start_errands(self.shared.clone(), self.files.clone(), unwritten.clone())?;
+        let (jobs, received) = channel();
+        let (shared, digests) = (self.shared.clone(), Arc::<AtomicUsize>::default());
+        let images = Images::new(shared.clone(), self.cluster);
+        let sender = JobSender { jobs, errands, unwritten, shared, digests: digests.clone(), images };
+        let thread = std::thread::Builder::new().name("raftmap-jobs".into()).spawn(move || {
+            let _close = CloseOnDrop(self.shared.clone());
+            for job in received {
+                if matches!(job, Job::Digest { .. }) {
+                    digests.fetch_sub(1, Ordering::Relaxed);
+                }
+                self.run(job);
+            }
+            if let Err(panic) = older.join() {
+                std::panic::resume_unwind(panic);
+            }
+        })?;
+        Ok((sender, thread))
+    }
+
+    fn run(&self, job: Job) {
+        match job {
+            Job::WriteSnapshot { image, roster } => {
+                let result = write(&self.fs, &self.dir, self.cluster, &image, &roster, Some(&self.guard));
+                let _stopping = self.shared.inbox.push(Lane::Own, written(result));
+            }
+            Job::SendSnapshot { peer, term, snapshot, roster } => {
+                let announcement = Announcement { term, snapshot, membership: roster.membership() };
+                peers::send_snapshot(&self.fs, &self.dir, &self.peers, &self.shared, peer, announcement);
+            }
+            Job::Discard { map } => drop(map),
+            Job::Older(errand) => run_errand(errand, &self.shared.inbox),
+            // Each image has a thread of its own.
+            Job::HoldImage { .. } | Job::GivePart { .. } => {}
+            Job::Digest { client, id, image } => {
+                let answer = Answer::Digest { applied: image.applied().index, digest: image.digest() };
+                self.shared.clients.reply(client, Response { id, body: Ok(answer) });
+            }
+        }
+    }
+}
+
+fn start_errands<F: Fs>(
+    shared: Arc<Shared>,
+    files: StateFiles<F>,
+    unwritten: Unwritten,
+) -> std::io::Result<(Sender<Short>, JoinHandle<()>)> {
+    let (sender, errands) = channel();
+    let thread = std::thread::Builder::new().name("raftmap-older".into()).spawn(move || {
+        let _close = CloseOnDrop(shared.clone());
+        for short in errands {
+            match short {
+                Short::Errand(errand) => run_errand(errand, &shared.inbox),
+                Short::Store => {
+                    let waiting = std::mem::take(&mut *lock(&unwritten));
+                    waiting.iter().for_each(|file| drop(files.store(file)));
+                }
+            }
+        }
+    })?;
+    Ok((sender, thread))
+}
+
+fn run_errand(errand: Errand, inbox: &Inbox) {
+    if let Some(input) = errand.run() {
+        let _stopping = inbox.push(Lane::Own, input);
+    }
+}
+
+/// Writes and publishes a snapshot of `image`, in no other directory than the guard's, if there is one.
+///
+/// # Errors
+/// See [`SnapshotError`]; nothing counts then.
+pub fn write<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    cluster: ClusterId,
+    image: &Image,
+    roster: &Roster,
+    guard: Option<&DirGuard<F>>,
+) -> Result<SnapshotId, SnapshotError> {
+    let position = image.applied();
+    let header = Header { position, cluster, membership: roster.membership() };
+    let bytes = roster_bytes(roster).map_err(|_| SnapshotError::Unsupported {
+        path: dir.join(file_name(position)),
+        what: "a roster that cannot be written",
+    })?;
+    let mut writer = Writer::with_roster(fs.clone(), dir, header, &bytes)?;
+    if let Some(guard) = guard {
+        writer = writer.guarded(guard.clone());
+    }
+    for chunk in image.chunks() {
+        writer.write(&chunk)?;
+    }
+    writer.publish()
+}
+
+/// A roster as a snapshot has it beside its voters: at the first level nothing, so that programs of that level read it.
+///
+/// # Errors
+/// No such roster may be written.
+pub fn roster_bytes(roster: &Roster) -> Result<Bytes, RosterError> {
+    if roster.level.has_static_membership() { Ok(Bytes::new()) } else { roster.encode() }
+}
+
+/// The roster at a snapshot's position.
+///
+/// # Errors
+/// The file is sound, and what stands there is no roster of this version.
+pub fn roster_of(reader: &Reader) -> Result<Roster, RosterError> {
+    match reader.roster() {
+        bytes if bytes.is_empty() => Ok(Roster::first(&reader.header().membership.voters)),
+        bytes => Roster::decode(bytes),
+    }
+}
+
+/// What the replica hears of a snapshot that was written. Where the disk itself failed, what it holds is
+/// unknown, and the node must stop.
+pub fn written(result: Result<SnapshotId, SnapshotError>) -> Input {
+    match result {
+        Err(error) if error.is_final() => Input::Failed(StopReason::Storage(chain(&error))),
+        result => Input::SnapshotWritten(result),
+    }
+}
+
+/// Why a published snapshot is not read into a map.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The file is damaged, or the disk does not give it back.
+    #[error(transparent)]
+    File(#[from] SnapshotError),
+    /// Its content is damaged, or another version wrote it.
+    #[error(transparent)]
+    Content(#[from] RestoreError),
+    /// Its roster cannot be read.
+    #[error(transparent)]
+    Roster(#[from] RosterError),
+    /// It belongs to another cluster.
+    #[error("it is of cluster {found}, this node is of {ours}")]
+    OtherCluster {
+        /// The snapshot's.
+        found: ClusterId,
+        /// This node's.
+        ours: ClusterId,
+    },
+    /// Its map ends elsewhere than its name says.
+    #[error("it is named {name} and holds {found}")]
+    OtherPosition {
+        /// What its name says.
+        name: Position,
+        /// The last entry in the map.
+        found: Position,
+    },
+}
+
+/// A snapshot's map.
+///
+/// # Errors
+/// See [`LoadError`].
+pub fn map_of(reader: &Reader) -> Result<StateMachine, LoadError> {
+    let mut building = Building::new(reader.id().length);
+    for slice in reader.content() {
+        building.feed(&slice?);
+    }
+    as_named(building.finish()?, reader)
+}
+
+/// The map, if it ends where its snapshot's name says.
+pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<StateMachine, LoadError> {
+    let name = reader.id().position;
+    match map.applied() {
+        found if found != name => Err(LoadError::OtherPosition { name, found }),
+        _ => Ok(map),
+    }
+}
+
+/// Reads a snapshot that was found whole when its directory was opened, or when it was published: the roster there,
+/// and the map.
+///
+/// # Errors
+/// See [`LoadError`].
+pub fn load<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    snapshot: &SnapshotId,
+    cluster: ClusterId,
+) -> Result<(Arc<Roster>, StateMachine), LoadError> {
+    let reader = Reader::open_verified(fs, dir, snapshot)?;
+    Ok((own_roster(&reader, cluster)?, map_of(&reader)?))
+}
+
+/// As [`roster_of`], if the snapshot is of this cluster.
+pub(in crate::node) fn own_roster(reader: &Reader, cluster: ClusterId) -> Result<Arc<Roster>, LoadError> {
+    let found = reader.header().cluster;
+    if found != cluster {
+        return Err(LoadError::OtherCluster { found, ours: cluster });
+    }
+    Ok(Arc::new(roster_of(reader)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::model::ModelFs;
+    use raftmap_storage::types::{DiskId, NodeId};
+
+    use super::*;
+    use crate::kv::Limits;
+    use crate::raft::membership::configuration::{Member, Role};
+    use crate::wire::cluster::CommitMark;
+
+    #[test]
+    fn only_the_latest_content_of_each_file_waits_for_a_slow_disk() {
+        let (shared, (errands, woken)) = (Arc::<Shared>::default(), channel());
+        let (jobs, images) = (channel().0, Images::new(shared.clone(), ClusterId([1; 16])));
+        let sender =
+            JobSender { jobs, errands, unwritten: Arc::default(), shared, digests: Arc::default(), images };
+        let commit = |checksum| StateFile::Commit {
+            mark: CommitMark { position: Position::ZERO, checksum },
+            sync: false,
+        };
+        for checksum in 0..100 {
+            sender.store(StateFile::Peers([].into()));
+            sender.store(commit(checksum));
+        }
+        assert_eq!(*lock(&sender.unwritten), [StateFile::Peers([].into()), commit(99)]);
+        assert_eq!(woken.try_iter().count(), 1);
+    }
+
+    #[test]
+    fn a_snapshot_says_who_counted() {
+        let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
+        fs.create_dir_all(dir).unwrap();
+        let first = Roster::first(&[NodeId(1), NodeId(2)].into());
+        let mut named = Roster { level: crate::raft::Version::V2, ..first.clone() };
+        for Member { disk, address, .. } in named.members.values_mut() {
+            (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
+        }
+        named.members.insert(NodeId(3), Member { role: Role::Learner, ..named.members[&NodeId(1)].clone() });
+        let mut map = StateMachine::new(Limits::default());
+        for (index, roster) in [(1, first), (2, named)] {
+            map.skip(Position::new(index, 1));
+            let snapshot = write(&fs, dir, cluster, &map.image(), &roster, None).unwrap();
+            let (found, restored) = load(&fs, dir, &snapshot, cluster).unwrap();
+            assert_eq!((&*found, restored.digest()), (&roster, map.digest()));
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Snapshots and backups, written, received and loaded outside the replica's task.
+
+pub mod backup;
+pub mod jobs;
+pub(super) mod load;
+pub mod receive;

@@ -1,0 +1,183 @@
+//! From an opened directory to a running node: network, threads and replica are started and connected.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use raftmap_net::{ClientEndpoint, Identity, PeerConfig, Peers, Port};
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::NodeId;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle as Task;
+
+use super::memory;
+use super::open::Opened;
+use crate::clerk::Clerk;
+use crate::clerk::connection::link::Connector;
+use crate::clerk::machine::servers::ServerAddress;
+use crate::node::Node;
+use crate::node::error::StartError;
+use crate::node::io::host::{self, LiveHost};
+use crate::node::io::inbox::Bounds;
+use crate::node::io::local::LocalClients;
+use crate::node::io::peers::{PeerInput, PeerOutput};
+use crate::node::io::reachability::Reachability;
+use crate::node::io::renewal::Renewal;
+use crate::node::io::runtime::OwnRuntime;
+use crate::node::io::serve::Service;
+use crate::node::io::{driver, leader_client, serve};
+use crate::node::log::threads;
+use crate::node::options::NodeOptions;
+use crate::node::replica::Replica;
+use crate::node::shared::{CloseOnDrop, Shared};
+use crate::node::shutdown::{Threads, outlive, watch_over};
+use crate::node::snapshot::jobs::Jobs;
+use crate::node::snapshot::receive::Arrivals;
+use crate::node::stop::StopReason;
+
+/// What a node has for others before it listens to them.
+pub(in crate::node) struct Network {
+    pub(in crate::node) port: Port,
+    pub(in crate::node) identity: Identity,
+}
+
+/// Starts the network and the threads of an opened node.
+pub(in crate::node) fn run<F: Fs>(
+    fs: F,
+    options: NodeOptions,
+    network: Network,
+    opened: Opened<F>,
+) -> Result<Node, StartError> {
+    let (usual, usable) = (Bounds::default(), memory::usable(options.memory));
+    let [peer_bytes, client_bytes] =
+        [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes(usual, usable));
+    let shared = Arc::new(Shared::new(Bounds { peer_bytes, client_bytes, ..usual }));
+    // Closing the inbox ends whatever ran before an error.
+    assemble(fs, options, network, opened, &shared).inspect_err(|_| shared.inbox.close())
+}
+
+fn assemble<F: Fs>(
+    fs: F,
+    options: NodeOptions,
+    network: Network,
+    opened: Opened<F>,
+    shared: &Arc<Shared>,
+) -> Result<Node, StartError> {
+    let Opened { wal, replica, hello, files } = opened;
+    let options = options.speak(hello.protocol_max.0);
+    let config = &options.config;
+    let Network { port, identity } = network;
+    let (cluster, guard) = (hello.cluster, wal.guard());
+    let admission = replica.membership().admission().clone();
+    shared.set_admission(&admission);
+    let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current())
+        .map_err(raftmap_net::StartError::Identity)?;
+    let renewal = Renewal {
+        dir: config.identity.clone(),
+        shown: tokio::sync::Mutex::new(identity.clone()),
+        endpoint: endpoint.clone(),
+    };
+    let clients = LocalClients::new(shared.clone(), serve::owner(identity.name()));
+    let clerk = own_clerk(&options, endpoint.clone(), &clients);
+
+    let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
+    let progress = arrivals.progress();
+    let input =
+        PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
+
+    let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
+    let runtime = OwnRuntime::start().map_err(no_thread)?;
+    let (soft_sender, soft) = watch::channel(replica.soft_state());
+    let reachability = Arc::new(Reachability::new(endpoint, Handle::current()));
+    let service =
+        Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
+    let peers = start_network(port, &options, identity, input, service, runtime.handle())?;
+    // By the newest roster: which one is committed, a node does not know after its start.
+    peers.revoke(&replica.raft().roster().revoked);
+
+    let (writer, writer_threads) = threads::start(wal, shared.clone()).map_err(no_thread)?;
+    let jobs = Jobs {
+        fs,
+        dir: config.dir.clone(),
+        cluster,
+        shared: shared.clone(),
+        peers: peers.clone(),
+        guard,
+        files: files.clone(),
+    };
+    let (jobs, jobs_thread) = jobs.start().map_err(no_thread)?;
+    let peer_output = PeerOutput { peers: peers.clone() };
+    host::dial(&peers, &admission);
+    peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
+    let questions = leader_client::start(clerk.clone(), shared.clone());
+    let host = LiveHost {
+        peers: peer_output,
+        writer,
+        shared: shared.clone(),
+        jobs,
+        soft: soft_sender,
+        files,
+        questions,
+        started: Instant::now(),
+        hello,
+        progress,
+        memory: options.memory,
+    };
+    let replica = start_replica(replica, host, runtime.handle());
+    let threads = Threads { replica, writer: writer_threads, jobs: jobs_thread };
+    let ended = watch_over(threads, peers.clone(), shared.clone(), runtime.clone()).map_err(no_thread)?;
+    tokio::spawn(outlive(shared.clone(), ended.clone()));
+    let (shared, peers) = (shared.clone(), Mutex::new(Some(peers)));
+    Ok(Node { clerk, clients, shared, peers, renewal, ended, soft, _runtime: runtime })
+}
+
+/// The clerk that goes to this node first.
+fn own_clerk(options: &NodeOptions, endpoint: ClientEndpoint, clients: &LocalClients) -> Clerk {
+    let mut members = options.members();
+    let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
+    let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
+    let clerk = Clerk::new(std::iter::once(own).chain(others).collect(), Connector::new(endpoint));
+    clerk.attach(|events| clients.link(events));
+    clerk
+}
+
+fn start_network<F: Fs>(
+    port: Port,
+    options: &NodeOptions,
+    identity: Identity,
+    input: PeerInput<F>,
+    service: Service,
+    runtime: &Handle,
+) -> Result<Arc<Peers>, StartError> {
+    let config = &options.config;
+    let peer_config = PeerConfig {
+        listen: config.listen,
+        identity,
+        // Whoever calls at once must be known. The order of dialling, and members with names, follow as soon as the network
+        // is there.
+        peers: input
+            .first
+            .addresses_to_dial()
+            .iter()
+            .filter_map(|(id, all)| Some((id.0, all.first()?.socket()?)))
+            .collect(),
+        limits: raftmap_net::Limits::default(),
+    };
+    let shared = input.shared.clone();
+    // A leader that cannot hear must not stay one.
+    let on_dead = Box::new(move |reason| shared.stop_for(StopReason::Network(reason)));
+    let peers = Peers::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
+    Ok(Arc::new(peers))
+}
+
+fn start_replica<F: Fs>(
+    replica: Replica,
+    mut host: LiveHost<F>,
+    runtime: &Handle,
+) -> Task<Result<(), StopReason>> {
+    runtime.spawn(async move {
+        let shared = host.shared.clone();
+        let _close = CloseOnDrop(shared.clone());
+        driver::run(replica, &shared.inbox, &shared.crashed, &mut host).await
+    })
+}

@@ -1,0 +1,97 @@
+//! How much memory this process may use: the smallest of the machine's RAM, its cgroups' limits and its resource limits.
+
+use std::path::{Path, PathBuf};
+
+use rustix::process::{Resource, getrlimit};
+
+use crate::wire::client::REQUEST_MAX;
+
+/// One queue takes at most this fraction of the memory.
+const QUEUE_SHARE: u64 = 32;
+
+/// In bytes, and no more than the node was `given`. `None`: nobody tells of a limit.
+pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
+    let resources = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
+    resources
+        .into_iter()
+        .flatten()
+        .chain(given)
+        .chain(of_system(|path| std::fs::read_to_string(path).ok()))
+        .min()
+}
+
+/// The bound of one queue, in bytes: `usual`, or less where memory is short. It always takes a few of the largest requests.
+pub(in crate::node) fn queue_bytes(usual: usize, memory: Option<u64>) -> usize {
+    let share = memory.and_then(|memory| usize::try_from(memory / QUEUE_SHARE).ok());
+    share.map_or(usual, |share| usual.min(share.max(2 * REQUEST_MAX)))
+}
+
+/// The smallest limit in the files of Linux.
+fn of_system(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let ram = read("/proc/meminfo".as_ref()).and_then(|text| {
+        let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+        total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
+    });
+    let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
+    // Version 2 writes `max` for no limit.
+    let limits = groups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
+    limits.chain(ram).min()
+}
+
+/// The files that limit the cgroup in one line of `/proc/self/cgroup`. Its ancestors count too, and a container has its own
+/// cgroup at the root.
+fn limit_files(line: &str) -> Vec<PathBuf> {
+    let Some((controllers, group)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')) else {
+        return Vec::new();
+    };
+    let (root, names): (_, &[&str]) = match controllers {
+        "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+        _ if controllers.split(',').any(|name| name == "memory") => {
+            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+        }
+        _ => return Vec::new(),
+    };
+    let groups = Path::new(group.trim_start_matches('/')).ancestors();
+    groups.flat_map(|group| names.iter().map(move |name| Path::new(root).join(group).join(name))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn check(groups: &str, files: &[(&str, &str)], expected: u64) {
+        let system = [("/proc/meminfo", "MemTotal:  8 kB\nMemFree: 1 kB\n"), ("/proc/self/cgroup", groups)];
+        let read = |path: &Path| {
+            system
+                .iter()
+                .chain(files)
+                .find(|(name, _)| Path::new(name) == path)
+                .map(|(_, text)| (*text).to_owned())
+        };
+        assert_eq!(of_system(read), Some(expected));
+    }
+
+    #[test]
+    fn the_smallest_of_ram_and_all_enclosing_cgroups_counts() {
+        check("", &[], 8_192);
+        check("0::/a/b\n", &[("/sys/fs/cgroup/a/b/memory.max", "max\n")], 8_192);
+        check(
+            "0::/a/b\n",
+            &[("/sys/fs/cgroup/a/b/memory.max", "7000\n"), ("/sys/fs/cgroup/a/memory.high", "6000\n")],
+            6_000,
+        );
+        check("0::/\n", &[("/sys/fs/cgroup/memory.max", "5000\n")], 5_000);
+        check(
+            "5:cpu:/x\n4:blkio,memory:/a\n",
+            &[("/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "4000\n")],
+            4_000,
+        );
+        check("4:memory:/docker/1f\n", &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n")], 3_000);
+        check(
+            "4:memory:/\n",
+            &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n")],
+            8_192,
+        );
+    }
+}

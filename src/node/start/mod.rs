@@ -1,0 +1,7 @@
+//! Starting a node: preflight checks, recovery of the data directory, and the assembly of its threads.
+
+pub(super) mod assemble;
+pub(super) mod memory;
+pub mod open;
+pub(super) mod preflight;
+pub(super) mod repair;

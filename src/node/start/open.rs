@@ -1,0 +1,522 @@
+//! From a directory to a replica: opens the log, makes the cluster's first entry where there is none, checks
+//! that this node belongs here, and puts core and map together where they stopped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::names::FENCED;
+use raftmap_storage::types::{
+    Batch, ClusterId, DiskId, Entry, EntryMeta, Index, Membership as Voters, NodeId, Position,
+};
+use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
+
+use super::{memory, repair};
+use crate::config::{NodeConfig, TICK, ticks};
+use crate::kv::{Limits, StateMachine};
+use crate::node::StartError;
+use crate::node::io::state_files::{self, StateFiles};
+use crate::node::membership::{Found, Membership, Own, Settings};
+use crate::node::options::NodeOptions;
+use crate::node::replica::{BOOTSTRAP_HARD_STATE, Replica, ReplicaConfig};
+use crate::node::snapshot::jobs;
+use crate::node::stop::chain;
+use crate::raft::Version;
+use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
+use crate::raft::membership::configuration::{ClusterUuid, ROSTER_BYTES_MAX, Roster};
+use crate::raft::{Config, Raft, Restored, Start};
+use crate::wire::cluster::CommitMark;
+use crate::wire::handshake::Process;
+use crate::wire::hello::Hello;
+use crate::wire::peer::ENTRIES_MAX;
+
+/// Sizes that are not settings: what suits every node in production. A simulated world draws smaller ones.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    /// The log's segments, spares and writes.
+    pub log: Options,
+    /// Payload bytes of the log's end that stay on the heap, at most, beyond what is not sealed yet.
+    pub tail_bytes: usize,
+    /// Payload bytes in one append.
+    pub append_bytes: usize,
+    /// Entries in one append.
+    pub append_entries: usize,
+    /// Appends on their way to one follower.
+    pub inflight_appends: usize,
+    /// Payload bytes on their way to one follower.
+    pub inflight_bytes: usize,
+    /// Payload bytes proposed and not committed, or not on the leader's disk.
+    pub uncommitted_bytes: u64,
+    /// Writes that wait for the log at once, and as many reads.
+    pub waiting: usize,
+    /// Bytes of the latest changes that are kept for those who follow the map.
+    pub history_bytes: usize,
+}
+
+impl Sizes {
+    /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most
+    /// `payload_max`.
+    pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
+        Self {
+            log: Options::new(max_raft_state, payload_max),
+            // Whoever is further behind gets a snapshot: at most this many times what its own log takes at
+            // once.
+            tail_bytes: max_raft_state
+                .map_or(TAIL_BYTES, |bound| bound.saturating_mul(64).min(TAIL_BYTES as u64) as usize),
+            append_bytes: 1 << 20,
+            append_entries: ENTRIES_MAX,
+            inflight_appends: 64,
+            inflight_bytes: 8 << 20,
+            uncommitted_bytes: 64 << 20,
+            waiting: 65_536,
+            history_bytes: 16 << 20,
+        }
+    }
+
+    /// The same, with shorter queues where memory is short.
+    fn within(self, memory: Option<u64>) -> Self {
+        let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
+        Self {
+            uncommitted_bytes: memory::queue_bytes(uncommitted, memory) as u64,
+            history_bytes: memory::queue_bytes(self.history_bytes, memory),
+            ..self
+        }
+    }
+}
+
+/// The most of [`Sizes::tail_bytes`].
+const TAIL_BYTES: usize = 8 << 20;
+
+/// Room for a bootstrap entry of as many members as there may be.
+const BOOTSTRAP_BYTES: usize = 8 * VOTERS_MAX + LIMITS_BYTES_MAX + 64;
+
+/// Segments that the frames on disk may fill beyond twice the log's bound before a snapshot is due for their
+/// sake: what a purge leaves because only whole segments go.
+const SLACK_SEGMENTS: u64 = 4;
+
+/// A node's parts, ready to run.
+pub struct Opened<F: Fs> {
+    /// The log, locked.
+    pub wal: Wal<F>,
+    /// Core and map.
+    pub replica: Replica,
+    /// What this node says first to others.
+    pub hello: Hello,
+    /// The small files beside the log.
+    pub files: StateFiles<F>,
+}
+
+/// Opens or makes a node's directory, where its certificate is of `cluster`. Blocks on the disk.
+///
+/// The development identity proves no more than that everybody runs on this machine, and may be made anew at
+/// any time: with it the log says which cluster it belongs to, and members of different ones refuse each
+/// other's hello.
+///
+/// # Errors
+/// See [`StartError`]. Nothing acknowledged is touched.
+pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<Opened<F>, StartError> {
+    let config = &options.config;
+    let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
+    let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));
+    let opened = open_sized(fs, options, cluster, &sizes);
+    let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
+        return opened;
+    };
+    match &config.identity {
+        _ if found_node.0 != config.id => opened,
+        None => open_sized(fs, options, *found_cluster, &sizes),
+        Some(identity) => Err(StartError::OtherCluster {
+            identity: identity.clone(),
+            certified: cluster,
+            dir: config.dir.clone(),
+            log: *found_cluster,
+        }),
+    }
+}
+
+/// As [`open`], with other sizes than production's.
+///
+/// # Errors
+/// As [`open`].
+pub fn open_sized<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    cluster: ClusterId,
+    sizes: &Sizes,
+) -> Result<Opened<F>, StartError> {
+    let config = &options.config;
+    let io = |source| StartError::Io { path: config.dir.clone(), source };
+    if let Some(why) = state_files::fenced(fs, &config.dir).map_err(io)? {
+        return Err(StartError::Fenced { path: config.dir.join(FENCED), why });
+    }
+    let asked = bootstrap(options, cluster)?;
+    let identity = Identity { cluster, node: NodeId(config.id) };
+    let (mut wal, mut recovered, kept) =
+        raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, ROSTER)?;
+    let mut rosters = rosters(&kept)?;
+    if recovered.fresh {
+        tell_of_new_log(options);
+    }
+    let unknown = if recovered.fresh { 1 } else { boots::LOST };
+    let boot = boots::count_from(fs, &config.dir, unknown).map_err(io)?;
+    let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
+    let mut found = found(fs, &config.dir, &files, &recovered, rosters.len()).map_err(io)?;
+    let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();
+    let awaits_leader = is_empty && (found.record.is_some() || found.quarantine.is_some());
+    let waits = awaits_leader || is_empty && asks_others(options);
+    if is_empty && !waits {
+        write_bootstrap(&mut wal, &mut recovered, asked.entry().map_err(no_bootstrap)?)?;
+        found.bootstrapped_alone = asked.voters.len() == 1;
+    }
+    let (first_roster, map) = match waits {
+        true => (Arc::new(Roster::first(&BTreeSet::new())), StateMachine::new(config.limits)),
+        false => restore(fs, config, cluster, &recovered)?,
+    };
+    let membership = first_roster.membership();
+    if let Some(snapshot) = recovered.snapshot.filter(|_| first_roster.level.has_dynamic_membership()) {
+        rosters.insert(0, (snapshot.position.index, first_roster));
+    }
+    // The handshake says how the log began, whatever the command line has become since.
+    let mut begun = asked.clone();
+    if !waits {
+        // Once rosters name disks, the log alone says who is a member.
+        let founders = rosters.is_empty().then_some(&membership.voters);
+        belongs(options, founders, map.limits())?;
+        (begun.voters, begun.limits) =
+            (membership.voters.clone(), map.limits().encode().map_err(no_bootstrap)?.into());
+    }
+    let options = &at_level(options, &rosters, awaits_leader);
+    let Drawn { seed, process, cluster_id } = Drawn::new(fs.entropy().map_err(io)?, config.id);
+    let start = Start { count: boot, mark: seed as u16 }; // any part of it will do
+    let mut hello = hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark);
+    if waits && options.founders().is_none() {
+        // Nobody can take it in by protocol 1, and no founder may take it for one of them.
+        hello.protocol_min = Version::V2;
+    }
+    let process = Process { id: process, address: options.address() };
+    let settings = Settings {
+        own: Own { hello: hello.clone(), process, peers: options.members(), join: options.join.clone() },
+        dir: config.dir.display().to_string(),
+        seeks: options.seeks,
+        bootstrap: asked,
+        longest_election: config.timing.ticks().2,
+        drawn_id: cluster_id,
+    };
+    // An empty log may be filled by a cluster with any limits.
+    let limits = if waits { &Limits::WIDEST } else { map.limits() };
+    let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
+    let (sealed, snapshot) = (std::mem::take(&mut recovered.sealed), recovered.snapshot);
+    let mut raft = raft(raft_config, recovered, membership, rosters)?;
+    let membership = Membership::new(settings, found, &mut raft, &map);
+    let replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
+    Ok(Opened { wal, replica, hello, files })
+}
+
+/// Reads the files beside a log that has so many configurations among its entries.
+fn found<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    files: &StateFiles<F>,
+    log: &Recovered,
+    rosters: usize,
+) -> io::Result<Found> {
+    let record = files.cluster()?;
+    let marks = [files.commit()?, record.as_ref().and_then(|record| record.id_entry)];
+    let is_in_log = |mark: &CommitMark| {
+        entry_at(log, mark.position.index).is_ok_and(|entry| CommitMark::of(&entry) == *mark)
+    };
+    // No-ops are one byte. A write needs a session, so it takes two commands; the id entry is one.
+    let others = rosters + usize::from(log.snapshot.is_none());
+    let commands =
+        log.log.iter().filter(|entry| entry.payload_len > 1).take(others + 2).count().saturating_sub(others);
+    Ok(Found {
+        record,
+        commit_mark: marks.into_iter().flatten().find(is_in_log),
+        incarnations: files.peers()?,
+        quarantine: repair::quarantine(fs, dir)?,
+        has_writes: commands > 1,
+        bootstrapped_alone: false,
+    })
+}
+
+fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
+    let max_raft_state = options.config.max_raft_state;
+    let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
+    ReplicaConfig {
+        max_raft_state,
+        log_follows_map: options.log_follows_map,
+        log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
+        addresses: addresses(options),
+        waiting_max: sizes.waiting,
+        history_bytes: sizes.history_bytes,
+    }
+}
+
+/// A log whose rosters name disks is shared only with members that understand them, whatever this one was
+/// told to speak; and only those can fill a log that `awaits_leader`.
+fn at_level(options: &NodeOptions, rosters: &[(Index, Arc<Roster>)], awaits_leader: bool) -> NodeOptions {
+    let least = if awaits_leader { Version::V2 } else { Version::V1 };
+    let level = rosters.last().map_or(least, |(_, roster)| roster.level);
+    options.clone().speak(options.speaks.max(level).0)
+}
+
+/// Whether an empty log waits for what others say of it. Before protocol 2 founders do not ask.
+fn asks_others(options: &NodeOptions) -> bool {
+    options.founders().is_none_or(|founders| {
+        options.speaks.has_dynamic_membership() && (founders.len() > 1 || options.is_open_to_others())
+    })
+}
+
+/// Where members are called, of those that have numbers.
+fn addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
+    options.members().into_iter().filter_map(|(id, address)| Some((id, address.socket()?))).collect()
+}
+
+/// Where a volume is not mounted, or a relative path leads elsewhere than before, nothing else shows it.
+fn tell_of_new_log(options: &NodeOptions) {
+    let config = &options.config;
+    let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
+    let (node, dir) = (config.id, dir.display());
+    if asks_others(options) {
+        tracing::warn!(
+            node,
+            %dir,
+            "this directory is empty: the others fill it if they have a log; if this member has run before, its volume is not where it was"
+        );
+    } else if options.members().len() > 1 {
+        tracing::warn!(
+            node,
+            %dir,
+            "a new log begins in this directory; if this member has run before, stop it: its volume is not where it was"
+        );
+    } else {
+        tracing::info!(node, %dir, "a new log begins in this directory");
+    }
+}
+
+/// Bytes of the largest entry: its kind and a proposal, the bootstrap entry, or a roster.
+pub fn payload_max(limits: &Limits) -> usize {
+    limits.proposal_bytes().max(BOOTSTRAP_BYTES).max(ROSTER_BYTES_MAX) + 1
+}
+
+/// The first entry of the log, equal on every member.
+fn bootstrap(options: &NodeOptions, cluster: ClusterId) -> Result<Bootstrap, StartError> {
+    let voters: BTreeSet<NodeId> = options.members().into_keys().collect();
+    let limits = options.config.limits.encode().map_err(no_bootstrap)?.into();
+    Ok(Bootstrap { cluster, voters, limits })
+}
+
+/// Makes the bootstrap entry durable before the node speaks to anybody.
+fn write_bootstrap<F: Fs>(
+    wal: &mut Wal<F>,
+    recovered: &mut Recovered,
+    entry: Entry,
+) -> Result<(), StartError> {
+    let hard_state = BOOTSTRAP_HARD_STATE;
+    let (hard_state, new) = match recovered.hard_state.term < hard_state.term {
+        true => (hard_state, Some(hard_state)),
+        false => (recovered.hard_state, None),
+    };
+    wal.push(0, Batch { hard_state: new, entries: vec![entry.clone()], ..Batch::default() })?;
+    settle(wal)?;
+    recovered.hard_state = hard_state;
+    recovered.last = entry.position;
+    let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
+    recovered.log.push(EntryMeta { term: entry.position.term, payload_len });
+    recovered.tail.push(entry);
+    Ok(())
+}
+
+/// Makes everything that is queued durable, with the room that it needs.
+///
+/// # Errors
+/// The disk is full or fails.
+pub fn settle<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
+    while wal.queued() {
+        let waits = wal.sync()?.waiting_for_spare;
+        if waits && wal.no_space() {
+            return Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into());
+        }
+        if waits && let Some(chore) = wal.next_chore() {
+            wal.chore_done(chore.run()?)?;
+        }
+    }
+    Ok(())
+}
+
+/// The map at the log's beginning, and the roster there: from the snapshot, or from the bootstrap entry.
+fn restore<F: Fs>(
+    fs: &F,
+    config: &NodeConfig,
+    cluster: ClusterId,
+    recovered: &Recovered,
+) -> Result<(Arc<Roster>, StateMachine), StartError> {
+    if let Some(snapshot) = &recovered.snapshot {
+        return jobs::load(fs, &config.dir, snapshot, cluster)
+            .map_err(|error| StartError::Snapshot(chain(&error)));
+    }
+    let bootstrap = Bootstrap::decode(&entry_at(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
+        .map_err(no_bootstrap)?;
+    let limits = Limits::decode(&bootstrap.limits).map_err(no_bootstrap)?;
+    Ok((Arc::new(Roster::first(&bootstrap.voters)), StateMachine::new(limits)))
+}
+
+/// What the entries of rosters say, with their places.
+fn rosters(entries: &[Entry]) -> Result<Vec<(Index, Arc<Roster>)>, StartError> {
+    let read = |entry: &Entry| {
+        let broken = |error| StartError::Core(format!("the roster in entry {}: {error}", entry.position));
+        Ok((entry.position.index, Arc::new(Roster::decode(&entry.payload).map_err(broken)?)))
+    };
+    entries.iter().map(read).collect()
+}
+
+fn no_bootstrap(error: impl std::error::Error) -> StartError {
+    StartError::Bootstrap(chain(&error))
+}
+
+/// An entry above the log's snapshot; otherwise why there is none.
+fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
+    if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
+        return Ok(entry.clone());
+    }
+    let base = recovered.snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
+    let is_live = base < index && index <= sealed_through(recovered);
+    let segment = recovered.sealed.iter().rev().find(|segment| is_live && segment.holds(index));
+    segment
+        .ok_or("the log has neither that entry nor a snapshot")?
+        .entry(index)
+        .map_err(|error| chain(&error))
+}
+
+/// Ids and limits come from the log once there is one; a node told otherwise is told so. One that joins is told of neither,
+/// nor has one to repeat limits where members come and go.
+fn belongs(
+    options: &NodeOptions,
+    founders: Option<&BTreeSet<NodeId>>,
+    limits: &Limits,
+) -> Result<(), StartError> {
+    let Some(asked) = options.founders() else { return Ok(()) };
+    let asked_limits = &options.config.limits;
+    let unsaid = founders.is_none() && *asked_limits == Limits::default();
+    let founders = founders.unwrap_or(&asked);
+    if asked != *founders || asked_limits != limits && !unsaid {
+        return Err(StartError::OtherTerms {
+            ours: terms(founders, limits),
+            asked: terms(&asked, asked_limits),
+        });
+    }
+    Ok(())
+}
+
+fn terms(voters: &BTreeSet<NodeId>, limits: &Limits) -> String {
+    let ids: Vec<String> = voters.iter().map(ToString::to_string).collect();
+    format!(
+        "nodes {}, keys to {} bytes, values to {} bytes, {} sessions for {} ms, window {}",
+        ids.join(" "),
+        limits.key_bytes,
+        limits.value_bytes,
+        limits.sessions,
+        limits.session_ttl_ms,
+        limits.window
+    )
+}
+
+fn hello<F: Fs>(
+    options: &NodeOptions,
+    wal: &Wal<F>,
+    boot: u64,
+    begun: &Bootstrap,
+    limits: &Limits,
+) -> Result<Hello, StartError> {
+    Ok(Hello {
+        protocol_min: Version::V1,
+        protocol_max: options.speaks,
+        features: 0,
+        cluster: begun.cluster,
+        node: NodeId(options.config.id),
+        disk: wal.disk_id(),
+        boot,
+        group: 0,
+        bootstrap: *blake3::hash(&begun.entry().map_err(no_bootstrap)?.payload).as_bytes(),
+        terms: terms(&begun.voters, limits),
+    })
+}
+
+fn raft_config(
+    options: &NodeOptions,
+    limits: &Limits,
+    sizes: &Sizes,
+    (disk, start): (DiskId, Start),
+    seed: u64,
+) -> Config {
+    let config = &options.config;
+    let (heartbeat_ticks, election_min, election_max) = config.timing.ticks();
+    Config {
+        id: NodeId(config.id),
+        disk,
+        start,
+        speaks: options.speaks, // at most the newest
+        addresses: options.members(),
+        tick_ms: TICK.as_millis() as u64,
+        election_ticks: (election_min, election_max),
+        roll_call_ticks: ticks(options.roll_call),
+        heartbeat_ticks,
+        append_bytes_max: sizes.append_bytes,
+        append_entries_max: sizes.append_entries,
+        inflight_appends_max: sizes.inflight_appends,
+        inflight_bytes_max: sizes.inflight_bytes,
+        uncommitted_bytes_max: sizes.uncommitted_bytes,
+        log_bytes_max: config.max_raft_state.map(|bound| bound.saturating_mul(2)),
+        payload_max: payload_max(limits),
+        tail_bytes: sizes.tail_bytes,
+        seed,
+    }
+}
+
+fn raft(
+    config: Config,
+    recovered: Recovered,
+    membership: Voters,
+    rosters: Vec<(Index, Arc<Roster>)>,
+) -> Result<Raft, StartError> {
+    let sealed_through = sealed_through(&recovered);
+    let restored = Restored {
+        hard_state: recovered.hard_state,
+        snapshot: recovered.snapshot,
+        membership,
+        rosters,
+        log: recovered.log,
+        tail: recovered.tail,
+        sealed_through,
+    };
+    Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
+}
+
+/// Everything before the heap's first entry is in sealed segments.
+fn sealed_through(recovered: &Recovered) -> Index {
+    recovered.tail.first().map_or(recovered.last.index, |entry| entry.position.index.prev())
+}
+
+/// The random numbers of one run.
+struct Drawn {
+    /// For election timeouts.
+    seed: u64,
+    process: u64,
+    cluster_id: ClusterUuid,
+}
+
+impl Drawn {
+    fn new(entropy: [u8; 16], id: u64) -> Self {
+        let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
+        let number =
+            |from| digest.iter().skip(from).take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
+        Self {
+            seed: number(0),
+            process: number(8),
+            cluster_id: ClusterUuid::from_bytes(std::array::from_fn(|at| digest[16 + at])),
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! What a node needs before its directory is touched: members that it can reach, an identity, and its
+//! address.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use raftmap_net::{Identity, Port, Role, dev_identity_beside, is_loopback};
+use raftmap_storage::OpenError;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::NodeId;
+use tokio::sync::watch;
+
+use crate::config::NodeConfig;
+use crate::node::StartError;
+use crate::node::options::NodeOptions;
+use crate::raft::SoftState;
+use crate::raft::membership::configuration::Address;
+
+/// How long a node of this process that has just stopped may still hold its address.
+const ENDING_HERE: Duration = Duration::from_millis(250);
+/// How long a process that was killed may hold it: it gives back its memory first, which takes a second for 4
+/// GiB.
+const ENDING: Duration = Duration::from_secs(10);
+/// The three seconds for which a node alone listens, and an election.
+const LISTENING: Duration = Duration::from_secs(5);
+
+/// An address beyond this machine, if there is one among those that the node listens on or dials: one is
+/// enough to ask for a real identity.
+fn farthest(options: &NodeOptions) -> SocketAddr {
+    let (listen, members) = (options.config.listen, options.members());
+    let others = members.values().chain(&options.join).filter_map(Address::socket);
+    std::iter::once(listen).chain(others).find(|address| !is_loopback(*address)).unwrap_or(listen)
+}
+
+/// Who this node is to others.
+pub(in crate::node) fn identity(options: &NodeOptions) -> Result<Identity, StartError> {
+    let config = &options.config;
+    let (role, farthest) = (Role::Node(config.id), farthest(options));
+    Ok(match &config.identity {
+        None if is_loopback(farthest) => dev_identity_beside(&config.dir, &role)?,
+        dir => Identity::resolve(dir.as_deref(), farthest, &role)?,
+    })
+}
+
+/// Takes the node's address before its directory is touched: whoever has it is this node already, or what is
+/// left of it.
+pub(in crate::node) async fn hold_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Port, StartError> {
+    let limits = raftmap_net::Limits::default();
+    let in_use = match Port::bind(config.listen, &limits, ENDING_HERE).await {
+        Err(raftmap_net::StartError::Bind { source, .. }) if source.kind() == io::ErrorKind::AddrInUse => {
+            holder(fs, config).await
+        }
+        bound => return Ok(bound?),
+    };
+    let by = in_use.map_or_else(|| "somebody".into(), |in_use| in_use.to_string());
+    tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {ENDING:?} for it to be given back");
+    match Port::bind(config.listen, &limits, ENDING).await {
+        Err(error) => Err(holder(fs, config).await.map_or(error.into(), StartError::Storage)),
+        Ok(port) => Ok(port),
+    }
+}
+
+/// Waits while the only founder listens for members: callers expect a node alone to serve once it has started.
+pub(in crate::node) async fn lead_alone(mut soft: watch::Receiver<SoftState>) {
+    let _is_filled_instead =
+        tokio::time::timeout(LISTENING, soft.wait_for(|soft| soft.leader.is_some())).await;
+}
+
+/// Who has the node's directory, if anybody does.
+async fn holder<F: Fs>(fs: &F, config: &NodeConfig) -> Option<OpenError> {
+    let (fs, dir) = (fs.clone(), config.dir.clone());
+    tokio::task::spawn_blocking(move || raftmap_storage::in_use(&fs, &dir)).await.ok().flatten()
+}
+
+/// Of two members the one with the smaller id dials first, from the socket on which it listens.
+pub(in crate::node) fn check_reach(options: &NodeOptions) -> Result<(), StartError> {
+    let (id, listen) = (NodeId(options.config.id), options.config.listen);
+    let family = |address: SocketAddr| address.ip().to_canonical().is_ipv4();
+    // A socket of IPv6 on all addresses has those of IPv4, too.
+    let reaches = |address: SocketAddr| match listen {
+        _ if address.ip().is_unspecified() || address.port() == 0 => false,
+        SocketAddr::V4(_) => address.is_ipv4(),
+        SocketAddr::V6(own) => own.ip().is_unspecified() || family(listen) == family(address),
+    };
+    let members = options.members().into_iter().filter(|(peer, _)| *peer > id);
+    let mut numeric = members.filter_map(|(peer, address)| Some((peer.0, address.socket()?)));
+    match numeric.find(|(_, address)| !reaches(*address)) {
+        Some((peer, address)) => Err(StartError::OutOfReach { listen, peer, address }),
+        None => Ok(()),
+    }
+}
+
+/// No leader checks the addresses of the initial members. Behind NAT or a proxy the two rightly differ, and `--advertise` says so.
+pub(in crate::node) fn warn_of_own_entry(options: &NodeOptions) {
+    let (id, listen) = (options.config.id, options.config.listen);
+    let is_elsewhere = |own: &SocketAddr| *own != listen && !listen.ip().is_unspecified();
+    if let Some(own) =
+        options.address().socket().filter(|own| options.advertise.is_none() && is_elsewhere(own))
+    {
+        tracing::warn!(
+            "node {id} listens at {listen}, and its entry in --peers tells others {own}: correct that entry, or confirm it with \
+             --advertise {own}"
+        );
+    }
+}

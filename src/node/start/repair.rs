@@ -1,0 +1,137 @@
+//! What becomes of a damaged directory: its files are set aside, and the others fill this node anew, as they
+//! fill one with an empty directory.
+//!
+//! Nothing is touched before the others have shown that they can: a leader that a majority has just confirmed,
+//! without this node, members that may change, and a seat for this very disk at this address.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap_net::{ClientEndpoint, Identity};
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::Reader;
+use raftmap_storage::types::NodeId;
+use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, salvage};
+use tokio::runtime::Handle;
+
+use crate::clerk::Clerk;
+use crate::clerk::connection::link::Connector;
+use crate::clerk::machine::servers::ServerAddress;
+use crate::node::StartError;
+use crate::node::io::state_files::cluster_id_of;
+use crate::node::membership::{Quarantine, Whereabouts, check_repair};
+use crate::node::options::{NodeOptions, Repair};
+use crate::node::snapshot::jobs;
+use crate::raft::entry::ROSTER;
+use crate::raft::membership::configuration::{Address, ClusterUuid, Roster};
+use crate::wire::members::Members;
+
+/// How long the others have to answer. A start that fails for their silence is tried again by whoever
+/// supervises it.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// What is damaged, where that is why a node does not open.
+pub(in crate::node) fn damage(error: &StartError) -> Option<&Damage> {
+    if let StartError::Storage(OpenError::Damaged(damage)) = error { Some(damage) } else { None }
+}
+
+/// Where the other members are, if they are to fill this node, which does not open for this reason.
+pub(in crate::node) async fn who_fills<F: Fs>(
+    fs: &F,
+    error: &StartError,
+    options: &NodeOptions,
+    identity: &Identity,
+) -> Option<Vec<Address>> {
+    let damage = damage(error)?;
+    let (node, dir) = (options.config.id, options.config.dir.display());
+    if options.repair == Repair::Never || options.speaks.has_static_membership() {
+        return None;
+    }
+    let others = whom_to_ask(fs, options).await;
+    let Some((members, cluster_id)) =
+        ask(&others, identity).await.filter(|(members, _)| members.version().has_dynamic_membership())
+    else {
+        let asked = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
+        tracing::warn!(
+            node, %dir, %damage, asked,
+            "the others cannot fill this node: they have no leader, or their members cannot change yet; nothing was touched; \
+             where its members are elsewhere, name one with --join"
+        );
+        return None;
+    };
+    let (member, address) = (members.get(node), options.address());
+    let found = Whereabouts {
+        disk: disk_of(fs, &options.config.dir),
+        address: Some(&address),
+        cluster_id: quarantine(fs, &options.config.dir).ok().flatten().and_then(|files| files.cluster_id),
+    };
+    let listed = Whereabouts {
+        disk: member.and_then(|member| member.disk),
+        address: member.and_then(|member| member.address.as_ref()),
+        cluster_id,
+    };
+    if let Err(why) = check_repair(found, listed) {
+        tracing::warn!(node, %dir, %damage, "{why}");
+        return None;
+    }
+    tracing::warn!(node, %dir, %damage, "the others fill this node anew; its files go to `damaged` until it votes again");
+    let listed = members.members.into_iter().filter(|member| member.id != node);
+    Some(once_each(listed.filter_map(|member| member.address).chain(options.join.iter().cloned())))
+}
+
+/// Those whom the start line names, and then those whom the log does: the first may all have left.
+async fn whom_to_ask<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
+    let (fs, dir, id) = (fs.clone(), options.config.dir.clone(), NodeId(options.config.id));
+    let rosters = tokio::task::spawn_blocking(move || rosters_left(&fs, &dir)).await.unwrap_or_default();
+    let logged = rosters.iter().flat_map(Roster::named);
+    let logged = logged.filter_map(|(id, member)| Some((*id, member.address.clone()?)));
+    let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
+    once_each(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
+}
+
+/// The last roster that can be read in a damaged log, and that of its newest sound snapshot.
+fn rosters_left<F: Fs>(fs: &F, dir: &Path) -> Vec<Roster> {
+    let Ok(log) = salvage(fs.clone(), dir, ROSTER) else { return Vec::new() };
+    let of_entry = log.kept().last().and_then(|entry| Roster::decode(&entry.payload).ok());
+    let snapshots = log.snapshots().unwrap_or_default();
+    let of_snapshot =
+        snapshots.iter().find_map(|file| jobs::roster_of(&Reader::open_file(fs, file).ok()?).ok());
+    of_entry.into_iter().chain(of_snapshot).collect()
+}
+
+fn once_each(addresses: impl Iterator<Item = Address>) -> Vec<Address> {
+    let mut seen = BTreeSet::new();
+    addresses.filter(|address| seen.insert(address.clone())).collect()
+}
+
+async fn ask(others: &[Address], identity: &Identity) -> Option<(Members, Option<ClusterUuid>)> {
+    if others.is_empty() {
+        return None;
+    }
+    let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current());
+    let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
+    let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(PATIENCE);
+    Some((clerk.members().await.ok()?, clerk.cluster_id()))
+}
+
+/// Moves the damaged files away, into a folder beside the new ones.
+pub(in crate::node) async fn set_aside<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
+    let (fs, dir) = (fs.clone(), options.config.dir.clone());
+    let moved = tokio::task::spawn_blocking(move || raftmap_storage::set_aside(&fs, &dir)).await;
+    Ok(moved.map_err(crate::node::not_opened)??)
+}
+
+/// What a repair has left in `damaged/`, if anything. Files that do not say whose they are have no cluster id, and so stay.
+pub(in crate::node) fn quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<Quarantine>> {
+    let damaged = dir.join(DAMAGED);
+    let names = match fs.list(&damaged) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        names => names?,
+    };
+    // Version 0.2.0 wrote no `CLUSTER`.
+    let logged = || rosters_left(fs, &damaged).iter().find_map(Roster::cluster_id);
+    let cluster_id = || disk_of(fs, &damaged).and_then(|_| cluster_id_of(fs, &damaged).or_else(logged));
+    Ok((!names.is_empty()).then(|| Quarantine { cluster_id: cluster_id() }))
+}

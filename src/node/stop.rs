@@ -1,0 +1,96 @@
+//! Why a node stopped by itself.
+
+use std::sync::Arc;
+
+use raftmap_storage::types::{Index, Term};
+
+pub(crate) use crate::clerk::error::chain;
+
+/// Why a node stopped by itself: going on would have put data at risk. Its data directory is kept. The text of a variant is for
+/// people, and says what to do.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StopReason {
+    /// A write, sync or read in the data directory failed. Check the disk.
+    #[error("storage failed: {0}")]
+    Storage(String),
+    /// The data directory is a stale copy, or has lost acknowledged writes. Restart the node: it is rebuilt from the other members.
+    #[error("{0}")]
+    StaleDirectory(String),
+    /// The member was removed or replaced. Start it with an empty data directory, or not at all.
+    #[error("{0}")]
+    Removed(String),
+    /// The node found two histories of one cluster, and does not start again. An operator decides which one stays.
+    #[error("{0}")]
+    Fenced(String),
+    /// The node's peers belong to another cluster, or may. Check its data directory and its command line.
+    #[error("{0}")]
+    WrongCluster(String),
+    /// A committed entry cannot be decoded. Run the version that wrote it.
+    #[error(
+        "committed entry {index} of term {term} cannot be executed: {what}; do not delete anything, run the version that wrote it"
+    )]
+    #[non_exhaustive]
+    Entry {
+        /// The entry's index.
+        index: Index,
+        /// Its term.
+        term: Term,
+        /// The decoder's error.
+        what: String,
+    },
+    /// A thread of the node panicked. Restart the node.
+    #[error("{0} ended unexpectedly; restart the node, its log is intact up to the last acknowledgement")]
+    Thread(Arc<str>),
+    /// The network endpoint is gone. Restart the node.
+    #[error("the network: {0}; restart the node")]
+    Network(String),
+}
+
+impl StopReason {
+    /// Whether starting the node again, with nothing changed, is the remedy.
+    pub fn is_restartable(&self) -> bool {
+        matches!(self, Self::StaleDirectory(_) | Self::Thread(_) | Self::Network(_))
+    }
+}
+
+/// A coarser [`StopReason`], which [`Node::stopped`](crate::Node::stopped) and [`Node::shutdown`](crate::Node::shutdown) return.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum Fault {
+    /// Any reason that concerns the data directory or the membership.
+    #[error("the log: {0}")]
+    Log(String),
+    /// A committed entry cannot be understood: this version is older than the one that wrote it, or the entry
+    /// is damaged.
+    #[error(
+        "committed entry {index} of term {term} cannot be executed: {what}; do not delete anything, run the version that wrote it"
+    )]
+    Entry {
+        /// Its place.
+        index: Index,
+        /// Its term.
+        term: Term,
+        /// Why.
+        what: String,
+    },
+    /// A thread of the node ended unexpectedly.
+    #[error("{0} ended unexpectedly; restart the node, its log is intact up to the last acknowledgement")]
+    Thread(Arc<str>),
+    /// The network endpoint is gone.
+    #[error("the network: {0}; restart the node")]
+    Network(String),
+}
+
+impl From<StopReason> for Fault {
+    fn from(reason: StopReason) -> Self {
+        use StopReason::{Entry, Fenced, Network, Removed, StaleDirectory, Storage, Thread, WrongCluster};
+        match reason {
+            Storage(why) | StaleDirectory(why) | Removed(why) | Fenced(why) | WrongCluster(why) => {
+                Self::Log(why)
+            }
+            Entry { index, term, what } => Self::Entry { index, term, what },
+            Thread(name) => Self::Thread(name),
+            Network(why) => Self::Network(why),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! What a leader does about its members (thesis 4): appends rosters, ends each change of voters, gives a vote
+//! to who has caught up, and hands over before it leaves.
+//!
+//! One change is under way at a time, and none before the leader has committed an entry of its own term:
+//! until then it may lack a roster that counts, or take one for committed that is not. Whatever it does by
+//! itself follows from its log and its followers' answers alone, so the next leader goes on where this one
+//! stopped.
+
+use raftmap_storage::types::{Index, NodeId, Position};
+
+use super::configuration::{Role, Roster, Seat};
+use super::request::WishError;
+use crate::raft::ChangeError;
+use crate::raft::Version;
+use crate::raft::core::Core;
+use crate::raft::quorum;
+use crate::raft::role::leader::{Leader, window};
+use crate::raft::role::progress::Progress;
+
+/// Rosters.
+impl Leader {
+    /// Appends a roster that a person or a new member asks for.
+    pub(in crate::raft) fn change(
+        &mut self,
+        core: &mut Core,
+        next: &Roster,
+    ) -> Result<Position, ChangeError> {
+        if !self.may_change(core) || core.roster().is_joint() {
+            return Err(ChangeError::UnderWay);
+        }
+        next.may_follow(core.roster()).map_err(ChangeError::Refused)?;
+        if next.is_joint() && !self.hears_majority(core, next) {
+            return Err(ChangeError::NoMajority);
+        }
+        self.append_roster(core, next)
+    }
+
+    fn append_roster(&mut self, core: &mut Core, next: &Roster) -> Result<Position, ChangeError> {
+        // Otherwise it would count copies for a cluster that it is not in. The only voter has nobody to hand over to
+        // before the change, in which it still votes.
+        let enters = next.is_joint() && core.other_voters().is_empty();
+        if !enters && !next.voters().any(|voter| voter == core.seat()) {
+            return Err(ChangeError::LeaderLeaves);
+        }
+        let position = if core.roster().level.has_static_membership() {
+            // An entry of an earlier leader may carry the cluster id: the host knows it once that entry is applied.
+            if core.applied < self.first {
+                return Err(ChangeError::UnderWay);
+            }
+            let origin = core.cluster_id.map_or_else(|| core.random.origin(), |id| id.origin(None));
+            self.append(core, Roster { origin, ..next.clone() }.encode()?)
+        } else {
+            self.append(core, next.encode()?)
+        };
+        self.keep_to_roster(core);
+        // Whoever was to answer may have left: nobody else would end the round.
+        self.confirm_reads(core);
+        Ok(position)
+    }
+
+    /// Whether nothing is under way that a roster would have to wait for.
+    pub(in crate::raft) fn may_change(&self, core: &Core) -> bool {
+        let settled = core.committed >= self.first && core.committed >= core.rosters.newest().0;
+        settled && !self.hands_over()
+    }
+
+    /// Knows of everybody whom the newest roster names, and of nobody else: under the id of a disk that has
+    /// left, another one begins anew.
+    pub(in crate::raft) fn keep_to_roster(&mut self, core: &Core) {
+        let (others, voters) = (core.others(), core.other_voters());
+        self.peers.retain(|id, _| others.contains(id));
+        for id in others {
+            let has_vote = voters.contains(&id);
+            let known = if has_vote { core.log.last().index } else { core.committed };
+            let peer = self.peers.entry(id).or_insert_with(|| Progress::new(known, window(core), core.now));
+            peer.has_vote = has_vote;
+        }
+    }
+
+    /// Once a tick: what needs nobody's word.
+    pub(in crate::raft) fn tend_members(&mut self, core: &mut Core) {
+        if !self.may_change(core) {
+            return;
+        }
+        let next = match core.roster().level {
+            Version::V1 if !self.is_upgraded(core) => None,
+            Version::V1 => self.with_disks(core, &self.never_came(core)).ok(),
+            _ => self.next_roster(core),
+        };
+        let Some(next) = next else { return };
+        // Also where this leader has to go first: the next one could not do it either.
+        if next.is_joint() && self.ask_around(core, &next).is_err() {
+            return;
+        }
+        if matches!(self.append_roster(core, &next), Err(ChangeError::LeaderLeaves)) {
+            self.hand_over(core, None);
+        }
+    }
+
+    /// Whether the newest roster is of this version's level; otherwise why not.
+    pub(in crate::raft) fn is_raised(&self, core: &Core) -> Result<(), WishError> {
+        if core.roster().level.has_transactions() {
+            return Ok(());
+        }
+        self.with_disks(core, &[])?;
+        let waits_for = match self.is_upgraded(core) {
+            true => "the next heartbeat",
+            false => "the upgrade to be final, a minute after the last member's",
+        };
+        Err(WishError::UnderWay { waits_for: waits_for.into() })
+    }
+
+    /// Whether nobody is going to take the upgrade of this cluster back, as it was new with it, or all voters
+    /// have spoken its level for long. One that is away may be on its way back to the version before.
+    fn is_upgraded(&self, core: &Core) -> bool {
+        let (is_new, absent) = (self.is_first() || core.is_new, self.never_came(core));
+        let is_long = |since: u64| is_new || core.now.saturating_sub(since) >= core.config.probation();
+        let speaks = |id| core.met.get(&id).is_some_and(|met| is_long(met.since));
+        let heard = |id| self.peers.get(&id).and_then(Progress::heard_at);
+        let patience = u64::from(core.config.patience());
+        let is_here = |id| heard(id).is_some_and(|at| core.now.saturating_sub(at) <= patience);
+        core.config.speaks.has_dynamic_membership()
+            && is_long(0)
+            && core.other_voters().into_iter().all(|id| speaks(id) && is_here(id) || absent.contains(&id))
+    }
+
+    /// Founders that a new cluster waits for no longer. One that comes sooner votes at once, also where it runs
+    /// 0.1.0; one that comes later is filled first.
+    fn never_came(&self, core: &Core) -> Vec<NodeId> {
+        let is_over = self.is_first() && core.now.saturating_sub(self.began) >= core.config.probation();
+        core.other_voters().into_iter().filter(|id| is_over && !core.met.contains_key(id)).collect()
+    }
+
+    /// Whether no other leader has written to this log.
+    fn is_first(&self) -> bool {
+        self.first == Index(2)
+    }
+
+    /// The roster that is due: voters that are on their way out leave, or those who have caught up enter.
+    fn next_roster(&self, core: &Core) -> Option<Roster> {
+        let roster = core.roster();
+        if roster.is_joint() {
+            return Some(roster.left());
+        }
+        // Whoever takes this leader's own place comes last: where all are exchanged, each would leave that to the next
+        // leader, for ever.
+        let mut next = self.with_those_abreast(core, |instead_of| instead_of != Some(core.id()));
+        if next == *roster {
+            next = self.with_those_abreast(core, |_| true);
+        }
+        if next == *roster || !core.initial_voters.iter().all(|seat| next.has_vote(*seat)) {
+            return None;
+        }
+        next.outgoing = roster.voting();
+        // A fourth voter beside a dead third makes the next failure fatal.
+        let is_safer = self.can_spare(core, &next) > self.can_spare(core, roster);
+        let all_heard =
+            core.other_voters().iter().all(|id| self.peers.get(id).is_some_and(Progress::heard_lately));
+        ((all_heard || is_safer) && self.hears_majority(core, &next)).then_some(next)
+    }
+
+    /// The newest roster in which those who have caught up vote, of the joiners that `may` enter by whom they replace.
+    fn with_those_abreast(&self, core: &Core, may: impl Fn(Option<NodeId>) -> bool) -> Roster {
+        let roster = core.roster();
+        let mut next = roster.clone();
+        for (id, member) in &roster.members {
+            let Role::Joining { instead_of } = member.role else { continue };
+            // One that another joiner has just replaced replaces nobody: two could take each other out.
+            if !next.members.contains_key(id) || !may(instead_of) || !self.is_abreast(core, *id) {
+                continue;
+            }
+            next.members.entry(*id).and_modify(|member| member.role = Role::Voter);
+            if let Some(gone) = instead_of {
+                next.remove(gone);
+            }
+        }
+        next
+    }
+
+    /// Whether a member holds so much that its vote would not be missed for long: what was committed at the
+    /// last look at the quorum, and the newest roster.
+    pub(in crate::raft) fn is_abreast(&self, core: &Core, id: NodeId) -> bool {
+        let enough = self.looked_at.max(core.rosters.newest().0);
+        self.peers.get(&id).is_some_and(|peer| peer.heard_lately() && peer.counted() >= enough)
+    }
+
+    /// Whether all majorities that this roster needs were heard lately: without them it could neither be left
+    /// nor taken back.
+    fn hears_majority(&self, core: &Core, roster: &Roster) -> bool {
+        roster.agrees(self.of_each(core, true, Progress::heard_lately))
+    }
+
+    /// How many more voters may fail, of those that a roster has from then on.
+    fn can_spare(&self, core: &Core, roster: &Roster) -> usize {
+        let voters: Vec<Seat> = roster.voters().collect();
+        let heard = self.of_each(core, true, Progress::heard_lately);
+        let living = voters.iter().filter(|seat| heard(**seat)).count();
+        living.saturating_sub(quorum::majority(voters.len()))
+    }
+}
+
+/// Rosters above `committed`.
+pub(in crate::raft) fn check_invariants(core: &Core, first: Index) {
+    let mut uncommitted = core.rosters.iter().filter(|(index, _)| *index > core.committed);
+    let newest = uncommitted.next_back();
+    assert!(
+        newest.is_none_or(|(index, _)| *index > first) || core.committed < first,
+        "10: a roster from before our no-op"
+    );
+    assert!(uncommitted.next().is_none() || core.committed < first, "10: two rosters are under way");
+    assert!(core.has_vote(), "12: a leader without a vote");
+}

@@ -1,0 +1,383 @@
+//! A roster's bytes, in its entry and in snapshots. Integers are little-endian, and ids and keys rise.
+//!
+//! | part               | bytes                                                     |
+//! |--------------------|-----------------------------------------------------------|
+//! | kind, version      | 3; 1, or 2 where there is a quota                         |
+//! | level, era, origin | 2, 4, 32                                                  |
+//! | members            | how many (2); the fields below for each                   |
+//! | … id, role         | 8, 1 (1 voter, 2 learner, 3 joining)                      |
+//! | … instead of, disk | 8 (0: nobody), 16                                         |
+//! | … address          | its length (1), its text                                  |
+//! | outgoing voters    | how many (2); of each its id (8), and if it is no member: |
+//! | … disk, address    | 16; its length (1), its text                              |
+//! | closed ids         | how many (2); 8 each                                      |
+//! | revoked keys       | how many (2); 32 each                                     |
+//! | quota              | 8, in version 2 alone                                     |
+//!
+//! Nothing follows. Equal rosters have equal bytes.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use raftmap_storage::types::{DiskId, NodeId};
+
+use super::{ANY_DISK, Address, BARRED_MAX, Member, Role, Roster, SEATS_MAX};
+use crate::raft::Version;
+use crate::raft::entry::ROSTER;
+
+const WITHOUT_QUOTA: u8 = 1;
+const VERSION: u8 = 2;
+/// Bytes of the largest roster, with room to spare.
+pub const ROSTER_BYTES_MAX: usize = 32 * 1024;
+
+const VOTER: u8 = 1;
+const LEARNER: u8 = 2;
+const JOINING: u8 = 3;
+
+/// Why bytes are not a roster, or a roster cannot be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RosterError {
+    /// A later version wrote it.
+    #[error("roster of version {0}: this node reads {VERSION}, upgrade it")]
+    Version(u8),
+    /// No version writes this.
+    #[error("not a roster: {0}")]
+    Malformed(&'static str),
+}
+
+use RosterError::Malformed;
+
+impl Roster {
+    /// The payload of its entry.
+    ///
+    /// # Errors
+    /// When no such roster may be written.
+    pub fn encode(&self) -> Result<Bytes, RosterError> {
+        self.check()?;
+        let mut bytes = BytesMut::new();
+        bytes.put_slice(&[ROSTER, if self.quota.is_some() { VERSION } else { WITHOUT_QUOTA }]);
+        bytes.put_u16_le(self.level.short());
+        bytes.put_u32_le(self.era);
+        bytes.put_slice(&self.origin);
+        put_count(&mut bytes, self.members.len());
+        for (id, member) in &self.members {
+            let (role, instead_of) = match member.role {
+                Role::Voter => (VOTER, None),
+                Role::Learner => (LEARNER, None),
+                Role::Joining { instead_of } => (JOINING, instead_of),
+            };
+            bytes.put_u64_le(id.0);
+            bytes.put_u8(role);
+            bytes.put_u64_le(instead_of.map_or(0, |id| id.0));
+            put_place(&mut bytes, member);
+        }
+        put_count(&mut bytes, self.outgoing.len());
+        for (id, voter) in &self.outgoing {
+            bytes.put_u64_le(id.0);
+            if !self.members.contains_key(id) {
+                put_place(&mut bytes, voter);
+            }
+        }
+        put_count(&mut bytes, self.closed.len());
+        self.closed.iter().for_each(|id| bytes.put_u64_le(id.0));
+        put_count(&mut bytes, self.revoked.len());
+        self.revoked.iter().for_each(|key| bytes.put_slice(key));
+        self.quota.iter().for_each(|quota| bytes.put_u64_le(*quota));
+        Ok(bytes.freeze())
+    }
+
+    /// Reads a payload back.
+    ///
+    /// # Errors
+    /// When the bytes are not exactly what [`Self::encode`] writes.
+    pub fn decode(payload: &[u8]) -> Result<Self, RosterError> {
+        let mut input = Input(payload);
+        if input.array()? != [ROSTER] {
+            return Err(Malformed("another kind of entry"));
+        }
+        let [version] = input.array()?;
+        if !(WITHOUT_QUOTA..=VERSION).contains(&version) {
+            return Err(RosterError::Version(version));
+        }
+        let (level, era) =
+            (Version(u16::from_le_bytes(input.array()?).into()), u32::from_le_bytes(input.array()?));
+        let origin = input.array()?;
+        let members = input.rising(SEATS_MAX, |input| Ok((input.id()?, input.member()?)))?;
+        let roster = Self {
+            level,
+            era,
+            origin,
+            outgoing: input.rising(SEATS_MAX, |input| input.outgoing(&members))?,
+            members,
+            closed: input.rising(BARRED_MAX, |input| Ok((input.id()?, ())))?.into_keys().collect(),
+            revoked: input.rising(BARRED_MAX, |input| Ok((input.array()?, ())))?.into_keys().collect(),
+            quota: (version == VERSION).then(|| input.array().map(u64::from_le_bytes)).transpose()?,
+        };
+        if !input.0.is_empty() {
+            return Err(Malformed("bytes behind its end"));
+        }
+        roster.check()?;
+        Ok(roster)
+    }
+
+    /// What holds of every roster that is written, whatever stood before it.
+    fn check(&self) -> Result<(), RosterError> {
+        let ids = || self.members.keys().chain(self.outgoing.keys()).chain(&self.closed);
+        let named = || self.named().map(|(_, member)| member);
+        let is_unchanged = |(id, voter): (&NodeId, &Member)| {
+            voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
+        };
+        let rules = [
+            (self.level.has_dynamic_membership(), "the first level has its bootstrap entry alone"),
+            (named().count() <= SEATS_MAX, "more nodes than can be members"),
+            (
+                self.closed.len() <= BARRED_MAX && self.revoked.len() <= BARRED_MAX,
+                "more is barred than there is room for",
+            ),
+            (self.voters().next().is_some(), "nobody votes"),
+            (ids().all(|id| *id != NodeId(0)), "a node without an id"),
+            (named().all(|member| member.disk != ANY_DISK), "a member without a disk"),
+            (named().all(|member| member.address.is_some()), "a member without an address"),
+            (self.outgoing.iter().all(is_unchanged), "an outgoing voter that is something else besides"),
+            (self.closed.iter().all(|id| !self.members.contains_key(id)), "a closed id that is a member"),
+        ];
+        match rules.into_iter().find(|(holds, _)| !holds) {
+            Some((_, broken)) => Err(Malformed(broken)),
+            None => Ok(()),
+        }
+    }
+}
+
+fn put_count(bytes: &mut BytesMut, count: usize) {
+    bytes.put_u16_le(count as u16); // at most BARRED_MAX
+}
+
+/// A member's disk and address.
+fn put_place(bytes: &mut BytesMut, member: &Member) {
+    let address = member.address.as_ref().map_or("", Address::as_str);
+    bytes.put_slice(&member.disk.0);
+    bytes.put_u8(address.len() as u8); // an address has at most 255 bytes
+    bytes.put_slice(address.as_bytes());
+}
+
+/// What is left to read.
+struct Input<'a>(&'a [u8]);
+
+impl Input<'_> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], RosterError> {
+        let (taken, rest) = self.0.split_first_chunk().ok_or(Malformed("it ends early"))?;
+        self.0 = rest;
+        Ok(*taken)
+    }
+
+    fn id(&mut self) -> Result<NodeId, RosterError> {
+        Ok(NodeId(u64::from_le_bytes(self.array()?)))
+    }
+
+    fn member(&mut self) -> Result<Member, RosterError> {
+        let [role] = self.array()?;
+        let instead_of = Some(self.id()?).filter(|id| *id != NodeId(0));
+        let role = match (role, instead_of) {
+            (VOTER, None) => Role::Voter,
+            (LEARNER, None) => Role::Learner,
+            (JOINING, instead_of) => Role::Joining { instead_of },
+            _ => return Err(Malformed("an unknown role")),
+        };
+        self.place(role)
+    }
+
+    fn outgoing(&mut self, members: &BTreeMap<NodeId, Member>) -> Result<(NodeId, Member), RosterError> {
+        let id = self.id()?;
+        Ok((id, members.get(&id).cloned().map_or_else(|| self.place(Role::Voter), Ok)?))
+    }
+
+    /// The disk and the address of a member with this role.
+    fn place(&mut self, role: Role) -> Result<Member, RosterError> {
+        let disk = DiskId(self.array()?);
+        let [length] = self.array()?;
+        let (address, rest) =
+            self.0.split_at_checked(usize::from(length)).ok_or(Malformed("it ends early"))?;
+        self.0 = rest;
+        let address = std::str::from_utf8(address).ok().and_then(|words| Address::written(words).ok());
+        Ok(Member { disk, role, address: Some(address.ok_or(Malformed("no address"))?) })
+    }
+
+    /// So many pairs as the next two bytes say, whose keys rise.
+    fn rising<K: Ord, V>(
+        &mut self,
+        count_max: usize,
+        read: impl Fn(&mut Self) -> Result<(K, V), RosterError>,
+    ) -> Result<BTreeMap<K, V>, RosterError> {
+        let count = usize::from(u16::from_le_bytes(self.array()?));
+        if count > count_max {
+            return Err(Malformed("a list longer than any"));
+        }
+        let mut pairs = BTreeMap::new();
+        for _ in 0..count {
+            let (key, value) = read(self)?;
+            if pairs.last_key_value().is_some_and(|(last, _)| *last >= key) {
+                return Err(Malformed("a list out of order"));
+            }
+            pairs.insert(key, value);
+        }
+        Ok(pairs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn member(disk: u8, role: Role, address: &str) -> Member {
+        Member { disk: DiskId([disk; 16]), role, address: Some(address.parse().unwrap()) }
+    }
+
+    /// One voter, and nothing else.
+    fn one() -> Roster {
+        Roster {
+            level: Version::V2,
+            era: 0,
+            origin: [7; 32],
+            members: [(NodeId(1), member(0xd1, Role::Voter, "a:1"))].into(),
+            outgoing: BTreeMap::new(),
+            closed: BTreeSet::new(),
+            revoked: BTreeSet::new(),
+            quota: None,
+        }
+    }
+
+    /// Something in every part.
+    fn full() -> Roster {
+        let joining = |id| Role::Joining { instead_of: Some(NodeId(id)) };
+        let mut roster = Roster { level: Version(3), era: 1, ..one() };
+        roster.members.insert(NodeId(2), member(0xd2, Role::Learner, "b:2"));
+        roster.members.insert(NodeId(0x0303), member(0xd3, joining(1), "c:3"));
+        roster.outgoing = roster.voting();
+        roster.outgoing.insert(NodeId(4), member(0xd4, Role::Voter, "d:4"));
+        roster.closed = [NodeId(4)].into();
+        roster.revoked = [[0xee; 32]].into();
+        roster
+    }
+
+    fn id(id: u16) -> Vec<u8> {
+        [&id.to_le_bytes()[..], &[0; 6]].concat()
+    }
+
+    #[test]
+    fn bytes_are_fixed_for_ever() {
+        let check = |roster: &Roster, golden: &[&[u8]]| {
+            let bytes = roster.encode().unwrap();
+            assert_eq!(bytes, golden.concat());
+            assert_eq!(Roster::decode(&bytes).as_ref(), Ok(roster));
+        };
+        let one_voter: &[&[u8]] = &[&id(1), &[1], &id(0), &[0xd1; 16], &[3], b"a:1"];
+        let begins: &[&[u8]] = &[&[3, 1, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
+        check(&one(), &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0]]].concat());
+        let begins: &[&[u8]] = &[&[3, 2, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
+        let with_quota = Roster { quota: Some(0x0908), ..one() };
+        check(&with_quota, &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0], &id(0x0908)]].concat());
+        let begins: &[&[u8]] = &[&[3, 1, 3, 0, 1, 0, 0, 0], &[7; 32], &[3, 0]];
+        let learner: &[&[u8]] = &[&id(2), &[2], &id(0), &[0xd2; 16], &[3], b"b:2"];
+        let joining: &[&[u8]] = &[&id(0x0303), &[3], &id(1), &[0xd3; 16], &[3], b"c:3"];
+        let outgoing: &[&[u8]] = &[&[2, 0], &id(1), &id(4), &[0xd4; 16], &[3], b"d:4"];
+        let barred: &[&[u8]] = &[&[1, 0], &id(4), &[1, 0], &[0xee; 32]];
+        check(&full(), &[begins, one_voter, learner, joining, outgoing, barred].concat());
+    }
+
+    #[test]
+    fn every_cut_and_every_addition_is_refused() {
+        let bytes = full().encode().unwrap();
+        for length in 0..bytes.len() {
+            assert_eq!(Roster::decode(&bytes[..length]), Err(Malformed("it ends early")), "cut to {length}");
+        }
+        let longer = [&bytes[..], &[0]].concat();
+        assert_eq!(Roster::decode(&longer), Err(Malformed("bytes behind its end")));
+    }
+
+    #[test]
+    fn a_changed_byte_is_refused_or_another_roster() {
+        let bytes = full().encode().unwrap();
+        for (at, bit) in (0..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+            let mut changed = bytes.to_vec();
+            changed[at] ^= 1 << bit;
+            if let Ok(roster) = Roster::decode(&changed) {
+                assert_ne!(roster, full(), "bit {bit} of byte {at}");
+                assert_eq!(roster.encode().unwrap(), changed, "bit {bit} of byte {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn what_nobody_may_write_is_refused_at_both_ends() {
+        let check = |change: fn(&mut Roster), expected| {
+            let mut roster = full();
+            change(&mut roster);
+            assert_eq!(roster.encode(), Err(Malformed(expected)));
+        };
+        check(|roster| roster.level = Version::V1, "the first level has its bootstrap entry alone");
+        check(
+            |roster| {
+                roster.members.remove(&NodeId(1));
+            },
+            "nobody votes",
+        );
+        check(
+            |roster| {
+                roster.closed.insert(NodeId(0));
+            },
+            "a node without an id",
+        );
+        check(
+            |roster| {
+                roster.closed.insert(NodeId(2));
+            },
+            "a closed id that is a member",
+        );
+        check(
+            |roster| {
+                roster.outgoing.insert(NodeId(1), member(9, Role::Voter, "a:1"));
+            },
+            "an outgoing voter that is something else besides",
+        );
+        check(
+            |roster| {
+                roster.outgoing.insert(NodeId(5), member(0, Role::Voter, "e:5"));
+            },
+            "a member without a disk",
+        );
+        check(
+            |roster| roster.members.values_mut().for_each(|member| member.address = None),
+            "a member without an address",
+        );
+        check(
+            |roster| roster.closed = (5..5 + 257).map(NodeId).collect(),
+            "more is barred than there is room for",
+        );
+        check(
+            |roster| {
+                roster.outgoing = (5..5 + 62).map(|id| (NodeId(id), member(9, Role::Voter, "e:5"))).collect()
+            },
+            "more nodes than can be members",
+        );
+        let mut level = one().encode().unwrap().to_vec();
+        level[2] = 1;
+        assert_eq!(Roster::decode(&level), Err(Malformed("the first level has its bootstrap entry alone")));
+        level[1] = 3;
+        assert_eq!(Roster::decode(&level), Err(RosterError::Version(3)));
+    }
+
+    #[test]
+    fn the_largest_roster_fits() {
+        let address = format!("{}:65535", "a".repeat(249));
+        let mut roster = one();
+        roster.members = (1..=64).map(|id| (NodeId(id), member(id as u8, Role::Voter, &address))).collect();
+        roster.outgoing = roster.voting();
+        roster.closed = (65..65 + 256).map(NodeId).collect();
+        roster.revoked = (0..=255).map(|key| [key; 32]).collect();
+        let bytes = roster.encode().unwrap();
+        assert!(bytes.len() <= ROSTER_BYTES_MAX, "{} bytes", bytes.len());
+        assert_eq!(Roster::decode(&bytes), Ok(roster));
+    }
+}

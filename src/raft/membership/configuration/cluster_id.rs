@@ -1,0 +1,126 @@
+//! The cluster id: what tells one history of writes from every other.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::Roster;
+
+/// The cluster id. It is drawn at random and committed before the cluster accepts its first write; a restored
+/// cluster gets a new one. Versions and fencing tokens compare only within one id.
+///
+/// It is written as 32 hexadecimal digits. `raftmap status` shows it.
+///
+/// ```
+/// let id: raftmap::ClusterUuid = "000102030405060708090a0b0c0d0e0f".parse()?;
+/// assert_eq!(id.to_bytes()[15], 15);
+/// # Ok::<(), raftmap::ClusterUuidError>(())
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[doc(alias = "cluster id")]
+pub struct ClusterUuid([u8; 16]);
+
+/// The text is not a [`ClusterUuid`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[error("a cluster id has 32 hexadecimal digits: copy it from `raftmap status`")]
+pub struct ClusterUuidError;
+
+impl ClusterUuid {
+    /// The id with these bytes.
+    pub const fn from_bytes(bytes: [u8; 16]) -> Self {
+        Self(bytes)
+    }
+
+    /// The id's bytes.
+    pub const fn to_bytes(self) -> [u8; 16] {
+        self.0
+    }
+
+    /// The first half of an origin.
+    pub(crate) fn of_origin(origin: &[u8; 32]) -> Self {
+        Self(std::array::from_fn(|at| origin[at]))
+    }
+
+    /// The origin of a cluster with this id: the id, and then that of the cluster it was restored from, or zeros.
+    pub(crate) fn origin(self, parent: Option<Self>) -> [u8; 32] {
+        let mut origin = [0; 32];
+        origin[..16].copy_from_slice(&self.0);
+        origin[16..].copy_from_slice(&parent.map_or([0; 16], Self::to_bytes));
+        origin
+    }
+}
+
+impl fmt::Display for ClusterUuid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+impl fmt::Debug for ClusterUuid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl FromStr for ClusterUuid {
+    type Err = ClusterUuidError;
+
+    fn from_str(text: &str) -> Result<Self, ClusterUuidError> {
+        if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(ClusterUuidError);
+        }
+        u128::from_str_radix(text, 16).map(|id| Self(id.to_be_bytes())).map_err(|_| ClusterUuidError)
+    }
+}
+
+impl Roster {
+    /// The cluster id in this configuration. At level 1 a configuration has none: the id is in a log entry.
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        (self.level.has_dynamic_membership()).then(|| ClusterUuid::of_origin(&self.origin))
+    }
+
+    /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
+    pub fn parent_id(&self) -> Option<ClusterUuid> {
+        self.second_half().filter(|_| self.era > 0)
+    }
+
+    /// Whether a leader drew the origin without knowing the id that the cluster had at level 1, as version 0.2.0 does.
+    pub fn replaces_cluster_id(&self) -> bool {
+        self.era == 0 && self.second_half().is_some()
+    }
+
+    fn second_half(&self) -> Option<ClusterUuid> {
+        Some(ClusterUuid(std::array::from_fn(|at| self.origin[16 + at]))).filter(|half| half.0 != [0; 16])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_read_back_from_its_text_and_nothing_else_is_one() {
+        let id = ClusterUuid(std::array::from_fn(|at| at as u8));
+        assert_eq!(id.to_string(), "000102030405060708090a0b0c0d0e0f");
+        assert_eq!(id.to_string().to_uppercase().parse(), Ok(id));
+        for text in ["", "0f", &"0".repeat(33), &format!("+{}", "0".repeat(31)), &"é".repeat(16)] {
+            assert_eq!(text.parse::<ClusterUuid>(), Err(ClusterUuidError), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_origin_holds_the_id_and_the_id_of_the_parent() {
+        let (id, parent) = (ClusterUuid([1; 16]), ClusterUuid([2; 16]));
+        let first = Roster::first(&[].into());
+        let read = |era, origin| {
+            let roster = Roster { level: crate::raft::Version::V2, era, origin, ..first.clone() };
+            (roster.cluster_id(), roster.parent_id(), roster.replaces_cluster_id())
+        };
+        assert_eq!(first.cluster_id(), None);
+        assert_eq!(read(0, id.origin(None)), (Some(id), None, false));
+        assert_eq!(read(1, id.origin(Some(parent))), (Some(id), Some(parent), false));
+        assert_eq!(read(0, id.origin(Some(parent))), (Some(id), None, true));
+    }
+}

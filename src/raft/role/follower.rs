@@ -1,0 +1,207 @@
+//! A follower: keeps its log equal to the leader's until it hears none (Raft paper 5.2, 5.3, 7).
+
+use std::sync::Arc;
+
+use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
+
+use crate::raft::Next;
+use crate::raft::core::Core;
+use crate::raft::membership::configuration::Roster;
+use crate::raft::message::{Append, AppendOutcome, Body};
+use crate::raft::ready::Contradiction;
+use crate::raft::timer::Timer;
+
+#[derive(Debug)]
+pub(in crate::raft) struct Follower {
+    /// The leader of our term, once heard.
+    pub(in crate::raft) leader: Option<NodeId>,
+    timer: Timer,
+    /// The timer has run out since a leader was heard.
+    pub(in crate::raft) timed_out: bool,
+    /// Our log is known to equal the leader's up to here.
+    verified: Index,
+    /// Entries were left out for want of room, and the leader waits to hear that there is some.
+    left_out: bool,
+}
+
+impl Follower {
+    pub(in crate::raft) fn new(core: &Core, leader: Option<NodeId>, timer: Timer) -> Self {
+        // A term has one leader, so a log that ends in it equals that leader's up to there (Log Matching).
+        let last = core.log.last();
+        let verified = if last.term == core.term() { last.index } else { core.committed };
+        Self { leader, timer, timed_out: false, verified, left_out: false }
+    }
+
+    pub(in crate::raft) fn into_timer(self) -> Timer {
+        self.timer
+    }
+
+    pub(in crate::raft) fn restart_timer(&mut self, core: &mut Core) {
+        self.timer = core.new_timer(self.leader);
+    }
+
+    pub(in crate::raft) fn tick(&mut self, core: &mut Core) -> Next {
+        if !self.timer.tick() {
+            return Next::Stay;
+        }
+        self.restart_timer(core);
+        self.timed_out = true;
+        if !core.may_campaign() {
+            return Next::Stay;
+        }
+        Next::PreCampaign
+    }
+
+    /// In how many ticks the next one does something.
+    pub(in crate::raft) fn acts_in(&self) -> u32 {
+        self.timer.left()
+    }
+
+    /// Our leader hands over: to campaign for anybody else would only disturb (thesis 3.10).
+    pub(in crate::raft) fn on_timeout_now(&self, core: &Core, from: NodeId) -> Next {
+        if self.leader == Some(from) && core.may_campaign() { Next::TakeOver } else { Next::Stay }
+    }
+
+    /// Whether the leader was heard so lately that nobody else gets our vote (thesis 4.2.3).
+    pub(in crate::raft) fn hears_leader(&self, core: &Core) -> bool {
+        self.leader.is_some() && !self.timed_out && self.timer.elapsed() < core.config.patience()
+    }
+
+    pub(in crate::raft) fn on_heartbeat(&mut self, core: &mut Core, from: NodeId, commit: Index, round: u64) {
+        self.restart_timer(core);
+        if !core.has_begun() {
+            return core.send(from, Body::AppendReply(AppendOutcome::NOTHING));
+        }
+        // Only up to `verified`: behind it a damaged disk may have left other entries than the leader's.
+        if commit > self.verified {
+            sometimes!("a follower was told of a commit beyond what it had verified");
+        }
+        core.commit(commit.min(self.verified));
+        let stuck = core.is_stuck();
+        core.send(from, Body::HeartbeatReply { round, stuck });
+    }
+
+    pub(in crate::raft) fn on_append(&mut self, core: &mut Core, from: NodeId, append: Append) {
+        self.restart_timer(core);
+        if !core.has_begun() {
+            return core.send(from, Body::AppendReply(AppendOutcome::NOTHING));
+        }
+        let commit = append.commit;
+        if core.disk.awaits_reset() {
+            sometimes!("an append came while a log was being replaced");
+            // The leader sends it again; in the batch of the reset there is no place behind the snapshot.
+            return;
+        }
+        let outcome = match accept(core, append) {
+            Ok(outcome) => outcome,
+            Err(shown) => {
+                core.dropped += 1;
+                let committed = core.committed_position();
+                core.ready.contradiction = Some(Contradiction { leader: from, committed, shown });
+                return;
+            }
+        };
+        match outcome {
+            AppendOutcome::Accepted { matched, full } => {
+                self.left_out = full;
+                self.verified = self.verified.max(matched);
+                core.commit(commit.min(matched)); // Raft paper, Figure 2: the last *new* entry
+                core.holds_all(matched, commit);
+            }
+            AppendOutcome::Rejected { .. } => {}
+        }
+        core.send_after_sync(from, Body::AppendReply(outcome));
+    }
+
+    /// Tells a leader whose entries were left out that there is room again, before its next heartbeat asks.
+    pub(in crate::raft) fn room_again(&mut self, core: &mut Core) {
+        let Some(leader) = self.leader.filter(|_| self.left_out && core.has_room()) else { return };
+        sometimes!("a follower said that it has room again");
+        self.left_out = false;
+        core.send_after_sync(
+            leader,
+            Body::AppendReply(AppendOutcome::Accepted { matched: self.verified, full: false }),
+        );
+    }
+
+    /// The file of `snapshot` has arrived from the leader and is durable under its name (Raft paper 7).
+    pub(in crate::raft) fn on_install(
+        &mut self,
+        core: &mut Core,
+        from: NodeId,
+        snapshot: SnapshotId,
+        roster: Arc<Roster>,
+    ) {
+        self.restart_timer(core);
+        // A snapshot is committed, and terms never go back within one history.
+        let (committed, shown) = (core.committed_position(), snapshot.position);
+        if shown.index > committed.index && shown.term < committed.term {
+            core.dropped += 1;
+            core.ready.contradiction = Some(Contradiction { leader: from, committed, shown });
+            return;
+        }
+        if snapshot.position.index > core.committed {
+            core.install(snapshot, roster);
+            self.verified = self.verified.max(snapshot.position.index);
+        }
+        // Committed is equal everywhere, so this is true also of a snapshot that came too late to be of use.
+        let matched = core.committed;
+        core.send_after_sync(from, Body::AppendReply(AppendOutcome::Accepted { matched, full: false }));
+    }
+}
+
+/// Appends the entries that are new here.
+///
+/// # Errors
+/// The place at which the append contradicts what is committed: no leader of this log sends that.
+fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
+    let Append { number, prev, commit, entries } = append;
+    // Committed entries are in every leader's log (Leader Completeness), also those that ours has let go.
+    agrees_with_commit(core, prev)?;
+    if prev.index > core.committed && !core.log.holds(prev) {
+        return Ok(refuse(core, number, prev.index));
+    }
+    let mut matched = prev.index;
+    for entry in entries {
+        let position = entry.position;
+        agrees_with_commit(core, position)?;
+        let known = position.index <= core.committed || core.log.holds(position);
+        if !known {
+            if core.log.last().index >= position.index {
+                // A real conflict is the only reason to cut. A short or late append is none (Raft paper 5.3).
+                let last = core.log.position_at(position.index.prev()).ok_or(position)?;
+                core.truncate(last);
+            }
+            if !core.takes(&entry, commit.min(matched)) {
+                sometimes!("a full follower left entries out");
+                return Ok(AppendOutcome::Accepted { matched, full: true });
+            }
+            core.append(entry);
+        }
+        matched = position.index;
+    }
+    // An append that ends below the commit says nothing new; what is committed is equal all the same.
+    Ok(AppendOutcome::Accepted { matched, full: false })
+}
+
+/// Fails where another entry than this one is committed at its index. Below the log's beginning only the term
+/// can show that: terms never go back, so none there is above that of the commit.
+fn agrees_with_commit(core: &Core, position: Position) -> Result<(), Position> {
+    let committed = core.committed_position();
+    let agrees = match core.log.term_at(position.index) {
+        _ if position.index > committed.index => true,
+        Some(term) => term == position.term,
+        None => position.term <= committed.term,
+    };
+    if agrees { Ok(()) } else { Err(position) }
+}
+
+/// Why the append behind `prev` cannot be taken, with what the leader needs to go back a whole term at once
+/// (Raft paper 5.3, last paragraph).
+fn refuse(core: &Core, number: u64, prev: Index) -> AppendOutcome {
+    let conflict = core.log.term_at(prev).and_then(|term| {
+        let first = core.log.first_of_term(prev)?;
+        Some(Position { index: first, term })
+    });
+    AppendOutcome::Rejected { number, prev, last: core.log.last().index, conflict }
+}

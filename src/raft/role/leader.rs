@@ -1,0 +1,498 @@
+//! A leader: makes entries, sends them, counts copies, proves that it leads (Raft paper 5.3; thesis 6.4).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId};
+
+use super::progress::{Progress, Rejection};
+use super::read_index::{READS_MAX, Reads};
+use super::transfer::HandOver;
+use crate::raft::core::Core;
+use crate::raft::entry::{self, Kind};
+use crate::raft::log::Limits;
+use crate::raft::membership::change;
+use crate::raft::membership::configuration::{ANY_DISK, Seat};
+use crate::raft::message::{Append, AppendOutcome, Body};
+use crate::raft::ready::{ReadId, Regression};
+use crate::raft::{Next, OlderEntries, ProposeError, ReadError, ReadIndexError};
+
+#[derive(Debug)]
+pub(in crate::raft) struct Leader {
+    /// Everybody else whom the newest roster names.
+    pub(in crate::raft) peers: BTreeMap<NodeId, Progress>,
+    reads: Reads,
+    /// The no-op that began this reign: what counts as "committed in this term".
+    pub(in crate::raft) first: Index,
+    /// Payload bytes above the commit index.
+    uncommitted_bytes: u64,
+    heartbeat_elapsed: u32,
+    quorum_elapsed: u32,
+    /// The commit index at the last tick.
+    ticked: Index,
+    /// The commit index at the last look at the quorum.
+    pub(in crate::raft) looked_at: Index,
+    /// The tick at which this reign began.
+    pub(in crate::raft) began: u64,
+    /// The round that voters are to answer before a change of voters begins, and its tick.
+    pub(in crate::raft) asked: Option<(u64, u64)>,
+    /// Set while this leader hands over to another member.
+    hand_over: Option<HandOver>,
+}
+
+impl Leader {
+    /// Begins the reign with a no-op: with it, entries of earlier terms can commit (thesis 3.6.2), and reads
+    /// know the commit index (thesis 6.4). It is exempt from every bound, or a full log could never commit
+    /// and shrink again.
+    pub(in crate::raft) fn new(core: &mut Core) -> Self {
+        let last = core.log.last().index;
+        let mut leader = Self {
+            peers: BTreeMap::new(),
+            reads: Reads::default(),
+            first: last.next(),
+            uncommitted_bytes: core.log.payload_bytes(core.committed.next(), last),
+            heartbeat_elapsed: 0,
+            quorum_elapsed: 0,
+            ticked: core.committed,
+            looked_at: core.committed,
+            began: core.now,
+            asked: None,
+            hand_over: None,
+        };
+        leader.keep_to_roster(core);
+        // Where the others are, their first answers say.
+        core.log.await_from(Some(Index(0)));
+        leader.append(core, entry::no_op());
+        leader
+    }
+
+    pub(in crate::raft) fn append(&mut self, core: &mut Core, payload: Bytes) -> Position {
+        let position = Position { index: core.log.last().index.next(), term: core.term() };
+        self.uncommitted_bytes += payload.len() as u64;
+        core.append(Entry::new(position, payload));
+        position
+    }
+
+    pub(in crate::raft) fn propose(
+        &mut self,
+        core: &mut Core,
+        payload: Bytes,
+    ) -> Result<Position, ProposeError> {
+        match entry::kind(&payload)? {
+            Kind::Command => {}
+            Kind::NoOp | Kind::Bootstrap | Kind::Roster => return Err(ProposeError::OwnKind),
+        }
+        if self.hands_over() {
+            return Err(ProposeError::HandingOver);
+        }
+        if let Some(max) = core.log_bound_reached() {
+            sometimes!("a proposal was refused for a full log");
+            return Err(ProposeError::LogFull { bytes: core.raft_state_bytes(), max });
+        }
+        // Where the others' disks are faster, entries commit that still wait for ours.
+        let bytes = self.uncommitted_bytes.max(core.disk.in_flight_bytes());
+        let max = core.config.uncommitted_bytes_max;
+        if bytes > 0 && bytes.saturating_add(payload.len() as u64) > max {
+            sometimes!("a proposal was refused for what is not committed");
+            return Err(ProposeError::Busy { bytes, max });
+        }
+        if !core.claim_place(payload.len()) {
+            sometimes!("an entry found no place on a disk that is nearly full");
+            return Err(ProposeError::Busy { bytes, max: bytes });
+        }
+        Ok(self.append(core, payload))
+    }
+
+    pub(in crate::raft) fn read_index(&mut self, core: &mut Core) -> Result<ReadId, ReadIndexError> {
+        // Until our no-op commits, the commit index may be behind earlier leaders' answers (thesis 6.4).
+        if core.committed < self.first {
+            sometimes!("a read waited for its leader's first entry");
+            return Err(ReadIndexError::NotReady);
+        }
+        if self.reads.len() >= READS_MAX {
+            return Err(ReadIndexError::Busy { max: READS_MAX });
+        }
+        let id = core.next_read();
+        self.reads.add(id);
+        Ok(id)
+    }
+
+    pub(in crate::raft) fn tick(&mut self, core: &mut Core) -> Next {
+        // With a disk that hangs this leader cannot count its own copies, or cannot apply: another member
+        // would lead better.
+        if core.is_unfit_to_lead() {
+            sometimes!("a leader with a stuck disk made way");
+            return Next::Follow { term: core.term(), leader: None };
+        }
+        self.quorum_elapsed = self.quorum_elapsed.saturating_add(1);
+        if self.quorum_elapsed >= core.config.patience() {
+            self.quorum_elapsed = 0;
+            if !self.check_quorum(core) {
+                sometimes!("a leader without its majority made way");
+                return Next::Follow { term: core.term(), leader: None };
+            }
+            self.looked_at = core.committed;
+            self.keep_what_is_awaited(core);
+            // A disk that hangs shows when something is written. Where nothing may be, because there is no
+            // room or too much waits for followers, or where the disk is only being read, it is asked.
+            if !core.has_room() || core.committed < core.log.last().index || core.awaits_older.is_some() {
+                core.ask_disk();
+            }
+        }
+        self.hand_over.take_if(|hand_over| hand_over.is_in_vain(core.now, &core.config));
+        self.retry_snapshots(core);
+        self.tend_members(core);
+        // Most commits are told by the next entries: a word of its own is for those that a whole tick has
+        // left untold.
+        let before = std::mem::replace(&mut self.ticked, core.vouches_for(core.committed));
+        self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
+        if self.heartbeat_elapsed >= core.config.heartbeat_ticks {
+            self.heartbeat_elapsed = 0;
+            self.peers.values_mut().for_each(Progress::heartbeat_due);
+            self.send_heartbeats(core, |_| true);
+        } else {
+            self.send_heartbeats(core, |peer| peer.untold(before));
+        }
+        Next::Stay
+    }
+
+    /// In how many ticks the next one does something: while all is committed and told, that is a heartbeat.
+    pub(in crate::raft) fn acts_in(&self, core: &Core) -> u32 {
+        let last = core.log.last().index;
+        let is_told = |peer: &Progress| peer.counted() == last && !peer.untold(last);
+        if self.hands_over() || core.committed != last || !self.peers.values().all(is_told) {
+            return 1;
+        }
+        core.config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed)
+    }
+
+    /// What to count of each voter: `own` of ourselves, and `value_of` what is known of the others.
+    pub(in crate::raft) fn of_each<T: Copy + Default>(
+        &self,
+        core: &Core,
+        own: T,
+        value_of: impl Fn(&Progress) -> T,
+    ) -> impl Fn(Seat) -> T {
+        let us = core.id();
+        move |seat| {
+            if seat.id == us { own } else { self.peers.get(&seat.id).map(&value_of).unwrap_or_default() }
+        }
+    }
+
+    /// Whether a majority, ourselves included, was heard since the last look (thesis 6.2). Followers with a
+    /// stuck disk do not count as heard: with them alone nothing commits.
+    fn check_quorum(&mut self, core: &Core) -> bool {
+        let heard = core.roster().agrees(self.of_each(core, true, |peer| peer.recent_active));
+        self.peers.values_mut().for_each(Progress::looked_at);
+        heard
+    }
+
+    /// The log keeps the entries that followers need behind the snapshot that they are being sent. Without
+    /// them a follower would need another snapshot by then, and another, as long as enough is written. On a
+    /// full disk there is no room for them.
+    fn keep_what_is_awaited(&self, core: &mut Core) {
+        let awaited = self.peers.values().filter_map(Progress::awaits).min();
+        core.log.await_from(awaited.filter(|_| !core.no_space));
+    }
+
+    fn retry_snapshots(&mut self, core: &mut Core) {
+        let (now, rest) = (core.now, core.config.patience());
+        for (id, peer) in &mut self.peers {
+            if peer.wants_snapshot_again(now, rest) {
+                ask_for_snapshot(core, *id, peer);
+            }
+        }
+    }
+
+    fn send_heartbeats(&mut self, core: &mut Core, which: impl Fn(&Progress) -> bool) {
+        let round = self.reads.round();
+        for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| which(peer)) {
+            let commit = peer.commit_for(core.vouches_for(core.committed));
+            peer.heartbeat_sent(commit);
+            core.send(*id, Body::Heartbeat { commit, round });
+        }
+    }
+
+    pub(in crate::raft) fn on_heartbeat_reply(
+        &mut self,
+        core: &mut Core,
+        seat: Seat,
+        round: u64,
+        stuck: bool,
+    ) {
+        let from = seat.id;
+        let Some(peer) = self.peers.get_mut(&from).filter(|_| round <= self.reads.round()) else {
+            core.dropped += 1;
+            return;
+        };
+        peer.heard(seat.disk, core.now);
+        peer.stuck = stuck;
+        peer.recent_active |= !stuck;
+        // A stuck disk does not keep a follower from knowing its term, which is all that a read asks about.
+        peer.round = peer.round.max(round);
+        peer.alive(core.now, core.config.election_ticks.1);
+        self.confirm_reads(core);
+        if !stuck {
+            self.hand_over.iter_mut().for_each(|hand_over| hand_over.answered(from));
+            self.ask_successor(core);
+        }
+    }
+
+    /// Asks everybody whether they follow, and returns the round by which their answers are known.
+    pub(in crate::raft) fn next_round(&mut self, core: &mut Core) -> u64 {
+        let round = self.reads.skip();
+        self.send_heartbeats(core, |_| true);
+        round
+    }
+
+    /// Begins to hand over, `to` one voter or to any. `false` where there is nobody else.
+    pub(in crate::raft) fn hand_over(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
+        if self.hand_over.is_none() && !self.peers.is_empty() {
+            self.hand_over = Some(HandOver::new(core.now, to));
+            self.send_heartbeats(core, |_| true);
+        }
+        self.hands_over()
+    }
+
+    pub(in crate::raft) fn hands_over(&self) -> bool {
+        self.hand_over.is_some()
+    }
+
+    /// While handing over, once all is committed: asks a member that holds the whole log to campaign.
+    pub(in crate::raft) fn ask_successor(&mut self, core: &mut Core) {
+        let last = core.log.last().index;
+        let Some(hand_over) = self.hand_over.as_mut().filter(|_| core.committed == last) else { return };
+        let holds_all = |member| {
+            core.is_voter(member) && self.peers.get(&member).is_some_and(|peer| peer.counted() == last)
+        };
+        if let Some(next) = hand_over.next(core.now, core.config.heartbeat_ticks, holds_all) {
+            sometimes!("a leader asked a follower to take over");
+            core.send(next, Body::TimeoutNow);
+        }
+    }
+
+    pub(in crate::raft) fn confirm_reads(&mut self, core: &mut Core) {
+        if !self.reads.is_running() {
+            return;
+        }
+        let confirmed =
+            core.roster().reached(self.of_each(core, self.reads.round(), Progress::counted_round));
+        core.ready.reads.extend(self.reads.confirm(confirmed));
+    }
+
+    pub(in crate::raft) fn on_append_reply(&mut self, core: &mut Core, seat: Seat, outcome: AppendOutcome) {
+        if outcome == AppendOutcome::NOTHING {
+            return self.fill(core, seat);
+        }
+        let from = seat.id;
+        let Some(peer) = self.peers.get_mut(&from) else {
+            core.dropped += 1;
+            return;
+        };
+        peer.heard(seat.disk, core.now);
+        match outcome {
+            AppendOutcome::Accepted { matched, full } => {
+                if !peer.accepted(matched, full, core.log.base().index, core.committed) {
+                    core.dropped += 1;
+                    return;
+                }
+                self.advance_commit(core);
+                self.ask_successor(core);
+            }
+            AppendOutcome::Rejected { number, prev, last, conflict } => {
+                let hint = next_to_try(core, last, conflict);
+                match peer.rejected(number, prev, last, conflict, hint) {
+                    Rejection::Late | Rejection::BackUp => {}
+                    Rejection::Regressed { acknowledged, shown } => {
+                        core.ready.regressions.push(Regression { peer: from, acknowledged, shown });
+                    }
+                }
+            }
+        }
+    }
+
+    /// A member was connected, and may have been started again: what it holds it says anew.
+    pub(in crate::raft) fn begin_anew(&mut self, core: &Core, seat: Seat) {
+        if !core.roster().names(seat) {
+            return;
+        }
+        let Some(peer) = self.peers.get_mut(&seat.id) else { return };
+        peer.begin_anew(end_for(core, peer), window(core), core.now);
+        peer.called(seat.disk, core.now);
+    }
+
+    /// What each disk that follows has shown to hold since it called, also one that is in doubt now.
+    pub(in crate::raft) fn shown(&self) -> impl Iterator<Item = (Seat, Index)> {
+        self.peers
+            .iter()
+            .filter_map(|(id, peer)| Some((Seat { id: *id, disk: peer.answers()? }, peer.matched())))
+    }
+
+    /// A member's log is empty: a snapshot fills it. Not of a roster that may still be cut, or it would have a
+    /// log and no seat; and not before rosters name disks, or its log could mean another one by its node.
+    fn fill(&mut self, core: &mut Core, seat: Seat) {
+        let (index, roster) = core.rosters.newest();
+        if roster.level.has_static_membership() || core.committed < index {
+            return;
+        }
+        let Some(peer) = self.peers.get_mut(&seat.id) else { return };
+        if peer.disk().is_some_and(|disk| disk != seat.disk) {
+            peer.begin_anew(core.committed, window(core), core.now);
+        }
+        peer.heard(seat.disk, core.now);
+        peer.has_nothing();
+        if peer.is_to_be_filled(core.now, &core.config) {
+            sometimes!("a snapshot filled an empty log");
+            ask_for_snapshot(core, seat.id, peer);
+        }
+    }
+
+    /// Commits what a majority has on disk, ourselves up to what is durable here.
+    pub(in crate::raft) fn advance_commit(&mut self, core: &mut Core) {
+        let index = core.roster().reached(self.of_each(core, core.disk.durable(), Progress::counted));
+        // Copies alone do not commit an entry of an older term: a later leader may still overwrite it. It
+        // commits with the first entry of our own term above it (thesis 3.6.2; Raft paper, Figure 8).
+        if index <= core.committed {
+            return;
+        }
+        if core.log.term_at(index) != Some(core.term()) {
+            sometimes!("copies of an old term's entry committed nothing");
+            return;
+        }
+        let committed = core.log.payload_bytes(core.committed.next(), index);
+        self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(committed);
+        core.commit(index);
+    }
+
+    /// What became of a snapshot for `seat`. That of a disk which has left says nothing of the next one.
+    pub(in crate::raft) fn snapshot_sent(&mut self, core: &Core, seat: Seat, result: Result<SnapshotId, ()>) {
+        let last = core.log.last().index;
+        let result = result.map(|snapshot| snapshot.position.index.min(last));
+        let is_named = seat.disk == ANY_DISK || core.roster().names(seat);
+        if let Some(peer) = self.peers.get_mut(&seat.id).filter(|_| is_named) {
+            peer.snapshot_reported(result, core.now);
+        }
+    }
+
+    /// Whether `prepare` has something to send.
+    pub(in crate::raft) fn has_work(&self, core: &Core) -> bool {
+        self.reads.can_begin() || self.peers.values().any(|peer| peer.may_send(end_for(core, peer)))
+    }
+
+    /// Builds appends and heartbeats, as late as possible: entries that arrived in between share a message.
+    pub(in crate::raft) fn prepare(
+        &mut self,
+        core: &mut Core,
+        older: &mut dyn OlderEntries,
+    ) -> Result<(), ReadError> {
+        if self.reads.begin(core.committed) {
+            self.send_heartbeats(core, |_| true);
+            self.confirm_reads(core); // where we are our own majority
+        }
+        for (id, peer) in &mut self.peers {
+            while peer.may_send(end_for(core, peer)) {
+                if !send_append(core, *id, peer, older)? {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Entries were read back from the disk: followers that wait for some may be sent to again.
+    pub(in crate::raft) fn older_here(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.awaits_older = false);
+    }
+
+    /// Every read that was not confirmed.
+    pub(in crate::raft) fn abandon_reads(self) -> impl Iterator<Item = ReadId> {
+        self.reads.abandon()
+    }
+
+    pub(in crate::raft) fn peers(&self) -> &BTreeMap<NodeId, Progress> {
+        &self.peers
+    }
+
+    /// Panics when a rule of a leader is broken.
+    pub(in crate::raft) fn check_invariants(&self, core: &Core) {
+        let last = core.log.last().index;
+        let bytes = core.log.payload_bytes(core.committed.next(), last);
+        assert_eq!(self.uncommitted_bytes, bytes, "6: uncommitted bytes");
+        assert!(self.first <= last, "6: our no-op at {} is gone", self.first);
+        if self.first > core.log.base().index {
+            assert_eq!(core.log.term_at(self.first), Some(core.term()), "6: our no-op at {}", self.first);
+        }
+        self.peers.values().for_each(|peer| peer.check_invariants(last));
+        // Without building a set: the simulator checks this after every input.
+        let others = || core.roster().named().map(|(id, _)| id).filter(|id| **id != core.config.id);
+        let same = others().all(|id| self.peers.contains_key(id))
+            && self.peers.keys().all(|peer| others().any(|id| id == peer));
+        assert!(same, "11: {:?}", self.peers.keys());
+        change::check_invariants(core, self.first);
+    }
+}
+
+/// What may be on its way to one follower.
+pub(in crate::raft) fn window(core: &Core) -> Limits {
+    Limits { count_max: core.config.inflight_appends_max, bytes_max: core.config.inflight_bytes_max }
+}
+
+/// The last entry that a follower may be sent.
+fn end_for(core: &Core, peer: &Progress) -> Index {
+    if peer.has_vote { core.log.last().index } else { core.committed }
+}
+
+fn ask_for_snapshot(core: &mut Core, to: NodeId, peer: &mut Progress) {
+    peer.snapshot_asked(core.log.snapshot());
+    core.log.await_also(peer.next());
+    let disk = core.roster().disk_of(to).unwrap_or(ANY_DISK);
+    core.ready.snapshots_wanted.push(Seat { id: to, disk });
+}
+
+/// Sends the next append. `false` where there is none for now: the peer needs a snapshot instead, or its
+/// entries are being read from the disk.
+fn send_append(
+    core: &mut Core,
+    to: NodeId,
+    peer: &mut Progress,
+    older: &mut dyn OlderEntries,
+) -> Result<bool, ReadError> {
+    let Some(prev) = core.log.position_at(peer.next().prev()) else {
+        sometimes!("a follower's next entry was gone");
+        ask_for_snapshot(core, to, peer);
+        return Ok(false);
+    };
+    let last = end_for(core, peer);
+    if peer.must_be_empty() {
+        sometimes!("an append only asked, for its window was full");
+    }
+    let entries = if peer.must_be_empty() || peer.next() > last {
+        Vec::new()
+    } else {
+        let limits =
+            Limits { count_max: core.config.append_entries_max, bytes_max: core.config.append_bytes_max };
+        let Some(entries) = core.log.read(peer.next(), last, limits, older)? else {
+            peer.awaits_older = true;
+            return Ok(false);
+        };
+        entries
+    };
+    let through = entries.last().map_or(prev.index, |entry| entry.position.index);
+    let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
+    let commit = core.committed;
+    let number = peer.sent(through, bytes, commit);
+    core.send(to, Body::Append(Append { number, prev, commit, entries }));
+    Ok(true)
+}
+
+/// Where to try next after a refusal: behind the follower's end, or before the whole term that we do not
+/// share (Raft paper 5.3, last paragraph).
+fn next_to_try(core: &Core, last: Index, conflict: Option<Position>) -> Index {
+    let Some(conflict) = conflict else { return last.next() };
+    let ours = core.log.last_not_above(conflict.term);
+    if core.log.term_at(ours) == Some(conflict.term) {
+        return ours.next();
+    }
+    sometimes!("a whole term was skipped on the way back");
+    conflict.index
+}

@@ -1,0 +1,109 @@
+//! How many more voters may fail: the leader counts them with a round of heartbeats.
+//!
+//! An operator who reads "one voter may fail" destroys a disk next, so an answer from before the question is no
+//! evidence. A voter counts only if it
+//!
+//! - has answered a heartbeat that was sent after the check began, from the disk that the configuration names,
+//! - has not reported a stuck disk in its latest answer, and
+//! - has acknowledged everything that was committed when the check began, and the newest configuration.
+//!
+//! The leader counts itself by its own disk. A deposed leader gets no such answers from a quorum, and counts 0.
+
+use raftmap_storage::types::{Index, Term};
+
+use super::leader::Leader;
+use super::progress::{Progress, Sending};
+use crate::raft::core::Core;
+use crate::raft::membership::configuration::Seat;
+use crate::raft::{Raft, Role, quorum};
+
+/// The longest wait for a voter. Released clients leave a server that has been silent for 300 ms, and would then
+/// never get the leader's answer; the difference is for their round trip.
+const CHECK_TIMEOUT_MS: u64 = 200;
+
+/// One count of the voters, begun by [`Raft::check_voters`]. The host keeps it; the leader stores nothing for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VoterCheck {
+    /// The leader's term: rounds are numbered within it.
+    term: Term,
+    /// Heartbeats of this round and of later ones were sent after the check began.
+    round: u64,
+    /// Everything that was committed when the check began is at or below this index.
+    committed: Index,
+    /// The tick at which the check began.
+    began: u64,
+}
+
+/// The state of a [`VoterCheck`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tolerance {
+    /// A voter may still answer or catch up, and the timeout has not passed.
+    Pending,
+    /// So many more voters may fail while a quorum remains.
+    Voters(usize),
+    /// The term in which this node led has ended.
+    NotLeader,
+}
+
+impl Raft {
+    /// Sends a round of heartbeats to count the voters. `None` unless this node leads.
+    pub fn check_voters(&mut self) -> Option<VoterCheck> {
+        let Role::Leader(leader) = &mut self.role else { return None };
+        let core = &mut self.core;
+        leader.peers.values_mut().for_each(Progress::verify_if_reconnected);
+        // A new leader's commit index may be behind its predecessor's, which is below the no-op (thesis 6.4).
+        let committed = core.committed.max(leader.first);
+        Some(VoterCheck { term: core.term(), round: leader.next_round(core), committed, began: core.now })
+    }
+
+    /// Whether no tick has passed since `check` began.
+    pub fn began_this_tick(&self, check: &VoterCheck) -> bool {
+        check.began == self.core.now
+    }
+
+    /// The result of `check`. Ask again after further inputs while it is pending.
+    pub fn tolerance(&self, check: &VoterCheck) -> Tolerance {
+        match &self.role {
+            Role::Leader(leader) if check.term == self.core.term() => leader.tolerance(&self.core, check),
+            Role::Leader(_) | Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
+                Tolerance::NotLeader
+            }
+        }
+    }
+}
+
+impl Leader {
+    fn tolerance(&self, core: &Core, check: &VoterCheck) -> Tolerance {
+        let (configured_at, roster) = core.rosters.newest();
+        // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
+        let required = check.committed.max(configured_at);
+        let counts = |voter: &Seat| match self.peers.get(&voter.id) {
+            Some(peer) => {
+                let is_configured = |disk| roster.names(Seat { id: voter.id, disk });
+                peer.answers().is_some_and(is_configured) && peer.confirms(check.round, required)
+            }
+            None => voter.id == core.id() && !core.is_stuck() && core.disk.durable() >= required,
+        };
+        // A voter that is down or needs a snapshot would delay every answer by the whole timeout.
+        let is_expected =
+            |peer: &Progress| peer.heard_lately() && !matches!(peer.sending(), Sending::Snapshot(_));
+        let is_awaited = |voter: Seat| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
+        let waited_ms = core.now.saturating_sub(check.began).saturating_mul(core.config.tick_ms);
+        if waited_ms < CHECK_TIMEOUT_MS && roster.voters().chain(roster.outgoing()).any(is_awaited) {
+            return Tolerance::Pending;
+        }
+        let incoming = spare(roster.voters(), counts);
+        Tolerance::Voters(if roster.is_joint() {
+            incoming.min(spare(roster.outgoing(), counts))
+        } else {
+            incoming
+        })
+    }
+}
+
+/// How many of the voters that count are not needed for a quorum of `voters`.
+fn spare(voters: impl Iterator<Item = Seat>, counts: impl Fn(&Seat) -> bool) -> usize {
+    let (all, counted) =
+        voters.fold((0, 0), |(all, counted), voter| (all + 1, counted + usize::from(counts(&voter))));
+    counted.saturating_sub(quorum::majority(all))
+}

@@ -1,0 +1,147 @@
+//! Whether a message can be meant at all. No working member of this cluster sends a message that fails here:
+//! it is dropped and counted, and the code behind this file can rely on the numbers of all others.
+
+use std::borrow::Cow;
+
+use raftmap_storage::types::{Entry, Index, Position, Term};
+
+use super::core::Core;
+use super::entry::{self, Kind};
+use super::membership::configuration::{Roster, SEATS_MAX, Seat};
+use super::message::{Append, AppendOutcome, Body, INDEX_MAX, Message, TERM_JUMP_MAX, TERM_MAX};
+use super::startup_check::greeting::Greeting;
+use super::startup_check::remembered::Known;
+
+/// Whether `message` from `from` is worth a look.
+pub(super) fn is_plausible(core: &Core, from: Seat, message: &Message) -> bool {
+    let term = message.term;
+    let highest = TERM_MAX.0.min(core.term().0.saturating_add(TERM_JUMP_MAX));
+    if from.id == core.id() || !is_heard(core, from, &message.body) || term.0 > highest {
+        return false;
+    }
+    match &message.body {
+        Body::PreVote { last } | Body::Vote { last, transfer: _ } => is_place(*last, term),
+        Body::Append(Append { number: _, prev, commit, entries }) => {
+            *commit <= INDEX_MAX
+                && is_place(*prev, term)
+                && are_entries(*prev, entries, term)
+                && are_rosters(core, *prev, entries)
+                && entries.iter().all(|entry| entry.payload.len() <= core.config.payload_max)
+        }
+        Body::AppendReply(AppendOutcome::Accepted { matched, full: _ }) => *matched <= INDEX_MAX,
+        Body::AppendReply(AppendOutcome::Rejected { number: _, prev, last, conflict }) => {
+            let before = |position: &Position| position.index <= *prev && is_place(*position, term);
+            *prev <= INDEX_MAX && *last <= INDEX_MAX && conflict.as_ref().is_none_or(before)
+        }
+        Body::Heartbeat { commit, round: _ } => *commit <= INDEX_MAX,
+        Body::InstallSnapshot { snapshot, roster } => {
+            // An empty log takes none that could mean another disk by this node.
+            let is_known = roster.level.has_dynamic_membership()
+                || core.has_begun() && roster.disk_of(core.id()).is_some();
+            snapshot.position.index > Index(0)
+                && is_place(snapshot.position, term)
+                && (1..=SEATS_MAX).contains(&roster.voters().count())
+                && is_known
+        }
+        Body::Greeting(greeting) => {
+            let Greeting { to: _, last, voters, known } = &**greeting;
+            let Known { followed: _, term: answered, voted, held } = known.unwrap_or_default();
+            is_place(*last, term)
+                && voters.len() <= 2 * SEATS_MAX
+                && held <= INDEX_MAX
+                && voted <= answered
+                && answered <= term
+        }
+        Body::PreVoteReply { granted: _ }
+        | Body::VoteReply { granted: _ }
+        | Body::HeartbeatReply { round: _, stuck: _ }
+        | Body::TimeoutNow
+        | Body::Call { start: _ } => true,
+    }
+}
+
+/// What an empty log hears: a leader, and who is connected to it.
+pub(super) fn is_for_an_empty_log(body: &Body) -> bool {
+    match body {
+        Body::Append(_) | Body::Heartbeat { .. } | Body::InstallSnapshot { .. } | Body::Call { .. } => true,
+        Body::PreVote { .. }
+        | Body::PreVoteReply { .. }
+        | Body::Vote { .. }
+        | Body::VoteReply { .. }
+        | Body::AppendReply(_)
+        | Body::HeartbeatReply { .. }
+        | Body::TimeoutNow
+        | Body::Greeting(_) => false,
+    }
+}
+
+/// Who asks may be a newer member than our newest roster: we may be the one who is behind. An answer counts
+/// only if it comes from a disk that this roster names; not even its term is looked at otherwise, or whoever
+/// has left could unseat every leader.
+fn is_heard(core: &Core, from: Seat, body: &Body) -> bool {
+    let asks = match body {
+        Body::PreVote { .. }
+        | Body::Vote { .. }
+        | Body::Append { .. }
+        | Body::Heartbeat { .. }
+        | Body::InstallSnapshot { .. }
+        | Body::TimeoutNow
+        | Body::Call { .. }
+        | Body::Greeting(_) => true,
+        Body::PreVoteReply { .. }
+        | Body::VoteReply { .. }
+        | Body::AppendReply(_)
+        | Body::HeartbeatReply { .. } => false,
+    };
+    // A founder may have missed the very first roster that names disks.
+    let may_be_newer = || {
+        let both_speak = core
+            .met
+            .get(&from.id)
+            .is_some_and(|met| met.speaks.min(core.config.speaks).has_dynamic_membership());
+        core.roster().level.has_dynamic_membership() || !core.has_begun() || both_speak
+    };
+    core.roster().names(from) || asks && may_be_newer()
+}
+
+/// Whether each roster may follow the one before it, as far as we know that one.
+fn are_rosters(core: &Core, prev: Position, entries: &[Entry]) -> bool {
+    let known = core.log.holds(prev).then(|| core.rosters.at(prev.index)).flatten();
+    let mut before: Option<Cow<'_, Roster>> = known.map(|roster| Cow::Borrowed(&**roster));
+    for entry in entries.iter().filter(|entry| entry::kind(&entry.payload) == Ok(Kind::Roster)) {
+        let Ok(roster) = Roster::decode(&entry.payload) else { return false };
+        if before.is_some_and(|before| roster.may_follow(&before).is_err()) {
+            return false;
+        }
+        before = Some(Cow::Owned(roster));
+    }
+    true
+}
+
+/// Nobody's log holds an entry of a later term than its own.
+fn is_place(position: Position, term: Term) -> bool {
+    position.index <= INDEX_MAX && position.term <= term
+}
+
+/// Contiguous behind `prev`, of rising terms, whole, and of kinds that this version can act on.
+fn are_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
+    let mut before = prev;
+    for entry in entries {
+        let position = entry.position;
+        let follows = position.index == before.index.next() && position.term >= before.term;
+        if !follows || !is_place(position, term) || !is_entry(entry) {
+            return false;
+        }
+        before = position;
+    }
+    true
+}
+
+fn is_entry(entry: &Entry) -> bool {
+    let known = match entry::kind(&entry.payload) {
+        Ok(Kind::NoOp | Kind::Command | Kind::Roster) => true,
+        Ok(Kind::Bootstrap) => entry.position.index == Index(1),
+        Err(_) => false,
+    };
+    known && u32::try_from(entry.payload.len()).is_ok() && entry.is_intact()
+}
