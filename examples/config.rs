@@ -10,7 +10,7 @@ use raftmap::{Clerk, ConnectOptions, Keys};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let server = std::env::args().nth(1).unwrap_or("127.0.0.1:7238".into());
     let map = Clerk::connect(&[server.parse()?], &ConnectOptions::default())?;
-    let mut config = map.follow(Keys::prefix("config/")).await?; // has everything when it returns
+    let mut config = map.mirror(Keys::prefix("config/")).await?; // has everything when it returns
     loop {
         let now = config.view(); // all keys as one transaction left them
         let level = now.get("config/log-level").map(|found| found.value.clone());

@@ -13,7 +13,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let map = Clerk::connect(&[server.parse()?], &ConnectOptions::default())?;
     // Gone 10 s after this process has died; put there again if an outage was longer.
     let _here = map.register("web/a", "10.0.0.7:80", Duration::from_secs(10)).await?;
-    let mut web = map.follow(Keys::prefix("web/")).await?;
+    let mut web = map.mirror(Keys::prefix("web/")).await?;
     loop {
         for (name, address) in web.view().iter() {
             println!("{} at {:?}", String::from_utf8_lossy(name), address.value);

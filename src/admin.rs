@@ -17,9 +17,9 @@ use crate::clerk::connection::link::{Connector, Handed, Link, Listener};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::servers::Cause;
 use crate::wire::WireError;
-use crate::wire::client::{Answer, Ask, Figures, NodeStatus, Request, Response};
+use crate::wire::client::{Answer, Ask, Metrics, NodeStatus, Request, Response};
 use crate::wire::cluster::ClusterInfo;
-use crate::wire::members::{About, Members};
+use crate::wire::members::{Members, NodeInfo};
 
 /// Handshakes before a server's refusal is believed. A server also breaks off one that takes too long, as it does on
 /// a busy machine.
@@ -41,9 +41,9 @@ pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Durat
 ///
 /// # Errors
 /// As [`status`]; [`Error::Unsupported`] if the node is of version 0.1.0, which has no answer to this.
-pub async fn figures(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Figures> {
-    match ask(server, options, timeout, Ask::Figures).await? {
-        Answer::Figures(figures) => Ok(figures),
+pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Metrics> {
+    match ask(server, options, timeout, Ask::Metrics).await? {
+        Answer::Metrics(metrics) => Ok(metrics),
         other => Err(Error::Protocol(format!("figures were asked for: {other:?}"))),
     }
 }
@@ -52,7 +52,7 @@ pub async fn figures(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// who knows more.
 ///
 /// # Errors
-/// As [`figures`].
+/// As [`metrics`].
 pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Members> {
     match ask(server, options, timeout, Ask::Members).await? {
         Answer::Members(members) => Ok(*members),
@@ -63,10 +63,10 @@ pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// What the node at `server` waits for, why it is filled anew, and whom it refuses.
 ///
 /// # Errors
-/// As [`figures`].
-pub async fn about(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<About> {
-    match ask(server, options, timeout, Ask::About).await? {
-        Answer::About(about) => Ok(*about),
+/// As [`metrics`].
+pub async fn node_info(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeInfo> {
+    match ask(server, options, timeout, Ask::NodeInfo).await? {
+        Answer::NodeInfo(node_info) => Ok(*node_info),
         other => Err(Error::Protocol(format!("the node was asked about itself: {other:?}"))),
     }
 }

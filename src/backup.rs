@@ -23,7 +23,7 @@ use crate::admin::{self, Conversation};
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
-use crate::raft::membership::configuration::{ClusterUuid, Roster};
+use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::wire::client::{Answer, Ask};
 
 /// Between two questions to a member that is behind, or has too many backups under way.
@@ -125,10 +125,10 @@ pub async fn create_with_id(
     let to = file.to_path_buf();
     let output = off_the_runtime(move || Output::create(to)).await??;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
-    let (Held { mut member, image, header, roster }, cluster_id) =
+    let (Held { mut member, image, header, configuration }, cluster_id) =
         hold_in_cluster(&clerk, servers, options, timeout).await?;
 
-    let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &roster)?;
+    let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
         let answer = patiently(&mut member, Ask::Part { image, offset }, timeout).await?;
@@ -188,9 +188,9 @@ impl Target {
         servers
     }
 
-    /// Whether an image with the configuration `roster` is of this cluster, where its node has reported the id `reported`.
-    fn owns(&self, roster: &[u8], reported: Option<ClusterUuid>) -> bool {
-        match id_in(roster) {
+    /// Whether an image with the configuration `configuration` is of this cluster, where its node has reported the id `reported`.
+    fn owns(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
+        match id_in(configuration) {
             Some(id) => self.id == Some(id),
             None => self.id.is_none() || self.id == reported,
         }
@@ -198,8 +198,8 @@ impl Target {
 }
 
 /// The cluster id in a snapshot's configuration.
-fn id_in(roster: &[u8]) -> Option<ClusterUuid> {
-    Roster::decode(roster).ok()?.cluster_id()
+fn id_in(configuration: &[u8]) -> Option<ClusterUuid> {
+    Configuration::decode(configuration).ok()?.cluster_id()
 }
 
 /// A map that a member holds still for us.
@@ -208,7 +208,7 @@ struct Held {
     /// The image's number on that member.
     image: u64,
     header: Header,
-    roster: Bytes,
+    configuration: Bytes,
 }
 
 /// An image of the cluster that `clerk` talks to, with all that it has acknowledged, and the cluster's id.
@@ -282,10 +282,15 @@ async fn hold(
                 return Err(foreign());
             }
             match patiently(&mut member, Ask::Image { at_least }, timeout).await? {
-                Answer::Image { roster, .. } if !target.owns(&roster, reported) => Err(foreign()),
-                Answer::Image { image, position, cluster, membership, roster } => {
-                    Ok(Held { member, image, header: Header { position, cluster, membership }, roster })
+                Answer::Image { configuration, .. } if !target.owns(&configuration, reported) => {
+                    Err(foreign())
                 }
+                Answer::Image { image, position, cluster, membership, configuration } => Ok(Held {
+                    member,
+                    image,
+                    header: Header { position, cluster, membership },
+                    configuration,
+                }),
                 other => Err(another(&other)),
             }
         };
@@ -467,7 +472,7 @@ mod tests {
         let (held, id) = hold_in_cluster(&clerk, &servers, &options, timeout).await.unwrap();
         let expected = admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
         assert!(expected.is_some());
-        assert_eq!((id, id_in(&held.roster)), (expected, expected));
+        assert_eq!((id, id_in(&held.configuration)), (expected, expected));
         tokio::try_join!(ours.shutdown(), theirs.shutdown()).unwrap();
     }
 
@@ -477,22 +482,22 @@ mod tests {
 
         use crate::raft::membership::configuration::{Member, Role};
         let [ours, theirs] = [1, 2].map(|byte| ClusterUuid::from_bytes([byte; 16]));
-        let roster = |id: ClusterUuid| {
+        let configuration = |id: ClusterUuid| {
             let member = Member { disk: DiskId([1; 16]), role: Role::Voter, address: "a:1".parse().ok() };
             let members = [(NodeId(1), member)].into();
-            Roster {
-                level: crate::raft::Version::V2,
+            Configuration {
+                cluster_version: crate::raft::Version::V2,
                 origin: id.origin(None),
                 members,
-                ..Roster::first(&[].into())
+                ..Configuration::first(&[].into())
             }
             .encode()
             .unwrap()
         };
         let (known, unknown) = (Target { id: Some(ours), ..Target::default() }, Target::default());
-        assert!(known.owns(&roster(ours), None) && !known.owns(&roster(theirs), None));
+        assert!(known.owns(&configuration(ours), None) && !known.owns(&configuration(theirs), None));
         assert!(known.owns(&[], Some(ours)) && !known.owns(&[], Some(theirs)) && !known.owns(&[], None));
-        assert!(unknown.owns(&[], None) && !unknown.owns(&roster(theirs), None));
+        assert!(unknown.owns(&[], None) && !unknown.owns(&configuration(theirs), None));
     }
 
     #[test]

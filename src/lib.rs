@@ -64,7 +64,7 @@
 //! | [`scan`](Clerk::scan)                       | the same, for a page of up to 1 MiB                  | a read               |
 //! | [`len`](Clerk::len)                         | the same, for the number of pairs                    | a read               |
 //! | [`get_stale`](Clerk::get_stale)             | this clerk's own writes, perhaps not others' latest  | no disk, no majority |
-//! | [`follow`](Clerk::follow)                   | a copy of the keys is whole, and stays up to date    | a read for each page |
+//! | [`mirror`](Clerk::mirror)                   | a copy of the keys is whole, and stays up to date    | a read for each page |
 //! | [`watch`](Clerk::watch)                     | each later change will be told, in order             | a read               |
 //! | [`register`](Clerk::register)               | the key is there for as long as this process         | writes now and then  |
 //!
@@ -89,12 +89,12 @@
 //! |-------------------------------------------|------------------------------------------------------------------------|
 //! | replace a dead machine, or a dead disk    | start a [`Node`] as before, with a new data directory                  |
 //! | add a member                              | start one that is told whom to [join](NodeOptions::join)               |
-//! | exchange a living one                     | the same, [instead of](NodeOptions::instead_of) the old one            |
+//! | exchange a living one                     | the same, [instead of](NodeOptions::replacing) the old one            |
 //! | remove one                                | [`Clerk::remove_member`]                                               |
 //! | move one to another address               | start it there with its directory, or with an empty one                |
 //! | see how they do, and how many more may fail | [`Clerk::members`]                                                   |
 //!
-//! All of it needs members that speak protocol 2: see [`NodeOptions::speak`]. Where one speaks 1 alone, members
+//! All of it needs members that speak protocol 2: see [`NodeOptions::max_protocol`]. Where one speaks 1 alone, members
 //! stay who they are, and none may be started with an emptied directory: acknowledged writes could be lost.
 //!
 //! # Limits
@@ -150,24 +150,24 @@ pub use raftmap_net as net;
 pub use crate::clerk::error::chain;
 pub use crate::clerk::error::{Error, Limit, Result};
 pub use crate::clerk::{
-    Attempt, Change, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Event, Follower, Lease,
-    Lock, MemberError, Pending, Reads, Registration, Update, View, Watch, Written,
+    Attempt, Change, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Event, Lease, Lock,
+    MemberError, Mirror, Pending, Reads, Registration, Update, View, Watch, Written,
 };
 pub use crate::config::{
     ConfigError, Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, NodeConfig, Timing,
 };
 pub use crate::kv::{
-    Command, Condition, Keys, LimitError, Living, Obstacle, Page, Pair, Reply, Scan, Transacted, Transaction,
-    Undone, Versioned,
+    AbortReason, Aborted, Command, Condition, Keys, LimitError, Page, Pair, Reply, Scan, Transacted,
+    Transaction, Versioned, WithTtl,
 };
 pub use crate::local::{free_addresses, local_cluster};
 pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError, StopReason};
 pub use crate::raft::membership::configuration::{Address, AddressError, ClusterUuid, ClusterUuidError};
 #[cfg(feature = "json")]
-pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedFollower, TypedMap};
-pub use crate::wire::client::{Figures, NodeStatus};
+pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedMap, TypedMirror};
+pub use crate::wire::client::{Metrics, NodeStatus};
 pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
-pub use crate::wire::members::{About, MemberRole, MemberStatus, Members};
+pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
 pub use crate::wire::quota::Quota;
 
 /// The manual's examples, compiled and run.

@@ -74,7 +74,7 @@ mod tests {
     async fn every_part_of_a_node_names_what_it_counts() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = local_cluster(1, dir.path()).await.unwrap();
-        let counters = cluster[0].figures().await.unwrap().counters;
+        let counters = cluster[0].metrics().await.unwrap().counters;
         let parts: BTreeSet<&str> = counters.keys().filter_map(|name| name.split('_').next()).collect();
         assert_eq!(parts, BTreeSet::from(["log", "map", "net", "node", "raft"]), "{counters:?}");
         assert!(counters["log_bytes"] > 0, "{counters:?}");

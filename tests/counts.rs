@@ -40,7 +40,7 @@ async fn put_all(clerk: &Clerk) -> Result<(), Box<dyn Error>> {
 async fn counted(nodes: &[Node]) -> Result<BTreeMap<String, u64>, Box<dyn Error>> {
     let mut all = BTreeMap::new();
     for node in nodes {
-        for (name, count) in node.figures().await?.counters {
+        for (name, count) in node.metrics().await?.counters {
             *all.entry(name).or_default() += count;
         }
     }

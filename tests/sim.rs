@@ -133,7 +133,7 @@ fn as_found(seed: u64) -> Setup {
     setup
 }
 
-/// It has missed the first roster that names disks, and a member that came later leads.
+/// It has missed the first configuration that names disks, and a member that came later leads.
 #[test]
 fn a_founder_far_behind_follows_a_leader_that_it_has_never_heard_of() {
     World::run(as_found(3_000_742));

@@ -8,7 +8,7 @@ use divan::Bencher;
 use raftmap::raft::Version;
 use raftmap::raft::entry::{Bootstrap, command};
 use raftmap::raft::membership::configuration::ANY_DISK;
-use raftmap::raft::{Config, OlderEntries, Raft, ReadError, Restored, RoleKind, Seat};
+use raftmap::raft::{Config, EvictedEntries, Raft, ReadError, Restored, RoleKind, Incarnation};
 use raftmap::storage::types::{ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Term};
 
 fn main() {
@@ -37,7 +37,7 @@ fn committed(bencher: Bencher<'_, '_>, entries: usize) {
 /// Where all entries are.
 struct OnTheHeap;
 
-impl OlderEntries for OnTheHeap {
+impl EvictedEntries for OnTheHeap {
     fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
         unreachable!("nothing leaves the heap here")
     }
@@ -56,7 +56,7 @@ impl Members {
             hard_state: HardState { term: Term(1), vote: None },
             snapshot: None,
             membership: membership.clone(),
-            rosters: Vec::new(),
+            configurations: Vec::new(),
             log: vec![meta],
             tail: vec![first.clone()],
             sealed_through: Index(0),
@@ -75,7 +75,7 @@ impl Members {
             for (at, member) in self.0.iter_mut().enumerate() {
                 while member.has_ready() {
                     let ready = member.ready(&mut OnTheHeap).expect("nothing is read");
-                    let from = Seat { id: NodeId(at as u64 + 1), disk: ANY_DISK };
+                    let from = Incarnation { id: NodeId(at as u64 + 1), disk: ANY_DISK };
                     messages.extend(ready.messages.into_iter().map(|outbound| (from, outbound)));
                     ready.committed.last().into_iter().for_each(|last| member.applied(last.position.index));
                     ready.batch.into_iter().for_each(|(number, _)| member.on_durable(number));
@@ -92,11 +92,11 @@ fn config(id: u64) -> Config {
         start: raftmap::raft::Start::default(),
         id: NodeId(id),
         disk: ANY_DISK,
-        speaks: Version::V1,
+        max_protocol: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),
-        roll_call_ticks: 0,
+        startup_wait_ticks: 0,
         heartbeat_ticks: 5,
         append_bytes_max: 1 << 20,
         append_entries_max: 4_096,

@@ -11,7 +11,7 @@ use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
 use crate::wire::client::{Answer, Ask};
 use crate::wire::cluster::{ClusterUuid, Init};
-use crate::wire::members::{Address, SEATS_MAX};
+use crate::wire::members::{Address, MEMBERS_MAX};
 
 /// How long one node may take to answer one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -128,8 +128,8 @@ pub async fn init_with_progress(
 
 fn check(members: &[(u64, Address)]) -> Result<(), InitError> {
     let refuse = |why: String| Err(InitError::Members(why));
-    if !(1..=SEATS_MAX).contains(&members.len()) {
-        return refuse(format!("{} members are listed: a cluster has 1 to {SEATS_MAX}", members.len()));
+    if !(1..=MEMBERS_MAX).contains(&members.len()) {
+        return refuse(format!("{} members are listed: a cluster has 1 to {MEMBERS_MAX}", members.len()));
     }
     for (at, (id, address)) in members.iter().enumerate() {
         match members.iter().take(at).find(|(other, there)| other == id || there == address) {
@@ -175,7 +175,8 @@ impl Run<'_> {
 
     async fn bootstrap(&mut self, init: Init) -> Result<(), InitError> {
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
-        (self.has_begun, self.waits_for) = (true, format!("waiting for node {} to bootstrap", first.seat.id));
+        (self.has_begun, self.waits_for) =
+            (true, format!("waiting for node {} to bootstrap", first.incarnation.id));
         match ask(&first.address, self.options, BOOTSTRAP_TIMEOUT, Ask::Init(init)).await {
             Some(Ok(_granted)) => self.created = true,
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),

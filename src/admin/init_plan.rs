@@ -6,7 +6,7 @@ use raftmap_storage::types::NodeId;
 
 use super::InitError;
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid, Init, InitialMember};
-use crate::wire::members::{Address, Seat};
+use crate::wire::members::{Address, Incarnation};
 
 /// One listed node's address, and its answer or why there is none.
 pub type Inspected = (Address, Result<ClusterInfo, String>);
@@ -79,9 +79,10 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
     }
     // Every one of them: the node that is silent may hold the only log that is left.
     let member = |(id, (address, info)): (&u64, &Inspected)| match info {
-        Ok(info) => {
-            Ok(InitialMember { seat: Seat { id: NodeId(*id), disk: info.disk }, address: address.clone() })
-        }
+        Ok(info) => Ok(InitialMember {
+            incarnation: Incarnation { id: NodeId(*id), disk: info.disk },
+            address: address.clone(),
+        }),
         Err(why) if why.contains(address.as_str()) => Err(format!("node {id} does not answer: {why}")),
         Err(why) => Err(format!("node {id} does not answer at {address}: {why}")),
     };

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::clerk::{ConnectError, Pending};
 use crate::kv::LimitError;
-use crate::wire::client::{Refusal, Undone};
-use crate::wire::members::WishError;
+use crate::wire::client::{Aborted, Refusal};
+use crate::wire::members::AdminError;
 
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -79,7 +79,7 @@ pub enum Error {
     Unsupported(String),
     /// A transaction's conditions were met, and a step could not be done. Nothing has changed.
     #[error("the transaction was not done: {0}")]
-    Undone(Undone),
+    Undone(Aborted),
     /// Others changed what [`Clerk::transact`](crate::Clerk::transact) had read, again and again until its deadline.
     /// Try again, or read less.
     #[error(
@@ -212,18 +212,18 @@ impl From<Refusal> for Error {
             Refusal::SessionExpired => Self::SessionExpired,
             Refusal::BadRequest { what } => Self::Protocol(what),
             Refusal::Stopping => Self::Stopped,
-            Refusal::Wish(WishError::NotLeader { .. }) => Self::NoLeader,
-            Refusal::Wish(WishError::UnderWay { waits_for }) => {
+            Refusal::AdminRequest(AdminError::NotLeader { .. }) => Self::NoLeader,
+            Refusal::AdminRequest(AdminError::UnderWay { waits_for }) => {
                 Self::Unsupported(format!("waiting for {waits_for}"))
             }
-            Refusal::Wish(WishError::Older { ids }) if ids.is_empty() => {
+            Refusal::AdminRequest(AdminError::Older { ids }) if ids.is_empty() => {
                 Self::Unsupported("the member that leads is too old, upgrade all of them".into())
             }
-            Refusal::Wish(WishError::Older { ids }) => {
+            Refusal::AdminRequest(AdminError::Older { ids }) => {
                 let ids = ids.iter().map(|id| id.0).collect::<Vec<_>>();
                 Self::Unsupported(format!("nodes {ids:?} speak protocol 1 alone, upgrade them"))
             }
-            Refusal::Wish(error) => Self::Protocol(error.to_string()),
+            Refusal::AdminRequest(error) => Self::Protocol(error.to_string()),
             Refusal::NotAllowed => Self::NotAllowed,
             Refusal::QuotaExceeded { used, quota } => Self::QuotaExceeded { used, quota },
         }

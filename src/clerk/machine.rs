@@ -45,7 +45,7 @@ use self::sessions::Opening;
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Answer, Ask, NodeCluster, Refusal, Request};
-use crate::wire::members::{Address, WishError};
+use crate::wire::members::{Address, AdminError};
 
 /// Pauses before asking again where the leader is at a limit: doubled from the first to the last.
 const BUSY_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
@@ -248,7 +248,7 @@ impl Machine {
 
     /// A question about the cluster, or a wish about its members.
     pub fn ask(&mut self, now: Duration, deadline: Duration, ask: Ask) -> CallId {
-        self.begin(now, deadline, What::About(ask))
+        self.begin(now, deadline, What::NodeInfo(ask))
     }
 
     /// Gives the session back. Done at once where there is none.
@@ -410,7 +410,8 @@ impl Machine {
         let (server, request) = (self.server_for(id), self.draw_request());
         // Its refusal would not say which request it means, and so cast doubt on others.
         if body.is_since_0_3() && self.servers.cluster(server) == NodeCluster::Untold {
-            return self.finish(id, Ending::NotDone(Refusal::Wish(WishError::Older { ids: Vec::new() })));
+            return self
+                .finish(id, Ending::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })));
         }
         let is_unidentified = self.is_unidentified(server);
         let body = if is_unidentified { cluster::confirmed(body) } else { body };
@@ -435,7 +436,7 @@ impl Machine {
             What::ReadAt { query, at_least, .. } => {
                 Some(Ask::ReadAt { at_least: *at_least, query: query.clone() })
             }
-            What::About(ask) => Some(ask.clone()),
+            What::NodeInfo(ask) => Some(ask.clone()),
             What::Stale { query, .. } => Some(Ask::Stale(query.clone())),
             What::Close(Some(session)) => Some(Ask::Close { session: *session }),
             What::Close(None) => {

@@ -14,7 +14,7 @@ use super::{Clerk, Forget, unexpected};
 use crate::kv::Limits;
 use crate::wire::client::{Answer, Ask, Refusal};
 use crate::wire::cluster::ClusterUuid;
-use crate::wire::members::{Address, MemberRole, Members, Wish, WishError};
+use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Members};
 
 /// Between two questions whether a change is final.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -56,19 +56,19 @@ pub enum MemberError {
     Call(#[from] Error),
 }
 
-impl From<WishError> for MemberError {
-    fn from(error: WishError) -> Self {
+impl From<AdminError> for MemberError {
+    fn from(error: AdminError) -> Self {
         match error {
-            WishError::NotLeader { .. } => Self::Call(Error::NoLeader),
-            WishError::UnderWay { waits_for } => Self::Unfinished { waits_for },
-            WishError::NoMajority { .. } => Self::NoMajority(error.to_string()),
-            WishError::LastVoter => Self::LastVoter,
-            WishError::Older { ids } => Self::Older { ids: ids.into_iter().map(|id| id.0).collect() },
-            WishError::Taken { .. }
-            | WishError::Retired { .. }
-            | WishError::Closed { .. }
-            | WishError::Foreign
-            | WishError::Refused(_) => Self::Refused(error.to_string()),
+            AdminError::NotLeader { .. } => Self::Call(Error::NoLeader),
+            AdminError::UnderWay { waits_for } => Self::Unfinished { waits_for },
+            AdminError::NoMajority { .. } => Self::NoMajority(error.to_string()),
+            AdminError::LastVoter => Self::LastVoter,
+            AdminError::Older { ids } => Self::Older { ids: ids.into_iter().map(|id| id.0).collect() },
+            AdminError::Taken { .. }
+            | AdminError::Retired { .. }
+            | AdminError::Closed { .. }
+            | AdminError::Foreign
+            | AdminError::Refused(_) => Self::Refused(error.to_string()),
         }
     }
 }
@@ -121,8 +121,8 @@ impl Clerk {
         loop {
             // Leads the clerk to a member with a log: an empty one does not know them.
             left().read_index().await?;
-            match left().call(|machine, now, deadline| machine.ask(now, deadline, Ask::About)).await? {
-                Answer::About(about) => match about.limits {
+            match left().call(|machine, now, deadline| machine.ask(now, deadline, Ask::NodeInfo)).await? {
+                Answer::NodeInfo(about) => match about.limits {
                     Some(limits) => return Ok(limits),
                     None => tokio::time::sleep(PAUSE).await,
                 },
@@ -146,7 +146,7 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn remove_member(&self, id: u64) -> Result<Members, MemberError> {
-        self.members_after(Wish::Remove(NodeId(id))).await
+        self.members_after(AdminRequest::Remove(NodeId(id))).await
     }
 
     /// Lets a node come back that was removed. It joins when it is started with an empty directory.
@@ -163,11 +163,11 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn allow_member(&self, id: u64) -> Result<Members, MemberError> {
-        self.members_after(Wish::Allow(NodeId(id))).await
+        self.members_after(AdminRequest::Allow(NodeId(id))).await
     }
 
-    async fn members_after(&self, wish: Wish) -> Result<Members, MemberError> {
-        self.wish(wish).await?;
+    async fn members_after(&self, admin_request: AdminRequest) -> Result<Members, MemberError> {
+        self.admin_request(admin_request).await?;
         // The call's own error would say that nothing was done.
         let unlisted =
             |error| MemberError::Unfinished { waits_for: format!("the new list of members ({error})") };
@@ -182,21 +182,21 @@ impl Clerk {
     /// # let nodes = raftmap::local_cluster(3, dir.path()).await?;
     /// let map = nodes[0].with_deadline(std::time::Duration::from_secs(60));
     /// let before = map.members().await?.leader;
-    /// let leader = map.hand_over(None).await?;
+    /// let leader = map.transfer_leadership(None).await?;
     /// assert_ne!(Some(leader), before);
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub async fn hand_over(&self, to: Option<u64>) -> Result<u64, MemberError> {
+    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, MemberError> {
         let to = match to {
             Some(to) => to,
             // Named once, so that the next leader is not asked to hand over as well.
             None => successor(&self.members().await?)
                 .ok_or_else(|| MemberError::Refused("no other voter answers".into()))?,
         };
-        self.wish(Wish::Lead(Some(NodeId(to)))).await?;
+        self.admin_request(AdminRequest::Lead(Some(NodeId(to)))).await?;
         Ok(to)
     }
 
@@ -215,24 +215,24 @@ impl Clerk {
     /// See [`MemberError`]. Refused are the key by which this is asked, that of the member that leads, and one
     /// without which no majority would be connected.
     pub async fn revoke_key(&self, key: [u8; 32]) -> Result<(), MemberError> {
-        self.wish(Wish::Revoke(key)).await
+        self.admin_request(AdminRequest::Revoke(key)).await
     }
 
     /// Asks until it is true and final.
     #[doc(hidden)]
-    pub async fn wish(&self, wish: Wish) -> Result<(), MemberError> {
+    pub async fn admin_request(&self, admin_request: AdminRequest) -> Result<(), MemberError> {
         let end = Instant::now() + self.deadline;
         let mut unfinished = None;
         loop {
             let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
-            match left.wish_once(wish.clone()).await {
+            match left.admin_request_once(admin_request.clone()).await {
                 Ok(None) => return Ok(()),
-                Ok(Some(error @ WishError::UnderWay { .. })) if Instant::now() + PAUSE < end => {
+                Ok(Some(error @ AdminError::UnderWay { .. })) if Instant::now() + PAUSE < end => {
                     unfinished = Some(error);
                     tokio::time::sleep(PAUSE).await;
                 }
                 // A member of 0.1.0 cannot even say who leads.
-                Ok(Some(WishError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
+                Ok(Some(AdminError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
                 Ok(Some(error)) => return Err(error.into()),
                 // That it is under way says more than that the time is over.
                 Err(error) => return Err(unfinished.map_or_else(|| error.into(), MemberError::from)),
@@ -256,12 +256,13 @@ impl Clerk {
     }
 
     /// Asks whoever leads, once; returns what it lacks to be true.
-    pub(crate) async fn wish_once(&self, wish: Wish) -> Result<Option<WishError>> {
-        let (id, ending) = self.begin(|machine, now, deadline| machine.ask(now, deadline, Ask::Wish(wish)));
+    pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
+        let (id, ending) =
+            self.begin(|machine, now, deadline| machine.ask(now, deadline, Ask::AdminRequest(admin_request)));
         let _guard = Forget { shared: &self.shared, id: Some(id) };
         match ending.await.map_err(|_| Error::RuntimeEnded)? {
             Ending::Done(Answer::Granted) => Ok(None),
-            Ending::NotDone(Refusal::Wish(error)) => Ok(Some(error)),
+            Ending::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
             ending => ending.into_result(self.deadline).and_then(|answer| Err(unexpected(&answer))),
         }
     }

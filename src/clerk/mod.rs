@@ -47,7 +47,7 @@ use self::machine::{CallId, Ending, Machine, ServerAddress};
 pub use self::members::MemberError;
 pub use self::pending::Pending;
 pub use self::watch::cursor::{Change, Event, Update, View};
-pub use self::watch::mirror::Follower;
+pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};

@@ -30,7 +30,7 @@ impl Clerk {
         let strip_all = |page: &mut Page| page.pairs.iter_mut().for_each(|pair| strip(&mut pair.key));
         if let Answer::Page { page, .. } | Answer::Selected { selected: Selected::Page(page), .. } = answer {
             strip_all(page);
-        } else if let Answer::Followed(followed) = answer {
+        } else if let Answer::WatchResponse(followed) = answer {
             followed.changes.iter_mut().for_each(|change| strip(&mut change.key));
             followed.page.iter_mut().for_each(strip_all);
         }

@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use super::error::Result;
 use super::{Clerk, MemberError, unexpected};
 use crate::wire::client::{Answer, Ask};
-use crate::wire::members::Wish;
+use crate::wire::members::AdminRequest;
 use crate::wire::quota::Quota;
 
 impl Clerk {
@@ -43,6 +43,8 @@ impl Clerk {
         let end = Instant::now() + self.deadline;
         // An older leader would not understand the wish, and not say so.
         self.quota().await?;
-        self.with_deadline(end.saturating_duration_since(Instant::now())).wish(Wish::Quota(bytes)).await
+        self.with_deadline(end.saturating_duration_since(Instant::now()))
+            .admin_request(AdminRequest::Quota(bytes))
+            .await
     }
 }

@@ -8,7 +8,7 @@ use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, Versioned};
 use crate::wire::client::{Answer, Query};
 
 impl Clerk {
-    /// The same clerk, whose `get`, `get_many`, `scan`, `len`, `follow` and `watch` any member may answer.
+    /// The same clerk, whose `get`, `get_many`, `scan`, `len`, `watch` and `watch` any member may answer.
     /// [`transact`](Self::transact) and locks read the newest state all the same.
     ///
     /// ```

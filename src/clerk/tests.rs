@@ -21,7 +21,7 @@ use super::error::{Error, Limit};
 use super::machine::{CallId, Cause, Ending, Machine, Output, ServerAddress, ServerId, Unreached, Unsent};
 use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
-use crate::wire::members::WishError;
+use crate::wire::members::AdminError;
 
 const A: ServerId = ServerId(0);
 const B: ServerId = ServerId(1);
@@ -252,7 +252,7 @@ fn a_transaction_that_a_server_does_not_understand_ends_at_once() {
     let mut machine = connected();
     let call = machine.transact(ms(10), ms(1_000), Transaction::new().add("k", 1));
     assert!(matches!(sent(&mut machine, A).body, Ask::Transact(_)));
-    let older = Refusal::Wish(WishError::Older { ids: Vec::new() });
+    let older = Refusal::AdminRequest(AdminError::Older { ids: Vec::new() });
     respond(&mut machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert_eq!(ended(&mut machine, call), Ending::NotDone(older));
 }
@@ -262,7 +262,7 @@ fn a_transaction_waits_for_a_cluster_that_is_about_to_know_it() {
     let mut machine = connected();
     let call = machine.transact(ms(10), ms(1_000), Transaction::new().add("k", 1));
     let first = sent(&mut machine, A);
-    let under_way = Refusal::Wish(WishError::UnderWay { waits_for: "the next heartbeat".into() });
+    let under_way = Refusal::AdminRequest(AdminError::UnderWay { waits_for: "the next heartbeat".into() });
     respond(&mut machine, 11, A, first.id, Err(under_way.clone()));
     assert!(machine.outputs().is_empty());
     machine.tick(ms(20));

@@ -8,8 +8,8 @@ use super::error::{Error, Result};
 use super::machine::{CallId, Machine};
 use super::{Clerk, Pending, Reads, unexpected};
 use crate::kv::{
-    COUNTED_MAX, Keys, Limits, Obstacle, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Scan, Select, Selected,
-    Transacted, Transaction, Undone, Versioned, Wanted, WantedKey,
+    AbortReason, Aborted, COUNTED_MAX, Keys, Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Scan, Select,
+    Selected, Transacted, Transaction, Versioned, Wanted, WantedKey,
 };
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
@@ -66,7 +66,7 @@ impl Clerk {
                     (removed, scan.after) = (removed + count.unsigned_abs(), Some(last.key.clone()))
                 }
                 // Keys have come between those of the page.
-                Err(Error::Undone(Undone { why: Obstacle::TooMany, .. })) if scan.limit > 1 => {
+                Err(Error::Undone(Aborted { why: AbortReason::TooMany, .. })) if scan.limit > 1 => {
                     scan.limit /= 2
                 }
                 Err(error) => return Err(error),

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use super::error::{Error, Result};
 use super::{Clerk, copy};
-use crate::kv::{Living, PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey};
+use crate::kv::{PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey, WithTtl};
 
 impl Clerk {
-    /// As [`lives`](Self::lives) for the keys of a whole page, in as many reads as that takes.
+    /// As [`lives`](Self::get_with_ttl) for the keys of a whole page, in as many reads as that takes.
     #[doc(hidden)]
-    pub async fn lives_of(&self, pairs: &[Pair]) -> Result<Vec<Option<Living>>> {
+    pub async fn ttls_of(&self, pairs: &[Pair]) -> Result<Vec<Option<WithTtl>>> {
         let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), PARTS_MAX);
         while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
-            match self.lives(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
+            match self.get_with_ttl(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
                 Ok(lives) if lives.len() == part.len() => found.extend(lives),
                 Ok(_) => {
                     return Err(Error::Protocol(
@@ -49,12 +49,12 @@ impl Clerk {
         &self,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
-        life: Duration,
+        ttl: Duration,
     ) -> Result<u64> {
-        Ok(self.done(Transaction::new().put_for(key, value, life)).await?.0)
+        Ok(self.done(Transaction::new().put_for(key, value, ttl)).await?.0)
     }
 
-    /// Lets `key` live for another `life` from now on, and returns whether it was there. Its value and its version stay.
+    /// Lets `key` live for another `ttl` from now on, and returns whether it was there. Its value and its version stay.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -69,11 +69,11 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
-    pub async fn touch(&self, key: impl AsRef<[u8]>, life: Duration) -> Result<bool> {
-        Ok(self.done(Transaction::new().touch(key, life)).await?.1 == 1)
+    pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
+        Ok(self.done(Transaction::new().touch(key, ttl)).await?.1 == 1)
     }
 
-    /// As [`add`](Self::add). A key that this creates goes by itself after `life`, however often it is added to
+    /// As [`add`](Self::add). A key that this creates goes by itself after `ttl`, however often it is added to
     /// meanwhile: so the sum is how often something happened within a window of time.
     ///
     /// ```
@@ -86,8 +86,8 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`add`](Self::add).
-    pub async fn add_for(&self, key: impl AsRef<[u8]>, by: i64, life: Duration) -> Result<i64> {
-        Ok(self.done(Transaction::new().add_for(key, by, life)).await?.1)
+    pub async fn add_for(&self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Result<i64> {
+        Ok(self.done(Transaction::new().add_for(key, by, ttl)).await?.1)
     }
 
     /// As [`get_many`](Self::get_many), with what is left of each key's life.
@@ -96,20 +96,20 @@ impl Clerk {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// map.put_for("code", "4711", std::time::Duration::from_secs(60)).await?;
-    /// let code = map.lives(["code"]).await?.remove(0).ok_or("gone")?;
+    /// let code = map.get_with_ttl(["code"]).await?.remove(0).ok_or("gone")?;
     /// assert!(code.left.is_some_and(|left| left.as_secs() <= 60));
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     /// As [`get_many`](Self::get_many).
-    pub async fn lives(
+    pub async fn get_with_ttl(
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
-    ) -> Result<Vec<Option<Living>>> {
-        let wanted = Wanted::Lives(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
+    ) -> Result<Vec<Option<WithTtl>>> {
+        let wanted = Wanted::Ttls(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
         match self.select(Select { conditions: Vec::new(), wanted }).await? {
-            (_, Selected::Lives(lives)) => Ok(lives),
+            (_, Selected::Ttls(lives)) => Ok(lives),
             (_, other) => Err(Error::Protocol(format!("the server answered another question: {other:?}"))),
         }
     }

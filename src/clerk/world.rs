@@ -381,8 +381,8 @@ impl World {
             | Ask::Stale(_)
             | Ask::Status
             | Ask::Digest
-            | Ask::Figures
-            | Ask::About
+            | Ask::Metrics
+            | Ask::NodeInfo
             | Ask::ClusterInfo
             | Ask::Quota
             | Ask::Init(_)
@@ -390,7 +390,7 @@ impl World {
             | Ask::Part { .. }
             | Ask::Members
             | Ask::ReadAt { .. }
-            | Ask::Wish(_)) => {
+            | Ask::AdminRequest(_)) => {
                 panic!("{other:?}")
             }
         };

@@ -14,7 +14,7 @@
 use super::command::Reply;
 use super::limits::LimitError;
 use super::snapshot::format::FIRST_VERSION;
-use super::transaction::{Obstacle, Transacted, Undone};
+use super::transaction::{AbortReason, Aborted, Transacted};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Kept {
@@ -24,8 +24,13 @@ pub(super) struct Kept {
 }
 
 /// Obstacles by their numbers, from 1.
-const OBSTACLES: [Obstacle; 5] =
-    [Obstacle::NoNumber, Obstacle::Overflow, Obstacle::TooLong, Obstacle::TooMany, Obstacle::Outside];
+const OBSTACLES: [AbortReason; 5] = [
+    AbortReason::NoNumber,
+    AbortReason::Overflow,
+    AbortReason::TooLong,
+    AbortReason::TooMany,
+    AbortReason::Outside,
+];
 
 impl From<Reply> for Kept {
     fn from(reply: Reply) -> Self {
@@ -43,12 +48,12 @@ impl From<Reply> for Kept {
     }
 }
 
-impl From<Result<Transacted, Undone>> for Kept {
-    fn from(result: Result<Transacted, Undone>) -> Self {
+impl From<Result<Transacted, Aborted>> for Kept {
+    fn from(result: Result<Transacted, Aborted>) -> Self {
         let (kind, first, second) = match result {
             Ok(Transacted::Done { version, number }) => (9, version, number.cast_unsigned()),
             Ok(Transacted::Unmet { condition, current }) => (10, condition as u64, current),
-            Err(Undone { step, why }) => {
+            Err(Aborted { step, why }) => {
                 let place = OBSTACLES.iter().position(|obstacle| *obstacle == why);
                 (11, step as u64, place.map_or(0, |place| place as u64 + 1))
             }
@@ -78,14 +83,14 @@ impl Kept {
     }
 
     /// What came of a transaction; `None`: it was none.
-    pub(super) fn transacted(self) -> Option<Result<Transacted, Undone>> {
+    pub(super) fn transacted(self) -> Option<Result<Transacted, Aborted>> {
         let place = |number: u64| usize::try_from(number).ok();
         Some(match (self.kind, self.first, self.second) {
             (9, version, number) => Ok(Transacted::Done { version, number: number.cast_signed() }),
             (10, condition, current) => Ok(Transacted::Unmet { condition: place(condition)?, current }),
             (11, step, obstacle) => {
                 let why = *OBSTACLES.get(place(obstacle.checked_sub(1)?)?)?;
-                Err(Undone { step: place(step)?, why })
+                Err(Aborted { step: place(step)?, why })
             }
             _ => return None,
         })

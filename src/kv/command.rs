@@ -18,7 +18,7 @@ use raftmap_storage::types::Index;
 use serde::{Deserialize, Serialize};
 
 use super::limits::{LimitError, Limits};
-use super::transaction::{Transact, Transacted, Undone};
+use super::transaction::{Aborted, Transact, Transacted};
 use super::write::Change;
 use crate::codec::{self, CodecError, octets};
 
@@ -304,7 +304,7 @@ pub enum Outcome {
         /// That entry's index.
         at: Index,
         /// What came of it.
-        result: Result<Transacted, Undone>,
+        result: Result<Transacted, Aborted>,
     },
 }
 

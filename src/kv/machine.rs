@@ -15,7 +15,7 @@ use super::session::{Executed, Sessions};
 use super::snapshot::format::{FIRST_VERSION, VERSION};
 use super::snapshot::write::Image;
 use super::store::pairs::{Pairs, Versioned};
-use super::store::ttl::{ENDED_PER_ENTRY, ended_by};
+use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
 use super::transaction::Transact;
 use super::write::{self, Change};
 use crate::codec::CodecError;
@@ -108,7 +108,7 @@ impl StateMachine {
         let Some((at, owner, id, change)) = write::read(bytes, &self.limits) else {
             return Ok(self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer));
         };
-        self.begin(position, at, ENDED_PER_ENTRY, &mut observer);
+        self.begin(position, at, EXPIRED_PER_ENTRY, &mut observer);
         Ok(self.execute(owner, id, change, &mut observer))
     }
 
@@ -116,7 +116,7 @@ impl StateMachine {
         self.move_to(position);
         self.log_time = self.log_time.max(at);
         self.sessions.expire(self.log_time, &self.limits);
-        self.pairs.end_lives(self.log_time, ended_most, observer);
+        self.pairs.remove_expired(self.log_time, ended_most, observer);
     }
 
     /// Passes over a committed entry that carries no proposal: a leader's first, the bootstrap entry.
@@ -246,24 +246,24 @@ impl StateMachine {
     }
 
     /// The earliest log time at which a [`Request::Tick`] may remove a key; `None` where all live for ever.
-    pub fn next_end(&self) -> Option<LogTime> {
-        self.pairs.lives.next().map(|(end, _)| *end)
+    pub fn next_key_expiry(&self) -> Option<LogTime> {
+        self.pairs.ttls.next().map(|(end, _)| *end)
     }
 
     /// Whether more keys have expired than the entries so far could remove.
     pub fn has_expired_keys(&self) -> bool {
-        self.next_end().is_some_and(|end| end <= self.log_time)
+        self.next_key_expiry().is_some_and(|end| end <= self.log_time)
     }
 
     /// What is left of this key's TTL at the last entry's log time.
     pub(crate) fn ttl(&self, key: &[u8]) -> Option<std::time::Duration> {
-        let end = self.pairs.lives.ends.get(key)?;
+        let end = self.pairs.ttls.ends.get(key)?;
         Some(std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0)))
     }
 
     /// Keys that do not live for ever.
-    pub fn lives_len(&self) -> usize {
-        self.pairs.lives.ends.len()
+    pub fn ttls_len(&self) -> usize {
+        self.pairs.ttls.ends.len()
     }
 
     /// Number of keys.

@@ -30,14 +30,14 @@ pub use self::machine::StateMachine;
 pub use self::prefix::Prefixed;
 pub use self::query::history::{Effect, History, Observer};
 pub use self::query::scan::{Keys, PAGE_BYTES, PAGE_PAIRS, Page, Pair, Scan};
-pub use self::query::select::{Living, SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey};
-pub use self::query::watch::{Changed, Follow, Followed, Through};
+pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey, WithTtl};
+pub use self::query::watch::{Changed, Through, WatchRequest, WatchResponse};
 pub use self::snapshot::read::{Restore, RestoreError};
 pub use self::snapshot::write::{Chunks, Image};
 pub use self::store::footprint::Growth;
 pub use self::store::pairs::Versioned;
 pub use self::transaction::{
-    COUNTED_MAX, Condition, Obstacle, PARTS_MAX, Step, Transact, Transacted, Transaction, TransactionError,
-    Undone,
+    AbortReason, Aborted, COUNTED_MAX, Condition, PARTS_MAX, Step, Transact, Transacted, Transaction,
+    TransactionError,
 };
 pub use crate::codec::CodecError;

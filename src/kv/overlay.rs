@@ -10,7 +10,7 @@ use super::limits::{KEY_BYTES_MAX, Limits};
 use super::query::history::Observer;
 use super::query::scan::Keys;
 use super::store::pairs::Pairs;
-use super::transaction::{COUNTED_MAX, Condition, Obstacle, Step, Transacted, Transaction, Undone};
+use super::transaction::{AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction};
 
 /// What the steps so far have made of the map.
 struct Overlay<'a> {
@@ -67,16 +67,16 @@ impl Pairs {
         now: LogTime,
         limits: &Limits,
         observer: &mut impl Observer,
-    ) -> Result<Transacted, Undone> {
+    ) -> Result<Transacted, Aborted> {
         if transaction.check_parts(limits).is_err() {
-            return Err(Undone { step: 0, why: Obstacle::Outside });
+            return Err(Aborted { step: 0, why: AbortReason::Outside });
         }
         if let Some((condition, current)) = self.first_unmet(&transaction.conditions) {
             return Ok(Transacted::Unmet { condition, current });
         }
         let mut overlay = Overlay::new(self, version, now, limits);
         for (place, step) in transaction.steps.iter().enumerate() {
-            overlay.play(place, step).map_err(|why| Undone { step: place, why })?;
+            overlay.play(place, step).map_err(|why| Aborted { step: place, why })?;
         }
         let Overlay { changed, ends, number, .. } = overlay;
         for (key, value) in changed {
@@ -98,7 +98,7 @@ impl<'a> Overlay<'a> {
         Self { pairs, limits, version, now, changed, ends, stored: 0, cleared: 0, number: 0 }
     }
 
-    fn play(&mut self, place: usize, step: &Step) -> Result<(), Obstacle> {
+    fn play(&mut self, place: usize, step: &Step) -> Result<(), AbortReason> {
         match step {
             Step::Put { key, value, life_ms } => {
                 self.let_live(key, *life_ms);
@@ -117,7 +117,7 @@ impl<'a> Overlay<'a> {
                 if self.value(key).is_none() {
                     self.let_live(key, *life_ms);
                 }
-                self.number = self.number_of(key)?.checked_add(*by).ok_or(Obstacle::Overflow)?;
+                self.number = self.number_of(key)?.checked_add(*by).ok_or(AbortReason::Overflow)?;
                 self.store(key.clone(), self.number.to_string().into())
             }
             Step::Insert { prefix, value, life_ms } => {
@@ -139,7 +139,7 @@ impl<'a> Overlay<'a> {
     }
 
     fn let_live(&mut self, key: &Bytes, life_ms: Option<u64>) {
-        let end = life_ms.map(|life| LogTime(self.now.0.saturating_add(life)));
+        let end = life_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
         self.ends.insert(key.clone(), end);
     }
 
@@ -156,33 +156,33 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    fn number_of(&self, key: &[u8]) -> Result<i64, Obstacle> {
+    fn number_of(&self, key: &[u8]) -> Result<i64, AbortReason> {
         let Some(value) = self.value(key) else { return Ok(0) };
-        let text = std::str::from_utf8(value).map_err(|_| Obstacle::NoNumber)?;
+        let text = std::str::from_utf8(value).map_err(|_| AbortReason::NoNumber)?;
         // As additions write them: `007` or `+49` is more likely a name than a count.
-        text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(Obstacle::NoNumber)
+        text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(AbortReason::NoNumber)
     }
 
     /// Appends to one value, over and over, could copy far more than the transaction is long: hence a limit for all.
-    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), Obstacle> {
+    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), AbortReason> {
         let length = value.len() as u64;
         self.stored += length;
         let together = u64::from(self.limits.value_bytes) + u64::from(KEY_BYTES_MAX);
         if self.limits.check_value(length).is_err() || self.stored > together {
-            return Err(Obstacle::TooLong);
+            return Err(AbortReason::TooLong);
         }
         self.changed.insert(key, Some(value));
         Ok(())
     }
 
-    fn clear(&mut self, keys: &Keys) -> Result<(), Obstacle> {
+    fn clear(&mut self, keys: &Keys) -> Result<(), AbortReason> {
         let room = (COUNTED_MAX as usize).saturating_sub(self.cleared);
         let stored = self.pairs.within(keys).map(|pair| Bytes::copy_from_slice(pair.key));
         let new = self.changed.range(Bytes::copy_from_slice(keys.first())..);
         let new = new.map(|(key, _)| key.clone()).take_while(|key| keys.holds(key));
         let there: Vec<Bytes> = stored.take(room + 1).chain(new.take(room + 1)).collect();
         if there.len() > room {
-            return Err(Obstacle::TooMany);
+            return Err(AbortReason::TooMany);
         }
         self.cleared += there.len();
         let mut removed = 0;

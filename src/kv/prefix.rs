@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::command::Command;
 use super::query::scan::{Keys, Scan};
 use super::query::select::{Select, Wanted};
-use super::query::watch::{Follow, Through};
+use super::query::watch::{Through, WatchRequest};
 use super::transaction::{Condition, Step, Transaction};
 
 /// Whatever names keys.
@@ -91,7 +91,7 @@ impl Prefixed for Select {
     fn put_behind(&mut self, prefix: &[u8]) {
         self.conditions.iter_mut().for_each(|condition| condition.put_behind(prefix));
         match &mut self.wanted {
-            Wanted::Keys(keys) | Wanted::Lives(keys) => {
+            Wanted::Keys(keys) | Wanted::Ttls(keys) => {
                 keys.iter_mut().for_each(|key| key.0.put_behind(prefix))
             }
             Wanted::Page(scan) => scan.put_behind(prefix),
@@ -99,7 +99,7 @@ impl Prefixed for Select {
     }
 }
 
-impl Prefixed for Follow {
+impl Prefixed for WatchRequest {
     fn put_behind(&mut self, prefix: &[u8]) {
         self.keys.put_behind(prefix);
         if let Through::Key(key) = &mut self.through {

@@ -194,17 +194,17 @@ pub enum Transacted {
 /// Why a transaction was not done although its conditions were met. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 #[error("{why} (step {step}, the first is 0)")]
-pub struct Undone {
+pub struct Aborted {
     /// Which step could not be done, the first is 0.
     pub step: usize,
     /// What stood in its way.
-    pub why: Obstacle,
+    pub why: AbortReason,
 }
 
 /// What stands in the way of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Obstacle {
+pub enum AbortReason {
     /// Additions take decimal numbers, as additions write them.
     #[error("the value is no whole number of 64 bits, so nothing can be added to it")]
     NoNumber,
@@ -353,8 +353,8 @@ impl Transaction {
 
     /// The same for a time, after which `key` goes by itself.
     #[must_use]
-    pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, life: Duration) -> Self {
-        self.step(Step::Put { key: copy(key), value: copy(value), life_ms: Some(milliseconds(life)) })
+    pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        self.step(Step::Put { key: copy(key), value: copy(value), life_ms: Some(milliseconds(ttl)) })
     }
 
     /// Stores `value` under `key`, which goes by itself when it would have gone anyway.
@@ -381,10 +381,10 @@ impl Transaction {
         self.step(Step::Add { key: copy(key), by, life_ms: None })
     }
 
-    /// The same. If that creates the key, it goes by itself after `life`, however often it is added to meanwhile.
+    /// The same. If that creates the key, it goes by itself after `ttl`, however often it is added to meanwhile.
     #[must_use]
-    pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, life: Duration) -> Self {
-        self.step(Step::Add { key: copy(key), by, life_ms: Some(milliseconds(life)) })
+    pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Self {
+        self.step(Step::Add { key: copy(key), by, life_ms: Some(milliseconds(ttl)) })
     }
 
     /// Stores `value` under a new key: `prefix`, then 19 hexadecimal digits that make it the last of all that were
@@ -396,18 +396,14 @@ impl Transaction {
 
     /// The same for a time, after which the new key goes by itself.
     #[must_use]
-    pub fn insert_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, life: Duration) -> Self {
-        self.step(Step::Insert {
-            prefix: copy(prefix),
-            value: copy(value),
-            life_ms: Some(milliseconds(life)),
-        })
+    pub fn insert_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: Some(milliseconds(ttl)) })
     }
 
-    /// Lets `key`, if it is there, live for another `life` from now on. Its value and its version stay.
+    /// Lets `key`, if it is there, live for another `ttl` from now on. Its value and its version stay.
     #[must_use]
-    pub fn touch(self, key: impl AsRef<[u8]>, life: Duration) -> Self {
-        self.step(Step::Touch { key: copy(key), life_ms: Some(milliseconds(life)) })
+    pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
+        self.step(Step::Touch { key: copy(key), life_ms: Some(milliseconds(ttl)) })
     }
 
     /// Lets `key`, if it is there, live for ever. Its value and its version stay.
@@ -483,8 +479,8 @@ impl Transaction {
 }
 
 /// A life is never shorter than it was said to be.
-fn milliseconds(life: Duration) -> u64 {
-    u64::try_from(life.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+fn milliseconds(ttl: Duration) -> u64 {
+    u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {

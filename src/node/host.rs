@@ -8,16 +8,16 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
-use super::log::evicted::Errand;
+use super::log::evicted::ReadJob;
 use super::membership::files::{NotStored, StateFile};
 use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
 use super::stop::StopReason;
 use crate::kv::{Image, Owner, StateMachine};
-use crate::raft::membership::configuration::Roster;
-use crate::raft::{BatchNumber, Message, Outbound, ReadError, Seat, SoftState};
+use crate::raft::membership::configuration::Configuration;
+use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
 use crate::wire::client::{Request, Response};
 use crate::wire::handshake::Note;
-use crate::wire::members::About;
+use crate::wire::members::NodeInfo;
 
 /// A client's connection, numbered by the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -40,7 +40,7 @@ pub enum Input {
     /// A member says something.
     Peer {
         /// The node by its certificate, on the disk by its hello.
-        from: Seat,
+        from: Incarnation,
         /// What it says.
         message: Message,
     },
@@ -60,7 +60,7 @@ pub enum Input {
     /// The log writer made everything up to this batch durable.
     Durable(Durable),
     /// Older entries of the log were read back for whoever waits for them.
-    OlderRead(Result<Vec<Entry>, ReadError>),
+    EvictedRead(Result<Vec<Entry>, ReadError>),
     /// Our own snapshot is published, or could not be written.
     SnapshotWritten(Result<SnapshotId, SnapshotError>),
     /// A leader's snapshot has arrived, is published under its name and has been read into a map.
@@ -68,7 +68,7 @@ pub enum Input {
     /// The transfer of a snapshot to a member ended.
     SnapshotSent {
         /// The member.
-        peer: Seat,
+        peer: Incarnation,
         /// The snapshot, where it has arrived.
         result: Result<SnapshotId, ()>,
     },
@@ -116,8 +116,8 @@ pub struct Arrived {
     pub term: Term,
     /// The published file.
     pub snapshot: SnapshotId,
-    /// The roster at that point.
-    pub roster: Arc<Roster>,
+    /// The configuration at that point.
+    pub configuration: Arc<Configuration>,
     /// The snapshot's content.
     pub map: StateMachine,
 }
@@ -129,19 +129,19 @@ pub enum Job {
     WriteSnapshot {
         /// What goes in.
         image: Image,
-        /// The roster at that point.
-        roster: Arc<Roster>,
+        /// The configuration at that point.
+        configuration: Arc<Configuration>,
     },
     /// Send the snapshot to a member and answer by [`Input::SnapshotSent`].
     SendSnapshot {
         /// The member.
-        peer: Seat,
+        peer: Incarnation,
         /// Our term.
         term: Term,
         /// The file.
         snapshot: SnapshotId,
-        /// The roster at that point.
-        roster: Arc<Roster>,
+        /// The configuration at that point.
+        configuration: Arc<Configuration>,
     },
     /// Let go of a map: a large one takes its time.
     Discard {
@@ -150,15 +150,15 @@ pub enum Job {
     },
     /// Whatever touches sealed segments. Never queued behind other jobs: a snapshot may take minutes, and
     /// members wait for old entries.
-    Older(Errand),
+    ReadEvicted(ReadJob),
     /// Hold an image for a client's backup.
     HoldImage {
         /// Who asked.
         asker: Asker,
         /// What to hold.
         image: Image,
-        /// The roster at that point.
-        roster: Arc<Roster>,
+        /// The configuration at that point.
+        configuration: Arc<Configuration>,
     },
     /// Answer with a part of an image that is held.
     GivePart {
@@ -197,8 +197,8 @@ pub trait Host {
     fn start(&mut self, job: Job);
     /// Role, term or leader changed.
     fn changed(&mut self, state: SoftState);
-    /// Another roster counts, committed or not: its revoked keys are refused from now on.
-    fn roster(&mut self, _roster: &Arc<Roster>) {}
+    /// Another configuration counts, committed or not: its revoked keys are refused from now on.
+    fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
     /// Handshakes are answered from this admission from now on, and its addresses are dialled.
     fn admission(&mut self, _admission: &Arc<Admission>) {}
     /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
@@ -224,8 +224,8 @@ pub trait Host {
     }
     /// This node's disk lacks something that others know of it: the next start is to take it for damaged.
     fn forgot(&mut self, _why: &str) {}
-    /// Whether the members of this roster go on when a key is believed no more. Otherwise why not, in words.
-    fn may_revoke(&self, _key: [u8; 32], _roster: &Roster) -> Result<(), String> {
+    /// Whether the members of this configuration go on when a key is believed no more. Otherwise why not, in words.
+    fn may_revoke(&self, _key: [u8; 32], _configuration: &Configuration) -> Result<(), String> {
         Ok(())
     }
     /// Bytes of memory that this node may use now, if there is a limit. Asked every few seconds.
@@ -241,8 +241,8 @@ pub trait Host {
         Duration::ZERO
     }
     /// What the parts around the replica have to tell in words.
-    fn about(&self) -> About {
-        About::default()
+    fn node_info(&self) -> NodeInfo {
+        NodeInfo::default()
     }
     /// What the parts around the replica have counted, by name.
     fn counters(&self) -> Vec<(&'static str, u64)> {

@@ -54,7 +54,7 @@ pub use self::stop::{Fault, StopReason};
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::raft::SoftState;
-use crate::wire::client::{Answer, Ask, Figures, NodeStatus};
+use crate::wire::client::{Answer, Ask, Metrics, NodeStatus};
 use crate::wire::cluster::BootstrapState;
 
 /// A member of a cluster, running in this process. It is also a [`Clerk`]: calls go to its own replica where
@@ -136,7 +136,7 @@ impl Node {
             opened.replica.membership().info(opened.replica.raft()).state == BootstrapState::AwaitsPeers;
         let listens_alone = awaits_peers && options.members().len() == 1;
         let node = assemble::run(fs, options, network, opened)?;
-        lock(&node.shared.about).forgot = forgot;
+        lock(&node.shared.node_info).forgot = forgot;
         if listens_alone {
             preflight::lead_alone(node.soft.clone()).await;
         }
@@ -194,16 +194,16 @@ impl Node {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// let figures = map.figures().await?;
-    /// assert_eq!(figures.counters["net_rivals"], 0); // nobody else runs as this member
+    /// let metrics = map.metrics().await?;
+    /// assert_eq!(metrics.counters["net_rivals"], 0); // nobody else runs as this member
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: more requests wait than may.
-    pub async fn figures(&self) -> Result<Figures> {
-        match self.ask(Ask::Figures).await? {
-            Answer::Figures(figures) => Ok(figures),
+    pub async fn metrics(&self) -> Result<Metrics> {
+        match self.ask(Ask::Metrics).await? {
+            Answer::Metrics(metrics) => Ok(metrics),
             other => Err(Error::Protocol(format!("figures were asked for: {other:?}"))),
         }
     }

@@ -11,7 +11,7 @@ use crate::config::{ConfigError, NodeConfig};
 use crate::raft::Version;
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::membership::configuration::Address;
-use crate::raft::membership::request::Seeks;
+use crate::raft::membership::request::WantedRole;
 
 /// Everything that a node can be told. [`Node::start`](crate::Node::start) takes a [`NodeConfig`] where that
 /// says enough.
@@ -25,7 +25,7 @@ use crate::raft::membership::request::Seeks;
 /// let options = NodeOptions::of(config)
 ///     .join(["node-1.example:7001".parse()?, "node-2.example:7001".parse()?])
 ///     .advertise("node-4.example:7001".parse()?)
-///     .speak(2);
+///     .max_protocol(2);
 /// assert!(options.validate().is_ok());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -36,10 +36,10 @@ pub struct NodeOptions {
     named: BTreeMap<u64, Address>,
     pub(crate) join: Vec<Address>,
     pub(super) advertise: Option<Address>,
-    pub(crate) seeks: Seeks,
+    pub(crate) wanted_role: WantedRole,
     pub(crate) repair: Repair,
-    pub(crate) roll_call: Duration,
-    pub(crate) speaks: Version,
+    pub(crate) startup_wait: Duration,
+    pub(crate) max_protocol: Version,
     pub(crate) log_follows_map: bool,
     pub(crate) memory: Option<u64>,
 }
@@ -101,10 +101,10 @@ impl NodeOptions {
             named: BTreeMap::new(),
             join: Vec::new(),
             advertise: None,
-            seeks: Seeks::Vote { instead_of: None },
+            wanted_role: WantedRole::Vote { replacing: None },
             repair: Repair::default(),
-            roll_call: Duration::ZERO,
-            speaks: Version::NEWEST,
+            startup_wait: Duration::ZERO,
+            max_protocol: Version::NEWEST,
             log_follows_map: false,
             memory: None,
         }
@@ -124,8 +124,9 @@ impl NodeOptions {
     #[must_use]
     pub fn join(self, members: impl IntoIterator<Item = Address>) -> Self {
         let join: Vec<Address> = members.into_iter().collect();
-        let speaks = if join.is_empty() { self.speaks } else { self.speaks.max(Version::NEWEST) };
-        Self { join, speaks, ..self }
+        let max_protocol =
+            if join.is_empty() { self.max_protocol } else { self.max_protocol.max(Version::NEWEST) };
+        Self { join, max_protocol, ..self }
     }
 
     /// Where other members and clients reach this node. Otherwise its own entry among the peers, or else
@@ -138,14 +139,14 @@ impl NodeOptions {
     /// When this node gets its vote, the member `id` loses its own and is out: a machine is exchanged and the
     /// cluster is never one short.
     #[must_use]
-    pub fn instead_of(self, id: u64) -> Self {
-        Self { seeks: Seeks::Vote { instead_of: Some(NodeId(id)) }, ..self }
+    pub fn replacing(self, id: u64) -> Self {
+        Self { wanted_role: WantedRole::Vote { replacing: Some(NodeId(id)) }, ..self }
     }
 
     /// This node never has a vote: it holds a copy, for reads.
     #[must_use]
     pub fn without_vote(self) -> Self {
-        Self { seeks: Seeks::Copy, ..self }
+        Self { wanted_role: WantedRole::Copy, ..self }
     }
 
     /// Where the map is larger than twice [`NodeConfig::max_raft_state`], the log may take as much as the map does, on
@@ -168,8 +169,8 @@ impl NodeOptions {
     /// Set it to more than machines take to boot, and a disk that lost synced writes at a power cut of all of them is
     /// still outvoted. A restart beside a dead voter then takes that long.
     #[must_use]
-    pub fn roll_call(self, wait: Duration) -> Self {
-        Self { roll_call: wait, ..self }
+    pub fn startup_wait(self, wait: Duration) -> Self {
+        Self { startup_wait: wait, ..self }
     }
 
     /// The bytes of memory that this node may use, where it shares its process or its machine with others. The
@@ -183,8 +184,8 @@ impl NodeOptions {
     /// The newest protocol that this node speaks. While one member of a cluster speaks 1 alone, all may go back
     /// to the version before; members can only be added, removed and replaced when all speak 2.
     #[must_use]
-    pub fn speak(self, protocol: u32) -> Self {
-        Self { speaks: Version(protocol), ..self }
+    pub fn max_protocol(self, protocol: u32) -> Self {
+        Self { max_protocol: Version(protocol), ..self }
     }
 
     /// Checks every setting against its range and its neighbours.
@@ -213,10 +214,10 @@ impl NodeOptions {
                 return Err(OptionsError::SameAddress { address: address.clone(), ids: (other, *id) });
             }
         }
-        if !(Version::V1..=Version::NEWEST).contains(&self.speaks) {
-            return Err(OptionsError::Protocol { asked: self.speaks.0, newest: Version::NEWEST.0 });
+        if !(Version::V1..=Version::NEWEST).contains(&self.max_protocol) {
+            return Err(OptionsError::Protocol { asked: self.max_protocol.0, newest: Version::NEWEST.0 });
         }
-        if !self.join.is_empty() && self.speaks.has_static_membership() {
+        if !self.join.is_empty() && self.max_protocol.has_static_membership() {
             return Err(OptionsError::JoinsByTwo);
         }
         match self.address().socket() {
@@ -239,7 +240,7 @@ impl NodeOptions {
     }
 
     /// Who begins the cluster together, if there is none; `None`: this node never begins one.
-    pub(crate) fn founders(&self) -> Option<BTreeSet<NodeId>> {
+    pub(crate) fn initial_members(&self) -> Option<BTreeSet<NodeId>> {
         self.join.is_empty().then(|| self.members().into_keys().collect())
     }
 
@@ -277,21 +278,21 @@ mod tests {
     #[test]
     fn every_option_is_checked_against_its_neighbours() {
         assert!(options().validate().is_ok());
-        refuse(options().speak(0), "protocol 0 is not spoken here: 1 to 2 are");
-        refuse(options().speak(3), "protocol 3");
+        refuse(options().max_protocol(0), "protocol 0 is not spoken here: 1 to 2 are");
+        refuse(options().max_protocol(3), "protocol 3");
         refuse(options().peers([(0, address("a:1")), (4, address("b:1"))]), "begin at 1");
         refuse(options().peers([(3, address("a:1"))]), "not among its own peers [3]");
         refuse(
             options().peers([(3, address("a:1")), (4, address("a:1"))]),
             "nodes 3 and 4 have the same address a:1",
         );
-        let joining = options().join([address("a:1")]).speak(2);
+        let joining = options().join([address("a:1")]).max_protocol(2);
         refuse(joining.clone(), "cannot call this node at 0.0.0.0:7001");
-        refuse(joining.clone().speak(1), "by protocol 2");
+        refuse(joining.clone().max_protocol(1), "by protocol 2");
         assert!(joining.advertise(address("b:1")).validate().is_ok());
         let many = (1..=65).map(|id| (id, address(&format!("node-{id}:1"))));
         refuse(options().peers(many), "65 members: 64 are the most");
-        let refused = options().speak(0).validate();
+        let refused = options().max_protocol(0).validate();
         assert!(matches!(refused, Err(StartError::Options(OptionsError::Protocol { .. }))));
     }
 
@@ -306,7 +307,7 @@ mod tests {
 
     #[test]
     fn who_joins_begins_no_cluster() {
-        assert_eq!(options().founders(), Some([NodeId(4)].into()));
-        assert_eq!(options().join([address("a:1")]).founders(), None);
+        assert_eq!(options().initial_members(), Some([NodeId(4)].into()));
+        assert_eq!(options().join([address("a:1")]).initial_members(), None);
     }
 }

@@ -33,7 +33,7 @@ use self::snapshots::SnapshotState;
 use self::stages::Stages;
 use self::watches::Watches;
 pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job};
-use super::log::evicted::{Older, Unreadable};
+use super::log::evicted::{Evicted, Unreadable};
 use super::log::sync_times::SyncTimes;
 use super::membership::{Membership, PeerEvent};
 use super::stop::{StopReason, chain};
@@ -64,7 +64,7 @@ pub struct Replica {
     raft: Raft,
     map: StateMachine,
     membership: Membership,
-    older: Older,
+    evicted: Evicted,
     config: ReplicaConfig,
     expiry: Expiry,
     waiting: Waiting,
@@ -149,7 +149,7 @@ impl Replica {
             watches,
             member_requests: MemberRequests::default(),
             accounting: Accounting::default(),
-            older: Older::new(sealed),
+            evicted: Evicted::new(sealed),
             waiting: Waiting::new(config.waiting_max),
             config,
             expiry,
@@ -182,7 +182,7 @@ impl Replica {
             Input::Answered(answer) => self.membership.answered(answer, &self.raft, host),
             Input::Client { client, owner, request } => self.ask(now, client, owner, request, host),
             Input::Durable(durable) => self.on_durable(now, durable),
-            Input::OlderRead(entries) => self.older_read(entries, host),
+            Input::EvictedRead(entries) => self.evicted_read(entries, host),
             Input::SnapshotWritten(result) => {
                 let is_written = result.is_ok();
                 self.snapshot_written(result);
@@ -198,7 +198,7 @@ impl Replica {
             Input::Failed(fault) => self.fault = Some(fault),
             Input::Leave => {
                 self.write_log_time(now);
-                self.leaving = Some(if self.raft.hand_over() { LEAVE_TICKS } else { 0 });
+                self.leaving = Some(if self.raft.transfer_leadership() { LEAVE_TICKS } else { 0 });
             }
             Input::Stop => {
                 self.membership.stop(&self.raft, host);
@@ -219,7 +219,7 @@ impl Replica {
         self.start_read_round(host);
         while self.raft.has_ready() {
             let ready =
-                self.raft.ready(&mut self.older).map_err(|error| StopReason::Storage(chain(&error)))?;
+                self.raft.ready(&mut self.evicted).map_err(|error| StopReason::Storage(chain(&error)))?;
             self.carry_out(now, ready, host)?;
             self.check_fault()?;
             if self.raft.has_committed() {
@@ -277,7 +277,7 @@ impl Replica {
             self.role_changed(now, state, host);
         }
         if let Some(from) = ready.truncated_from {
-            self.older.log_was_cut();
+            self.evicted.log_was_cut();
             self.found = self.found.min(from.prev());
             self.waiting.lost_from(from, host);
         }
@@ -287,8 +287,8 @@ impl Replica {
         // Before anything is acknowledged: the cluster id is recorded first.
         self.membership.look_at_raft(&self.raft, host);
         self.check_fault()?;
-        if let Some(roster) = &ready.roster {
-            host.roster(roster);
+        if let Some(configuration) = &ready.configuration {
+            host.configuration(configuration);
             // A leader may have moved since it was elected.
             self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
         }
@@ -297,7 +297,7 @@ impl Replica {
         for (id, index) in ready.reads {
             self.waiting.read_confirmed(id, index);
         }
-        self.older.errands().for_each(|errand| host.start(Job::Older(errand)));
+        self.evicted.read_jobs().for_each(|read_job| host.start(Job::ReadEvicted(read_job)));
         ready.snapshots_wanted.into_iter().for_each(|peer| self.send_snapshot(peer, host));
         for regression in ready.regressions {
             self.regressions = (self.regressions.0 + 1, Some(regression));
@@ -319,8 +319,8 @@ impl Replica {
     }
 
     fn on_link(&mut self, event: PeerEvent, host: &mut impl Host) {
-        self.membership.on_event(event, &mut self.raft, &mut self.older, host);
-        self.older.new_read().into_iter().for_each(|errand| host.start(Job::Older(errand)));
+        self.membership.on_event(event, &mut self.raft, &mut self.evicted, host);
+        self.evicted.new_read().into_iter().for_each(|read_job| host.start(Job::ReadEvicted(read_job)));
         self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
     }
 
@@ -339,13 +339,13 @@ impl Replica {
         if let Some(segment) = durable.sealed {
             // After `on_durable`: of what is not durable yet, the core takes nothing for sealed.
             self.raft.sealed(segment.last());
-            self.older.add(segment);
+            self.evicted.add(segment);
         }
-        self.older.forget_through(self.raft.forget_older());
+        self.evicted.forget_through(self.raft.forget_evicted());
     }
 
-    fn older_read(&mut self, entries: Result<Vec<Entry>, ReadError>, host: &mut impl Host) {
-        match self.older.arrived(entries) {
+    fn evicted_read(&mut self, entries: Result<Vec<Entry>, ReadError>, host: &mut impl Host) {
+        match self.evicted.arrived(entries) {
             Ok(()) => {}
             Err(Unreadable { from, error }) if from <= self.raft.snapshot_index() => {
                 sometimes!("an entry that only a follower needed could not be read");
@@ -354,9 +354,9 @@ impl Replica {
             }
             Err(Unreadable { error, .. }) => return self.fault = Some(StopReason::Storage(chain(&error))),
         }
-        self.raft.older_here();
-        self.membership.compare_commit_marks(&self.raft, &mut self.older, host);
-        self.older.new_read().into_iter().for_each(|errand| host.start(Job::Older(errand)));
+        self.raft.evicted_arrived();
+        self.membership.compare_commit_marks(&self.raft, &mut self.evicted, host);
+        self.evicted.new_read().into_iter().for_each(|read_job| host.start(Job::ReadEvicted(read_job)));
     }
 
     fn tick(&mut self, now: Duration, host: &mut impl Host) {
@@ -388,7 +388,8 @@ impl Replica {
     /// Where a member is reached: as its process that is connected says, as the members agree, as this node was told, or
     /// else where it is connected.
     fn address_of(&self, id: NodeId, host: &impl Host) -> Option<SocketAddr> {
-        let agreed = self.raft.roster().member(id).and_then(|member| self.address_of_member(id, member));
+        let agreed =
+            self.raft.configuration().member(id).and_then(|member| self.address_of_member(id, member));
         let listed = match agreed {
             Some(address) => address.socket(),
             None => self.config.addresses.get(&id).copied(),
@@ -439,7 +440,7 @@ impl Replica {
     /// Whether this node was asked to stop and need not wait: another node leads, or none takes over.
     pub fn may_leave(&self) -> bool {
         let succeeded = match self.soft.role {
-            RoleKind::Leader => !self.raft.hands_over(),
+            RoleKind::Leader => !self.raft.is_transferring_leadership(),
             RoleKind::Follower | RoleKind::PreCandidate | RoleKind::Candidate => self.soft.leader.is_some(),
         };
         self.leaving.is_some_and(|ticks| ticks == 0 || succeeded)

@@ -12,7 +12,7 @@ use super::membership::Admission;
 use super::stop::StopReason;
 use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::wire::members::About;
+use crate::wire::members::NodeInfo;
 
 /// See the module's description.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub struct Shared {
     /// The node is to end as by a kill: nothing is flushed, nobody is told.
     pub crashed: AtomicBool,
     /// Why this start quarantined the log.
-    pub about: Mutex<About>,
+    pub node_info: Mutex<NodeInfo>,
     fault: Mutex<Option<StopReason>>,
     admission: Mutex<Option<Arc<Admission>>>,
 }
@@ -37,7 +37,7 @@ pub struct Connected {
     /// From which disk it speaks.
     pub disk: DiskId,
     /// The newest protocol that it speaks.
-    pub speaks: Version,
+    pub max_protocol: Version,
 }
 
 impl Shared {

@@ -17,9 +17,9 @@ use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, Replica, Rep
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
-use crate::raft::membership::configuration::{ANY_DISK, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::{
-    BatchNumber, Body, Config, Message, Outbound, Raft, Restored, RoleKind, Seat, SoftState, Start,
+    BatchNumber, Body, Config, Incarnation, Message, Outbound, Raft, Restored, RoleKind, SoftState, Start,
 };
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 use crate::wire::handshake::Note;
@@ -49,7 +49,7 @@ struct Tray {
     replies: Vec<Response>,
     jobs: Vec<Job>,
     /// The snapshot that was written last.
-    written: Option<(Image, Arc<Roster>)>,
+    written: Option<(Image, Arc<Configuration>)>,
     /// How often it has asked for new handshakes.
     reconnects: u32,
     memory: Option<u64>,
@@ -169,7 +169,7 @@ impl World {
         let Some(Outbound { to, message }) = self.nodes[at].1.sent.pop_front() else { return false };
         let target = usize::try_from(to.0).expect("small") - 1;
         if !self.cut.contains(&at) && !self.cut.contains(&target) {
-            let from = Seat { disk: self.nodes[at].1.disk, ..member(at) };
+            let from = Incarnation { disk: self.nodes[at].1.disk, ..member(at) };
             self.step(target, Input::Peer { from, message });
         }
         true
@@ -262,7 +262,7 @@ fn raft_that_found(
         hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
         membership: membership.clone(),
-        rosters: Vec::new(),
+        configurations: Vec::new(),
         log: log
             .iter()
             .map(|entry| EntryMeta { term: Term(1), payload_len: entry.payload.len() as u32 })
@@ -278,11 +278,11 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
         id: NodeId(id),
         disk: ANY_DISK,
         start: Start::default(),
-        speaks: Version::V1,
+        max_protocol: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (25, 50),
-        roll_call_ticks: 0,
+        startup_wait_ticks: 0,
         heartbeat_ticks: 5,
         append_bytes_max: 1 << 20,
         append_entries_max: 100,
@@ -319,8 +319,8 @@ fn append(session: SessionId, sequence: u64, value: &'static str) -> Ask {
 }
 
 /// The member at this place of a world, on whatever disk.
-fn member(at: usize) -> Seat {
-    Seat { id: NodeId(at as u64 + 1), disk: ANY_DISK }
+fn member(at: usize) -> Incarnation {
+    Incarnation { id: NodeId(at as u64 + 1), disk: ANY_DISK }
 }
 
 fn get() -> Query {

@@ -9,8 +9,8 @@ use raftmap_storage::types::{
 
 use super::Version;
 use super::entry::VOTERS_MAX;
-use super::membership::configuration::{Address, Roster};
-use super::membership::history::Rosters;
+use super::membership::configuration::{Address, Configuration};
+use super::membership::history::Configurations;
 use super::startup_check::remembered::Start;
 
 /// The limits of one core. All times are in ticks, whose length is the host's choice.
@@ -23,8 +23,8 @@ pub struct Config {
     /// This start from there.
     pub start: Start,
     /// The newest level that it understands.
-    pub speaks: Version,
-    /// Where those are reached whom the first roster names: it has no addresses.
+    pub max_protocol: Version,
+    /// Where those are reached whom the first configuration names: it has no addresses.
     pub addresses: BTreeMap<NodeId, Address>,
     /// Milliseconds of a tick, to tell people how long something took.
     pub tick_ms: u64,
@@ -36,7 +36,7 @@ pub struct Config {
     pub heartbeat_ticks: u32,
     /// Ticks for which a node that starts again waits for the others' greetings, where that is to be longer than two of
     /// the longest election timeouts.
-    pub roll_call_ticks: u32,
+    pub startup_wait_ticks: u32,
     /// Payload bytes in one append; one entry always fits.
     pub append_bytes_max: usize,
     /// Entries in one append.
@@ -67,10 +67,10 @@ pub struct Restored {
     pub hard_state: HardState,
     /// The snapshot that stands for the log's beginning. The host has restored the map from it.
     pub snapshot: Option<SnapshotId>,
-    /// Who votes by the log's first entry, nobody where there is none; of no matter where `rosters` has one for the log's beginning.
+    /// Who votes by the log's first entry, nobody where there is none; of no matter where `configurations` has one for the log's beginning.
     pub membership: Membership,
-    /// The snapshot's roster, if it has one, and those of the entries above it, in order.
-    pub rosters: Vec<(Index, Arc<Roster>)>,
+    /// The snapshot's configuration, if it has one, and those of the entries above it, in order.
+    pub configurations: Vec<(Index, Arc<Configuration>)>,
     /// Every live entry above the snapshot, in order.
     pub log: Vec<EntryMeta>,
     /// The last entries of `log`, whole.
@@ -149,14 +149,14 @@ impl Config {
     }
 
     /// Ticks for which a node that starts again waits for the others' greetings: 1 s by default.
-    pub(super) fn roll_call(&self) -> u64 {
-        (2 * u64::from(self.election_ticks.1)).max(self.roll_call_ticks.into())
+    pub(super) fn startup_check(&self) -> u64 {
+        (2 * u64::from(self.election_ticks.1)).max(self.startup_wait_ticks.into())
     }
 
     /// Ticks without a leader after which the longest log of a roll call counts no more. Its holder may have started
     /// last: its own roll call and two of its campaigns fit in.
     pub(super) fn longest_log_counts(&self) -> u64 {
-        self.roll_call() + 2 * u64::from(self.election_ticks.1)
+        self.startup_check() + 2 * u64::from(self.election_ticks.1)
     }
 
     /// Checks each limit alone and against its neighbours.
@@ -197,17 +197,18 @@ impl Restored {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
-    /// The roster, from the log's beginning on.
-    pub(super) fn rosters(&self) -> Rosters {
+    /// The configuration, from the log's beginning on.
+    pub(super) fn configurations(&self) -> Configurations {
         let base = self.base().index;
-        let mut rosters = Rosters::new(base, Arc::new(Roster::first(&self.membership.voters)));
-        for (index, roster) in &self.rosters {
+        let mut configurations =
+            Configurations::new(base, Arc::new(Configuration::first(&self.membership.voters)));
+        for (index, configuration) in &self.configurations {
             match *index > base {
-                true => rosters.append(*index, roster.clone()),
-                false => rosters.install(base, roster.clone()),
+                true => configurations.append(*index, configuration.clone()),
+                false => configurations.install(base, configuration.clone()),
             }
         }
-        rosters
+        configurations
     }
 
     /// Nobody is known: the log has yet to begin.
@@ -219,7 +220,7 @@ impl Restored {
     pub(super) fn validate(&self, id: NodeId) -> Result<(), ConfigError> {
         let voters = &self.membership.voters;
         // Later a node may well hold a log in which it has no seat yet.
-        if self.rosters.is_empty() && !self.is_empty() && !voters.contains(&id) {
+        if self.configurations.is_empty() && !self.is_empty() && !voters.contains(&id) {
             return Err(ConfigError::NotAVoter { id, voters: voters.iter().copied().collect() });
         }
         if voters.len() > VOTERS_MAX {

@@ -13,13 +13,13 @@ use super::config::{Config, Restored};
 use super::disk::Disk;
 use super::entry::{self, Kind};
 use super::log::{Limits, Log};
-use super::membership::configuration::{ClusterUuid, Roster, SEATS_MAX, Seat};
-use super::membership::history::Rosters;
+use super::membership::configuration::{ClusterUuid, Configuration, Incarnation, MEMBERS_MAX};
+use super::membership::history::Configurations;
 use super::message::{Body, Message, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
 use super::startup_check::greeting::Greetings;
 use super::timer::{Random, Timer};
-use super::{OlderEntries, ReadError};
+use super::{EvictedEntries, ReadError};
 
 /// Payload bytes that one `Ready` hands out to be applied; one entry always fits.
 const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -41,9 +41,9 @@ const HARD_STATE_FRAME: u64 = frame_len(16);
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) config: Config,
-    pub(super) rosters: Rosters,
+    pub(super) configurations: Configurations,
     /// Whose disk got our vote in this term, if it was in this life: what is durable names its node alone.
-    pub(super) voted_for: Option<Seat>,
+    pub(super) voted_for: Option<Incarnation>,
     pub(super) hard_state: HardState,
     pub(super) log: Log,
     pub(super) disk: Disk,
@@ -56,7 +56,7 @@ pub(super) struct Core {
     pub(super) applied: Index,
     /// The tick since which the next entries to hand out are being read from the disk.
     pub(super) awaits_older: Option<u64>,
-    /// Who has said hello in this life; at most [`SEATS_MAX`].
+    /// Who has said hello in this life; at most [`MEMBERS_MAX`].
     pub(super) met: BTreeMap<NodeId, Acquaintance>,
     /// This life has founded the cluster, and has met no member of an older level.
     pub(super) is_new: bool,
@@ -64,7 +64,7 @@ pub(super) struct Core {
     /// The cluster id that this node, as leader, writes into the first configuration of level 2. `None`: it draws an origin.
     pub(super) cluster_id: Option<ClusterUuid>,
     /// The initial members of a cluster that `init` has begun here: the only voter promotes all of them in one change.
-    pub(super) initial_voters: Vec<Seat>,
+    pub(super) initial_voters: Vec<Incarnation>,
     /// Ticks since this life began.
     pub(super) now: u64,
     /// Messages that no member of ours could have meant.
@@ -86,7 +86,7 @@ pub(super) struct Acquaintance {
     /// The disk that it ran on last.
     pub(super) disk: DiskId,
     /// The newest level that it understands.
-    pub(super) speaks: Version,
+    pub(super) max_protocol: Version,
     /// The tick since which it does.
     pub(super) since: u64,
     /// Where it is connected.
@@ -97,11 +97,11 @@ impl Core {
     pub(super) fn new(config: Config, restored: Restored) -> Self {
         let base = restored.base();
         let hard_state = restored.hard_state;
-        let rosters = restored.rosters();
+        let configurations = restored.configurations();
         let log = Log::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
         let random = Random::new(config.seed ^ config.id.0.rotate_left(32));
         Self {
-            rosters,
+            configurations,
             voted_for: None,
             hard_state,
             disk: Disk::new(hard_state.term, base.index, log.last().index),
@@ -134,48 +134,49 @@ impl Core {
         self.hard_state.term
     }
 
-    /// The newest roster, committed or not: its voters count.
-    pub(super) fn roster(&self) -> &Roster {
-        self.rosters.newest().1
+    /// The newest configuration, committed or not: its voters count.
+    pub(super) fn configuration(&self) -> &Configuration {
+        self.configurations.newest().1
     }
 
     /// Whether the log has a beginning. Without one this node knows nobody, has promised nothing, and says
     /// nothing but that.
     pub(super) fn has_begun(&self) -> bool {
-        !self.roster().members.is_empty()
+        !self.configuration().members.is_empty()
     }
 
     /// This node on its disk.
-    pub(super) fn seat(&self) -> Seat {
-        Seat { id: self.config.id, disk: self.config.disk }
+    pub(super) fn incarnation(&self) -> Incarnation {
+        Incarnation { id: self.config.id, disk: self.config.disk }
     }
 
-    /// Whether this node votes by its newest roster, from then on or still.
+    /// Whether this node votes by its newest configuration, from then on or still.
     pub(super) fn has_vote(&self) -> bool {
-        self.roster().has_vote(self.seat())
+        self.configuration().has_vote(self.incarnation())
     }
 
     /// Whether a vote of this term may be given to `candidate` again: the answer may have been lost. Another
     /// disk of the same node never got it.
-    pub(super) fn has_our_vote(&self, candidate: Seat) -> bool {
+    pub(super) fn has_our_vote(&self, candidate: Incarnation) -> bool {
         self.hard_state.vote == Some(candidate.id)
-            && (self.roster().level.has_static_membership() || self.voted_for == Some(candidate))
+            && (self.configuration().cluster_version.has_static_membership()
+                || self.voted_for == Some(candidate))
     }
 
     /// Whether this node is a majority by itself.
     pub(super) fn is_alone(&self) -> bool {
-        self.roster().agrees(|seat| seat.id == self.config.id)
+        self.configuration().agrees(|incarnation| incarnation.id == self.config.id)
     }
 
-    /// Everybody else whom the newest roster names.
+    /// Everybody else whom the newest configuration names.
     pub(super) fn others(&self) -> BTreeSet<NodeId> {
-        self.roster().named().map(|(id, _)| *id).filter(|id| *id != self.config.id).collect()
+        self.configuration().named().map(|(id, _)| *id).filter(|id| *id != self.config.id).collect()
     }
 
-    /// Everybody else who votes, from the newest roster on or still.
+    /// Everybody else who votes, from the newest configuration on or still.
     pub(super) fn other_voters(&self) -> BTreeSet<NodeId> {
-        let voters = self.roster().voters().chain(self.roster().outgoing());
-        voters.map(|seat| seat.id).filter(|voter| *voter != self.config.id).collect()
+        let voters = self.configuration().voters().chain(self.configuration().outgoing());
+        voters.map(|incarnation| incarnation.id).filter(|voter| *voter != self.config.id).collect()
     }
 
     /// An election timeout must be longer than a vote takes, its sync included (Raft paper 5.6), so it grows
@@ -234,7 +235,7 @@ impl Core {
 
     /// Whether others have told what this disk may have forgotten, and it holds that.
     pub(super) fn lacks_nothing(&self) -> bool {
-        !self.is_in_roll_call() && self.supports(self.log.last())
+        !self.is_in_startup_check() && self.supports(self.log.last())
     }
 
     /// A candidate must be able to make its vote durable, and a leader its log.
@@ -243,7 +244,7 @@ impl Core {
     }
 
     pub(super) fn is_voter(&self, id: NodeId) -> bool {
-        self.roster().voters().any(|seat| seat.id == id)
+        self.configuration().voters().any(|incarnation| incarnation.id == id)
     }
 
     /// Frames above the last durable snapshot, and one hard state.
@@ -287,9 +288,9 @@ impl Core {
     /// (thesis 3.6.2). A leader with a higher bound may have more of them than fit here. `commit`: how much
     /// of the leader's commit index this log has.
     pub(super) fn takes(&mut self, entry: &Entry, commit: Index) -> bool {
-        // Without a roster that found no room, nobody could ever take the place of a member that the log
+        // Without a configuration that found no room, nobody could ever take the place of a member that the log
         // waits for.
-        if matches!(entry::kind(&entry.payload), Ok(Kind::NoOp | Kind::Roster)) {
+        if matches!(entry::kind(&entry.payload), Ok(Kind::NoOp | Kind::Configuration)) {
             return true;
         }
         let length = frame_len(entry.payload.len() as u64);
@@ -354,32 +355,35 @@ impl Core {
         self.disk.hold_back(Outbound { to, message });
     }
 
-    pub(super) fn met(&mut self, seat: Seat, speaks: Version, address: SocketAddr) {
-        self.is_new &= speaks.has_dynamic_membership();
-        let before = self.met.get(&seat.id).filter(|before| before.speaks == speaks);
+    pub(super) fn met(&mut self, incarnation: Incarnation, max_protocol: Version, address: SocketAddr) {
+        self.is_new &= max_protocol.has_dynamic_membership();
+        let before = self.met.get(&incarnation.id).filter(|before| before.max_protocol == max_protocol);
         let since = before.map_or(self.now, |before| before.since);
-        if self.met.len() < SEATS_MAX || self.met.contains_key(&seat.id) {
-            self.met.insert(seat.id, Acquaintance { disk: seat.disk, speaks, since, address });
+        if self.met.len() < MEMBERS_MAX || self.met.contains_key(&incarnation.id) {
+            self.met.insert(
+                incarnation.id,
+                Acquaintance { disk: incarnation.disk, max_protocol, since, address },
+            );
         }
     }
 
     /// The log begins: with the entry that every founder writes itself.
-    pub(super) fn begin(&mut self, bootstrap: Entry, roster: Roster) {
+    pub(super) fn begin(&mut self, bootstrap: Entry, configuration: Configuration) {
         let term = bootstrap.position.term;
         if self.term() < term {
             self.set_hard_state(term, None);
         }
-        self.rosters.reset(Index(0), Arc::new(roster));
+        self.configurations.reset(Index(0), Arc::new(configuration));
         self.log.append(bootstrap);
-        self.is_new = self.met.values().all(|met| met.speaks.has_dynamic_membership());
+        self.is_new = self.met.values().all(|met| met.max_protocol.has_dynamic_membership());
     }
 
-    /// The log has one more entry. A roster counts from here on, committed or not (thesis 4.1).
+    /// The log has one more entry. A configuration counts from here on, committed or not (thesis 4.1).
     pub(super) fn append(&mut self, entry: Entry) {
         let index = entry.position.index;
-        if entry::kind(&entry.payload) == Ok(Kind::Roster) {
-            match Roster::decode(&entry.payload) {
-                Ok(roster) => self.rosters.append(index, Arc::new(roster)),
+        if entry::kind(&entry.payload) == Ok(Kind::Configuration) {
+            match Configuration::decode(&entry.payload) {
+                Ok(configuration) => self.configurations.append(index, Arc::new(configuration)),
                 Err(error) => unreachable!("entry {index} was read before it was taken: {error}"),
             }
         }
@@ -390,7 +394,7 @@ impl Core {
     pub(super) fn truncate(&mut self, last: Position) {
         assert!(last.index >= self.committed, "truncating to {last}, below the commit at {}", self.committed);
         self.log.truncate(last.index);
-        self.rosters.truncate(last.index);
+        self.configurations.truncate(last.index);
         self.disk.truncated(last);
         self.unsay_above(last.index);
         self.replaced_from(last.index.next());
@@ -420,7 +424,7 @@ impl Core {
     }
 
     /// A snapshot from the leader takes the place of the log up to its position, which is above our commit.
-    pub(super) fn install(&mut self, snapshot: SnapshotId, roster: Arc<Roster>) {
+    pub(super) fn install(&mut self, snapshot: SnapshotId, configuration: Arc<Configuration>) {
         let position = snapshot.position;
         // A matching suffix stays: it may hold entries we have acknowledged (Raft paper 7, Figure 13).
         let reset = !self.log.holds(position);
@@ -431,9 +435,9 @@ impl Core {
             self.replaced_from(self.committed.next());
             self.log.reset(position);
             self.unsay_above(position.index);
-            self.rosters.reset(position.index, roster);
+            self.configurations.reset(position.index, configuration);
         } else {
-            self.rosters.install(position.index, roster);
+            self.configurations.install(position.index, configuration);
         }
         self.disk.mark(SnapshotMark { snapshot, reset });
         self.committed = position.index;
@@ -465,7 +469,7 @@ impl Core {
         self.disk_answered();
         if let Some(snapshot) = self.disk.synced(through, &mut self.ready.messages) {
             self.log.compact(snapshot.position.index, snapshot.length);
-            self.rosters.compact(snapshot.position.index);
+            self.configurations.compact(snapshot.position.index);
         }
     }
 
@@ -475,12 +479,15 @@ impl Core {
     }
 
     /// The next entries to apply.
-    pub(super) fn next_committed(&mut self, older: &mut dyn OlderEntries) -> Result<Vec<Entry>, ReadError> {
+    pub(super) fn next_committed(
+        &mut self,
+        evicted: &mut dyn EvictedEntries,
+    ) -> Result<Vec<Entry>, ReadError> {
         if !self.has_committed() {
             return Ok(Vec::new());
         }
         let limits = Limits { count_max: COMMITTED_ENTRIES_MAX, bytes_max: COMMITTED_BYTES_MAX };
-        let entries = self.log.read(self.delivered.next(), self.committed, limits, older)?;
+        let entries = self.log.read(self.delivered.next(), self.committed, limits, evicted)?;
         self.awaits_older = entries.is_none().then_some(self.now);
         Ok(entries.unwrap_or_default())
     }
@@ -519,6 +526,6 @@ impl Core {
     pub(super) fn check_invariants(&self) {
         self.check_ends();
         self.log.check_invariants();
-        self.rosters.check_invariants(self.log.last().index);
+        self.configurations.check_invariants(self.log.last().index);
     }
 }

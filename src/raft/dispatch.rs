@@ -3,7 +3,7 @@
 use raftmap_storage::types::{NodeId, Position, Term};
 
 use super::core::Core;
-use super::membership::configuration::Seat;
+use super::membership::configuration::Incarnation;
 use super::message::{Append, AppendOutcome, Body};
 use super::role::follower::Follower;
 use super::{Next, Raft, Role};
@@ -67,16 +67,16 @@ impl Raft {
 
 /// Which role hears what. Messages here are of our term, or about votes in a term that we did not adopt.
 impl Raft {
-    pub(super) fn hear(&mut self, seat: Seat, term: Term, body: Body) -> Next {
-        let from = seat.id;
+    pub(super) fn hear(&mut self, incarnation: Incarnation, term: Term, body: Body) -> Next {
+        let from = incarnation.id;
         match body {
             Body::PreVote { last } => self.on_pre_vote(from, term, last),
             Body::PreVoteReply { granted } => self.on_pre_vote_reply(from, term, granted),
-            Body::Vote { last, transfer: _ } => self.on_vote(seat, term, last),
+            Body::Vote { last, transfer: _ } => self.on_vote(incarnation, term, last),
             Body::VoteReply { granted } => match &mut self.role {
                 Role::Candidate(campaign) => {
                     if granted {
-                        self.core.greetings.others.voted(seat, term);
+                        self.core.greetings.others.voted(incarnation, term);
                     }
                     campaign.on_answer(&self.core, from, granted, Next::Lead)
                 }
@@ -90,19 +90,19 @@ impl Raft {
             }
             Body::Heartbeat { commit, round } => {
                 if let Some((follower, core)) = self.heard_leader(from) {
-                    core.remember_leader(seat, commit);
+                    core.remember_leader(incarnation, commit);
                     follower.on_heartbeat(core, from, commit, round);
                 }
                 Next::Stay
             }
-            Body::InstallSnapshot { snapshot, roster } => {
+            Body::InstallSnapshot { snapshot, configuration } => {
                 if let Some((follower, core)) = self.heard_leader(from) {
-                    follower.on_install(core, from, snapshot, roster);
+                    follower.on_install(core, from, snapshot, configuration);
                 }
                 Next::Stay
             }
-            Body::AppendReply(outcome) => self.on_append_reply(seat, outcome),
-            Body::HeartbeatReply { round, stuck } => self.on_heartbeat_reply(seat, round, stuck),
+            Body::AppendReply(outcome) => self.on_append_reply(incarnation, outcome),
+            Body::HeartbeatReply { round, stuck } => self.on_heartbeat_reply(incarnation, round, stuck),
             Body::TimeoutNow => match &self.role {
                 Role::Follower(follower) => follower.on_timeout_now(&self.core, from),
                 Role::PreCandidate(_) | Role::Candidate(_) | Role::Leader(_) => Next::Stay,
@@ -116,7 +116,7 @@ impl Raft {
     fn heard_leader(&mut self, from: NodeId) -> Option<(&mut Follower, &mut Core)> {
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
             sometimes!("a candidate found that another leads");
-            self.become_next(Next::Follow { term: self.core.term(), leader: Some(from) });
+            self.become_next(Next::WatchRequest { term: self.core.term(), leader: Some(from) });
         }
         match &mut self.role {
             Role::Follower(follower) if follower.leader.is_none_or(|leader| leader == from) => {
@@ -163,7 +163,7 @@ impl Raft {
         }
     }
 
-    fn on_vote(&mut self, from: Seat, term: Term, last: Position) -> Next {
+    fn on_vote(&mut self, from: Incarnation, term: Term, last: Position) -> Next {
         if term > self.core.term() {
             return Next::Stay; // not adopted: we hear a leader
         }
@@ -190,19 +190,19 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => follower.restart_timer(&mut self.core),
             Role::PreCandidate(_) | Role::Candidate(_) | Role::Leader(_) => {
-                self.become_next(Next::Follow { term: self.core.term(), leader: None });
+                self.become_next(Next::WatchRequest { term: self.core.term(), leader: None });
             }
         }
     }
 
-    fn on_append_reply(&mut self, from: Seat, outcome: AppendOutcome) -> Next {
+    fn on_append_reply(&mut self, from: Incarnation, outcome: AppendOutcome) -> Next {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_append_reply(&mut self.core, from, outcome);
         }
         Next::Stay
     }
 
-    fn on_heartbeat_reply(&mut self, from: Seat, round: u64, stuck: bool) -> Next {
+    fn on_heartbeat_reply(&mut self, from: Incarnation, round: u64, stuck: bool) -> Next {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_heartbeat_reply(&mut self.core, from, round, stuck);
         }

@@ -5,7 +5,7 @@
 //! | 0    | no-op     | nothing                                                                      |
 //! | 1    | command   | opaque to Raft                                                               |
 //! | 2    | bootstrap | [`Bootstrap`]; at index 1 and nowhere else                                   |
-//! | 3    | roster    | [`Roster`](super::membership::configuration::Roster): the members from here on                  |
+//! | 3    | configuration    | [`Configuration`](super::membership::configuration::Configuration): the members from here on                  |
 //! | 4..  | reserved  | refused, so that no member acts on what it cannot read                       |
 
 use std::collections::BTreeSet;
@@ -21,8 +21,8 @@ pub const LIMITS_BYTES_MAX: usize = 4096;
 const NO_OP: u8 = 0;
 const COMMAND: u8 = 1;
 const BOOTSTRAP: u8 = 2;
-/// What a roster's entry begins with.
-pub const ROSTER: u8 = 3;
+/// What a configuration's entry begins with.
+pub const CONFIGURATION: u8 = 3;
 const BOOTSTRAP_VERSION: u8 = 1;
 
 /// What an entry is.
@@ -35,7 +35,7 @@ pub enum Kind {
     /// How the cluster began.
     Bootstrap,
     /// The members from here on.
-    Roster,
+    Configuration,
 }
 
 /// Why a payload is not an entry of ours.
@@ -63,7 +63,7 @@ pub fn kind(payload: &[u8]) -> Result<Kind, KindError> {
         [NO_OP, ..] => Err(KindError::NoOpTooLong(payload.len())),
         [COMMAND, ..] => Ok(Kind::Command),
         [BOOTSTRAP, ..] => Ok(Kind::Bootstrap),
-        [ROSTER, ..] => Ok(Kind::Roster),
+        [CONFIGURATION, ..] => Ok(Kind::Configuration),
         [reserved, ..] => Err(KindError::Reserved(*reserved)),
     }
 }
@@ -85,7 +85,7 @@ pub fn command(body: &[u8]) -> Bytes {
 pub fn command_body(payload: &Bytes) -> Option<Bytes> {
     match kind(payload) {
         Ok(Kind::Command) => Some(payload.slice(1..)),
-        Ok(Kind::NoOp | Kind::Bootstrap | Kind::Roster) | Err(_) => None,
+        Ok(Kind::NoOp | Kind::Bootstrap | Kind::Configuration) | Err(_) => None,
     }
 }
 
@@ -245,7 +245,7 @@ mod tests {
         check(&[1], Ok(Kind::Command));
         check(&[1, 9, 9], Ok(Kind::Command));
         check(&[2], Ok(Kind::Bootstrap));
-        check(&[3, 1], Ok(Kind::Roster));
+        check(&[3, 1], Ok(Kind::Configuration));
         check(&[4], Err(KindError::Reserved(4)));
         check(&[255, 1], Err(KindError::Reserved(255)));
     }

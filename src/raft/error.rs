@@ -5,7 +5,7 @@ use std::error::Error;
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::entry::KindError;
-use super::membership::configuration::RosterError;
+use super::membership::configuration::ConfigurationError;
 
 /// Why a proposal was not taken into the log: definitely not done.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum ProposeError {
     },
     /// Another node is to lead next. Ask it in a moment.
     #[error("this leader hands over to another node: try again")]
-    HandingOver,
+    TransferringLeadership,
     /// The log is at its bound. Come back when a snapshot has replaced some of it.
     #[error("the log holds {bytes} bytes, {max} is its bound: try again after the next snapshot")]
     LogFull {
@@ -65,9 +65,9 @@ pub enum ChangeError {
     /// Never allowed.
     #[error("no such change: {0}")]
     Refused(&'static str),
-    /// Not a roster that could be written.
+    /// Not a configuration that could be written.
     #[error(transparent)]
-    Roster(#[from] RosterError),
+    Configuration(#[from] ConfigurationError),
 }
 
 /// Why a read was not taken in: definitely not done.

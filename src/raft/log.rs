@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len};
 
-use super::{OlderEntries, ReadError};
+use super::{EvictedEntries, ReadError};
 
 /// How many entries are taken at once: the limit that is reached first counts, and one entry always fits.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +37,7 @@ pub(super) struct Log {
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     tail_bytes_max: usize,
-    /// Entries up to here can be read back by [`OlderEntries`]. `sealed <= last`.
+    /// Entries up to here can be read back by [`EvictedEntries`]. `sealed <= last`.
     sealed: Index,
     /// Frames of the entries above `snapshot`.
     bytes: u64,
@@ -140,8 +140,8 @@ impl Log {
         if term == self.base.term {
             return Some(self.base.index);
         }
-        let older = self.metas.partition_point(|meta| meta.term < term);
-        Some(Index(self.base.index.0 + older as u64 + 1))
+        let evicted = self.metas.partition_point(|meta| meta.term < term);
+        Some(Index(self.base.index.0 + evicted as u64 + 1))
     }
 
     /// The last index whose term is not above `term`.
@@ -288,13 +288,13 @@ impl Log {
         from: Index,
         through: Index,
         Limits { count_max, bytes_max }: Limits,
-        older: &mut dyn OlderEntries,
+        evicted: &mut dyn EvictedEntries,
     ) -> Result<Option<Vec<Entry>>, ReadError> {
         let heap = self.first_on_heap();
         let through = through.min(Index(from.0.saturating_add(count_max as u64).saturating_sub(1)));
         if from < heap {
             let through = through.min(heap.prev());
-            let Some(mut entries) = older.read(from, through, bytes_max)? else { return Ok(None) };
+            let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
             sometimes!("entries were read back from a segment");
             entries.truncate(usize::try_from(through.0.saturating_sub(from.0) + 1).unwrap_or(usize::MAX));
             self.check_read(from, &entries)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::membership::configuration::Roster;
+use super::membership::configuration::Configuration;
 use super::startup_check::greeting::Greeting;
 use super::startup_check::remembered::Start;
 
@@ -74,8 +74,8 @@ pub enum Body {
     InstallSnapshot {
         /// The file, published under its name.
         snapshot: SnapshotId,
-        /// The roster at that point of the log.
-        roster: Arc<Roster>,
+        /// The configuration at that point of the log.
+        configuration: Arc<Configuration>,
     },
     /// Campaign at once: your leader hands over to you (thesis 3.10). Members of version 0.1.0 ignore it.
     TimeoutNow,

@@ -21,10 +21,10 @@
 //! 7. For each follower `matched < next`, `matched <= sent <= last`, and what is on its way fits the window.
 //! 8. Reads wait only at a leader that has committed in its term, and each ends in `reads` or in
 //!    `reads_failed`.
-//! 9. Each roster of a log may follow the one before it, and the newest counts, committed or not.
-//! 10. A leader has at most one roster above its commit index, and appends none before it has committed in its own term.
-//! 11. A leader knows of everybody else whom the newest roster names, and of nobody else.
-//! 12. A leader has a vote in its newest roster.
+//! 9. Each configuration of a log may follow the one before it, and the newest counts, committed or not.
+//! 10. A leader has at most one configuration above its commit index, and appends none before it has committed in its own term.
+//! 11. A leader knows of everybody else whom the newest configuration names, and of nobody else.
+//! 12. A leader has a vote in its newest configuration.
 //! 13. An empty log has given no vote: of all that a leader says it keeps the term alone.
 //! 14. Whoever was never given a vote holds nothing that is not committed.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -58,7 +58,7 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 pub use self::config::{Config, ConfigError, Restored};
 pub use self::error::{ChangeError, ProposeError, ReadError, ReadIndexError};
 use self::membership::configuration;
-pub use self::membership::configuration::Seat;
+pub use self::membership::configuration::Incarnation;
 pub use self::membership::version::Version;
 pub use self::message::{Append, AppendOutcome, Body, Message, Outbound};
 pub use self::queries::Lookup;
@@ -70,18 +70,18 @@ pub use self::status::{PeerState, PeerStatus, Status};
 
 use self::core::Core;
 use self::entry::{Bootstrap, BootstrapError};
-use self::membership::configuration::{ClusterUuid, Roster};
-use self::membership::request::{Wish, WishError};
+use self::membership::configuration::{ClusterUuid, Configuration};
+use self::membership::request::{AdminError, AdminRequest};
 use self::role::candidate::Campaign;
 use self::role::follower::Follower;
 use self::role::leader::Leader;
 use self::timer::Timer;
 
 /// Entries that are no longer on the heap, read back by another thread: the core never waits for it.
-pub trait OlderEntries {
+pub trait EvictedEntries {
     /// Entries from `from` on: at least that one, none beyond `through`, and no second one that takes the
     /// payloads beyond `bytes_max`. Their checksums hold. `None` where they are not here yet: they are being
-    /// read then, and [`Raft::older_here`] says when to ask again.
+    /// read then, and [`Raft::evicted_arrived`] says when to ask again.
     ///
     /// # Errors
     /// [`ReadError`] when the entry at `from` cannot be read. Never an empty answer in its place.
@@ -100,8 +100,8 @@ pub struct Raft {
     role: Role,
     /// What the host was last told.
     told: SoftState,
-    /// The roster that the host knows of.
-    told_roster: Arc<Roster>,
+    /// The configuration that the host knows of.
+    told_configuration: Arc<Configuration>,
 }
 
 /// What belongs to a role goes when the role goes.
@@ -121,7 +121,7 @@ enum Role {
 #[derive(Debug)]
 enum Next {
     Stay,
-    Follow {
+    WatchRequest {
         term: Term,
         leader: Option<NodeId>,
     },
@@ -145,8 +145,8 @@ impl Raft {
         let timer = if core.is_alone() { Timer::at_once() } else { core.new_timer(None) };
         let follower = Follower::new(&core, None, timer);
         let told = SoftState { term: core.term(), leader: None, role: RoleKind::Follower };
-        let told_roster = core.rosters.newest().1.clone();
-        Ok(Self { core, role: Role::Follower(follower), told, told_roster })
+        let told_configuration = core.configurations.newest().1.clone();
+        Ok(Self { core, role: Role::Follower(follower), told, told_configuration })
     }
 
     /// The empty log of this node begins: it founds the cluster, together with the others that `bootstrap`
@@ -157,11 +157,11 @@ impl Raft {
     ///
     /// # Panics
     /// When the log has begun.
-    pub fn found(&mut self, bootstrap: &Bootstrap) -> Result<(), BootstrapError> {
+    pub fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<(), BootstrapError> {
         assert!(!self.core.has_begun(), "a log begins once");
         let (entry, leader) = (bootstrap.entry()?, self.leader());
-        self.core.begin(entry, Roster::first(&bootstrap.voters));
-        self.become_next(Next::Follow { term: self.core.term(), leader });
+        self.core.begin(entry, Configuration::first(&bootstrap.voters));
+        self.become_next(Next::WatchRequest { term: self.core.term(), leader });
         Ok(())
     }
 
@@ -171,7 +171,7 @@ impl Raft {
     }
 
     /// No learner is promoted before all of these can be, in the same change. An empty list ends that.
-    pub fn set_initial_voters(&mut self, voters: Vec<Seat>) {
+    pub fn set_initial_voters(&mut self, voters: Vec<Incarnation>) {
         self.core.initial_voters = voters;
     }
 
@@ -207,7 +207,7 @@ impl Raft {
 
     /// `message` has come from `from`, whose identity the host vouches for. What no member could mean is
     /// dropped and counted in [`Status::dropped`].
-    pub fn step(&mut self, from: Seat, message: Message) {
+    pub fn step(&mut self, from: Incarnation, message: Message) {
         if !self.core.has_begun() && !validate::is_for_an_empty_log(&message.body) {
             return;
         }
@@ -221,7 +221,7 @@ impl Raft {
         if let Body::Greeting(greeting) = &message.body {
             return self.greeted(from, message.term, greeting);
         }
-        if self.core.is_in_roll_call() || self.core.awaits_greeting(from.id) {
+        if self.core.is_in_startup_check() || self.core.awaits_greeting(from.id) {
             return; // whatever matters is said again
         }
         let Message { term, mut body } = message;
@@ -229,10 +229,10 @@ impl Raft {
             return self.answer_the_past(from.id, &body);
         }
         if let Body::Vote { transfer, .. } = &mut body {
-            *transfer &= self.core.roster().names(from); // nobody hands over to who has left
+            *transfer &= self.core.configuration().names(from); // nobody hands over to who has left
         }
         if term > self.core.term() && self.adopts(term, &body) {
-            self.become_next(Next::Follow { term, leader: None });
+            self.become_next(Next::WatchRequest { term, leader: None });
         }
         let next = self.hear(from, term, body);
         self.become_next(next);
@@ -254,26 +254,26 @@ impl Raft {
         }
     }
 
-    /// Where this node leads, it hands over to another member: see the module `hand_over`. Proposals are
+    /// Where this node leads, it hands over to another member: see the module `transfer_leadership`. Proposals are
     /// refused meanwhile. Returns whether there is anybody to hand over to.
-    pub fn hand_over(&mut self) -> bool {
+    pub fn transfer_leadership(&mut self) -> bool {
         match &mut self.role {
-            Role::Leader(leader) => leader.hand_over(&mut self.core, None),
+            Role::Leader(leader) => leader.transfer_leadership(&mut self.core, None),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => false,
         }
     }
 
     /// Whether this node leads and is handing over. It ends after an election timeout, at the latest.
-    pub fn hands_over(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.hands_over())
+    pub fn is_transferring_leadership(&self) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.is_transferring_leadership())
     }
 
-    /// Appends a roster behind the newest one, if this node leads. It counts at once; it stays if its entry
+    /// Appends a configuration behind the newest one, if this node leads. It counts at once; it stays if its entry
     /// is committed.
     ///
     /// # Errors
     /// [`ChangeError`]: nothing was done.
-    pub fn change(&mut self, next: &Roster) -> Result<Position, ChangeError> {
+    pub fn change(&mut self, next: &Configuration) -> Result<Position, ChangeError> {
         let leader = self.leader();
         match &mut self.role {
             Role::Leader(leader) => leader.change(&mut self.core, next),
@@ -287,13 +287,13 @@ impl Raft {
     /// then; what is true already changes nothing.
     ///
     /// # Errors
-    /// [`WishError`]: how far it is, or what stands in its way.
-    pub fn wish(&mut self, wish: &Wish) -> Result<(), WishError> {
+    /// [`AdminError`]: how far it is, or what stands in its way.
+    pub fn admin_request(&mut self, admin_request: &AdminRequest) -> Result<(), AdminError> {
         let leader = self.leader();
         match &mut self.role {
-            Role::Leader(leader) => leader.wish(&mut self.core, wish),
+            Role::Leader(leader) => leader.admin_request(&mut self.core, admin_request),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                Err(WishError::NotLeader { leader })
+                Err(AdminError::NotLeader { leader })
             }
         }
     }
@@ -301,12 +301,12 @@ impl Raft {
     /// Whether entries may be written that only members of this version's level know, if this node leads.
     ///
     /// # Errors
-    /// [`WishError`]: who knows the first level alone, or what else the cluster waits for.
-    pub fn is_raised(&self) -> Result<(), WishError> {
+    /// [`AdminError`]: who knows the first level alone, or what else the cluster waits for.
+    pub fn is_raised(&self) -> Result<(), AdminError> {
         match &self.role {
             Role::Leader(leader) => leader.is_raised(&self.core),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
-                Err(WishError::NotLeader { leader: self.leader() })
+                Err(AdminError::NotLeader { leader: self.leader() })
             }
         }
     }
@@ -317,24 +317,24 @@ impl Raft {
         leader.waits_for(&self.core)
     }
 
-    /// The roster, committed or not: without members, where the log is empty.
-    pub fn roster(&self) -> &Arc<Roster> {
-        self.core.rosters.newest().1
+    /// The configuration, committed or not: without members, where the log is empty.
+    pub fn configuration(&self) -> &Arc<Configuration> {
+        self.core.configurations.newest().1
     }
 
-    /// The newest roster that cannot be taken back.
-    pub fn settled_roster(&self) -> &Arc<Roster> {
-        self.core.rosters.settled(self.core.committed)
+    /// The newest configuration that cannot be taken back.
+    pub fn settled_configuration(&self) -> &Arc<Configuration> {
+        self.core.configurations.settled(self.core.committed)
     }
 
-    /// Whether the newest roster names this node on its disk.
+    /// Whether the newest configuration names this node on its disk.
     pub fn is_named(&self) -> bool {
-        self.roster().names(self.core.seat())
+        self.configuration().names(self.core.incarnation())
     }
 
-    /// The roster at `index`, for a snapshot of it; `None` before the log's beginning.
-    pub fn roster_at(&self, index: Index) -> Option<&Arc<Roster>> {
-        self.core.rosters.at(index)
+    /// The configuration at `index`, for a snapshot of it; `None` before the log's beginning.
+    pub fn configuration_at(&self, index: Index) -> Option<&Arc<Configuration>> {
+        self.core.configurations.at(index)
     }
 
     /// Draws a number for a linearizable read. It comes back in [`Ready::reads`] with the index that must be
@@ -380,7 +380,7 @@ impl Raft {
         self.core.applied = self.core.applied.max(through);
     }
 
-    /// Entries up to `through` can be read back through [`OlderEntries`], so the heap may drop them.
+    /// Entries up to `through` can be read back through [`EvictedEntries`], so the heap may drop them.
     pub fn sealed(&mut self, through: Index) {
         // What is not durable yet may be another entry than the sealed one of its index.
         let through = through.min(self.core.disk.durable());
@@ -388,10 +388,10 @@ impl Raft {
     }
 
     /// Some of the older entries that were not here have come: whoever waits for such asks again.
-    pub fn older_here(&mut self) {
+    pub fn evicted_arrived(&mut self) {
         self.core.awaits_older = None;
         if let Role::Leader(leader) = &mut self.role {
-            leader.older_here();
+            leader.evicted_arrived();
         }
     }
 
@@ -438,9 +438,9 @@ impl Raft {
     }
 
     /// Whether another disk than this one said hello last under its id.
-    pub fn is_displaced(&self, seat: Seat) -> bool {
-        let met = self.core.met.get(&seat.id);
-        seat.disk != configuration::ANY_DISK && met.is_some_and(|known| known.disk != seat.disk)
+    pub fn is_displaced(&self, incarnation: Incarnation) -> bool {
+        let met = self.core.met.get(&incarnation.id);
+        incarnation.disk != configuration::ANY_DISK && met.is_some_and(|known| known.disk != incarnation.disk)
     }
 
     /// What became of a snapshot from [`Ready::snapshots_wanted`]: handed over whole (the id that was sent),
@@ -450,7 +450,7 @@ impl Raft {
         clippy::result_unit_err,
         reason = "the cause is the host's to log; here a failure only means: later"
     )]
-    pub fn snapshot_sent(&mut self, peer: Seat, result: Result<SnapshotId, ()>) {
+    pub fn snapshot_sent(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
         match &mut self.role {
             Role::Leader(leader) => leader.snapshot_sent(&self.core, peer, result),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {}
@@ -460,7 +460,7 @@ impl Raft {
     /// Whether [`Self::ready`] would have something to do.
     pub fn has_ready(&self) -> bool {
         let leads_on = matches!(&self.role, Role::Leader(leader) if leader.has_work(&self.core));
-        leads_on || self.core.has_work() || self.told != self.soft_state() || self.has_other_roster()
+        leads_on || self.core.has_work() || self.told != self.soft_state() || self.has_other_configuration()
     }
 
     /// Everything to be done now. Appends are built here: what came since the last call shares a message.
@@ -468,11 +468,11 @@ impl Raft {
     /// # Errors
     /// When an older entry cannot be read back. Nothing is lost: the next call tries again; but a log that
     /// cannot be read should stop its node.
-    pub fn ready(&mut self, older: &mut dyn OlderEntries) -> Result<Ready, ReadError> {
+    pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, ReadError> {
         if let Role::Leader(leader) = &mut self.role {
-            leader.prepare(&mut self.core, older)?;
+            leader.prepare(&mut self.core, evicted)?;
         }
-        let committed = self.core.next_committed(older)?;
+        let committed = self.core.next_committed(evicted)?;
         let core = &mut self.core;
         if let Some(last) = committed.last() {
             core.delivered = last.position.index;
@@ -486,20 +486,20 @@ impl Raft {
             self.told = soft_state;
             ready.status = Some(soft_state);
         }
-        if self.has_other_roster() {
-            self.told_roster = self.roster().clone();
-            ready.roster = Some(self.told_roster.clone());
+        if self.has_other_configuration() {
+            self.told_configuration = self.configuration().clone();
+            ready.configuration = Some(self.told_configuration.clone());
         }
         Ok(ready)
     }
 
-    /// Whether another roster counts than the host knows of.
-    fn has_other_roster(&self) -> bool {
-        !Arc::ptr_eq(&self.told_roster, self.roster())
+    /// Whether another configuration counts than the host knows of.
+    fn has_other_configuration(&self) -> bool {
+        !Arc::ptr_eq(&self.told_configuration, self.configuration())
     }
 
     /// No entry up to here will be read back any more: its segments may go.
-    pub fn forget_older(&mut self) -> Index {
+    pub fn forget_evicted(&mut self) -> Index {
         self.core.log.forget()
     }
 

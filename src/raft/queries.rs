@@ -3,7 +3,7 @@
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::log::Limits;
-use super::{OlderEntries, PeerStatus, Raft, ReadError, Role, RoleKind, SoftState, Status};
+use super::{EvictedEntries, PeerStatus, Raft, ReadError, Role, RoleKind, SoftState, Status};
 
 /// What a log has at a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub enum Lookup {
     Absent,
     /// A snapshot has replaced the entry at that index.
     Compacted,
-    /// The entry is being read from the disk: ask again after [`Raft::older_here`].
+    /// The entry is being read from the disk: ask again after [`Raft::evicted_arrived`].
     Reading,
 }
 
@@ -41,7 +41,7 @@ impl Raft {
             snapshot: core.log.snapshot(),
             raft_state_bytes: core.raft_state_bytes(),
             dropped: core.dropped,
-            roster: core.rosters.newest().0,
+            configuration: core.configurations.newest().0,
             peers,
         }
     }
@@ -50,7 +50,7 @@ impl Raft {
     ///
     /// # Errors
     /// The entry cannot be read back.
-    pub fn look_up(&self, position: Position, older: &mut dyn OlderEntries) -> Result<Lookup, ReadError> {
+    pub fn look_up(&self, position: Position, evicted: &mut dyn EvictedEntries) -> Result<Lookup, ReadError> {
         let (log, index) = (&self.core.log, position.index);
         let base = log.base();
         if index <= base.index {
@@ -61,7 +61,7 @@ impl Raft {
         if !log.holds(position) {
             return Ok(Lookup::Absent);
         }
-        let entries = log.read(index, index, Limits { count_max: 1, bytes_max: 1 }, older)?;
+        let entries = log.read(index, index, Limits { count_max: 1, bytes_max: 1 }, evicted)?;
         Ok(entries
             .unwrap_or_default()
             .first()
@@ -70,9 +70,9 @@ impl Raft {
 
     /// Where the newest configuration stands in the log, and where the newest committed one does. A configuration that came
     /// with a snapshot stands at the snapshot.
-    pub fn roster_positions(&self) -> [Position; 2] {
-        let (log, rosters) = (&self.core.log, &self.core.rosters);
-        let indexes = [rosters.newest().0, rosters.settled_at(self.core.committed).0];
+    pub fn configuration_positions(&self) -> [Position; 2] {
+        let (log, configurations) = (&self.core.log, &self.core.configurations);
+        let indexes = [configurations.newest().0, configurations.settled_at(self.core.committed).0];
         indexes.map(|index| log.position_at(index).unwrap_or(log.base()))
     }
 
@@ -104,10 +104,10 @@ impl Raft {
 
     /// Whether this node is among the first followers, as many as the leader's majority can do without.
     pub fn may_fall_silent(&self) -> bool {
-        let (Some(leader), roster) = (self.leader(), self.core.roster()) else { return false };
-        let spare = roster.voters().count().saturating_sub(1) / 2;
-        let mut first = roster.voters().filter(|voter| voter.id != leader).take(spare);
-        !roster.is_joint() && first.any(|voter| voter.id == self.core.id())
+        let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };
+        let spare = configuration.voters().count().saturating_sub(1) / 2;
+        let mut first = configuration.voters().filter(|voter| voter.id != leader).take(spare);
+        !configuration.is_joint() && first.any(|voter| voter.id == self.core.id())
     }
 
     /// Whether this node leads and a snapshot is on its way to a follower.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::membership::configuration::{Roster, Seat};
+use super::membership::configuration::{Configuration, Incarnation};
 use super::message::Outbound;
 use super::startup_check::remembered::Loss;
 
@@ -31,8 +31,8 @@ pub struct Ready {
     pub truncated_from: Option<Index>,
     /// 5. Replace the map by this published snapshot before anything below is applied.
     pub restore: Option<SnapshotId>,
-    /// 6. Another roster counts, committed or not: whom to be connected to.
-    pub roster: Option<Arc<Roster>>,
+    /// 6. Another configuration counts, committed or not: whom to be connected to.
+    pub configuration: Option<Arc<Configuration>>,
     /// 7. Apply, in order. Committed; not necessarily durable here yet.
     pub committed: Vec<Entry>,
     /// 8. Reads that the leader stepped down before: definitely not done, ask the next leader.
@@ -41,7 +41,7 @@ pub struct Ready {
     pub reads: Vec<(ReadId, Index)>,
     /// 10. Members whose next entry is no longer in the log: stream the latest durable snapshot to each, then
     ///     report by `Raft::snapshot_sent`.
-    pub snapshots_wanted: Vec<Seat>,
+    pub snapshots_wanted: Vec<Incarnation>,
     /// 11. Members that showed less than they once acknowledged (thesis 3.8: their disk lied or was
     ///     replaced). Their copies do not count until they are back.
     pub regressions: Vec<Regression>,
@@ -60,7 +60,7 @@ impl Ready {
             status,
             truncated_from,
             restore,
-            roster,
+            configuration,
             committed,
             reads_failed,
             reads,
@@ -74,7 +74,7 @@ impl Ready {
             && status.is_none()
             && truncated_from.is_none()
             && restore.is_none()
-            && roster.is_none()
+            && configuration.is_none()
             && committed.is_empty()
             && reads_failed.is_empty()
             && reads.is_empty()

@@ -31,8 +31,8 @@ pub struct Status {
     pub raft_state_bytes: u64,
     /// Messages dropped since the start because no member could have meant them.
     pub dropped: u64,
-    /// The index of the newest roster.
-    pub roster: Index,
+    /// The index of the newest configuration.
+    pub configuration: Index,
     /// The other members, in order of their ids; empty unless this node leads.
     pub peers: Vec<PeerStatus>,
 }

@@ -7,13 +7,13 @@ use raftmap_storage::types::{Entry, Index, Position, Term};
 
 use super::core::Core;
 use super::entry::{self, Kind};
-use super::membership::configuration::{Roster, SEATS_MAX, Seat};
+use super::membership::configuration::{Configuration, Incarnation, MEMBERS_MAX};
 use super::message::{Append, AppendOutcome, Body, INDEX_MAX, Message, TERM_JUMP_MAX, TERM_MAX};
 use super::startup_check::greeting::Greeting;
 use super::startup_check::remembered::Known;
 
 /// Whether `message` from `from` is worth a look.
-pub(super) fn is_plausible(core: &Core, from: Seat, message: &Message) -> bool {
+pub(super) fn is_plausible(core: &Core, from: Incarnation, message: &Message) -> bool {
     let term = message.term;
     let highest = TERM_MAX.0.min(core.term().0.saturating_add(TERM_JUMP_MAX));
     if from.id == core.id() || !is_heard(core, from, &message.body) || term.0 > highest {
@@ -25,7 +25,7 @@ pub(super) fn is_plausible(core: &Core, from: Seat, message: &Message) -> bool {
             *commit <= INDEX_MAX
                 && is_place(*prev, term)
                 && are_entries(*prev, entries, term)
-                && are_rosters(core, *prev, entries)
+                && are_configurations(core, *prev, entries)
                 && entries.iter().all(|entry| entry.payload.len() <= core.config.payload_max)
         }
         Body::AppendReply(AppendOutcome::Accepted { matched, full: _ }) => *matched <= INDEX_MAX,
@@ -34,20 +34,20 @@ pub(super) fn is_plausible(core: &Core, from: Seat, message: &Message) -> bool {
             *prev <= INDEX_MAX && *last <= INDEX_MAX && conflict.as_ref().is_none_or(before)
         }
         Body::Heartbeat { commit, round: _ } => *commit <= INDEX_MAX,
-        Body::InstallSnapshot { snapshot, roster } => {
+        Body::InstallSnapshot { snapshot, configuration } => {
             // An empty log takes none that could mean another disk by this node.
-            let is_known = roster.level.has_dynamic_membership()
-                || core.has_begun() && roster.disk_of(core.id()).is_some();
+            let is_known = configuration.cluster_version.has_dynamic_membership()
+                || core.has_begun() && configuration.disk_of(core.id()).is_some();
             snapshot.position.index > Index(0)
                 && is_place(snapshot.position, term)
-                && (1..=SEATS_MAX).contains(&roster.voters().count())
+                && (1..=MEMBERS_MAX).contains(&configuration.voters().count())
                 && is_known
         }
         Body::Greeting(greeting) => {
             let Greeting { to: _, last, voters, known } = &**greeting;
             let Known { followed: _, term: answered, voted, held } = known.unwrap_or_default();
             is_place(*last, term)
-                && voters.len() <= 2 * SEATS_MAX
+                && voters.len() <= 2 * MEMBERS_MAX
                 && held <= INDEX_MAX
                 && voted <= answered
                 && answered <= term
@@ -75,10 +75,10 @@ pub(super) fn is_for_an_empty_log(body: &Body) -> bool {
     }
 }
 
-/// Who asks may be a newer member than our newest roster: we may be the one who is behind. An answer counts
-/// only if it comes from a disk that this roster names; not even its term is looked at otherwise, or whoever
+/// Who asks may be a newer member than our newest configuration: we may be the one who is behind. An answer counts
+/// only if it comes from a disk that this configuration names; not even its term is looked at otherwise, or whoever
 /// has left could unseat every leader.
-fn is_heard(core: &Core, from: Seat, body: &Body) -> bool {
+fn is_heard(core: &Core, from: Incarnation, body: &Body) -> bool {
     let asks = match body {
         Body::PreVote { .. }
         | Body::Vote { .. }
@@ -93,27 +93,28 @@ fn is_heard(core: &Core, from: Seat, body: &Body) -> bool {
         | Body::AppendReply(_)
         | Body::HeartbeatReply { .. } => false,
     };
-    // A founder may have missed the very first roster that names disks.
+    // A founder may have missed the very first configuration that names disks.
     let may_be_newer = || {
         let both_speak = core
             .met
             .get(&from.id)
-            .is_some_and(|met| met.speaks.min(core.config.speaks).has_dynamic_membership());
-        core.roster().level.has_dynamic_membership() || !core.has_begun() || both_speak
+            .is_some_and(|met| met.max_protocol.min(core.config.max_protocol).has_dynamic_membership());
+        core.configuration().cluster_version.has_dynamic_membership() || !core.has_begun() || both_speak
     };
-    core.roster().names(from) || asks && may_be_newer()
+    core.configuration().names(from) || asks && may_be_newer()
 }
 
-/// Whether each roster may follow the one before it, as far as we know that one.
-fn are_rosters(core: &Core, prev: Position, entries: &[Entry]) -> bool {
-    let known = core.log.holds(prev).then(|| core.rosters.at(prev.index)).flatten();
-    let mut before: Option<Cow<'_, Roster>> = known.map(|roster| Cow::Borrowed(&**roster));
-    for entry in entries.iter().filter(|entry| entry::kind(&entry.payload) == Ok(Kind::Roster)) {
-        let Ok(roster) = Roster::decode(&entry.payload) else { return false };
-        if before.is_some_and(|before| roster.may_follow(&before).is_err()) {
+/// Whether each configuration may follow the one before it, as far as we know that one.
+fn are_configurations(core: &Core, prev: Position, entries: &[Entry]) -> bool {
+    let known = core.log.holds(prev).then(|| core.configurations.at(prev.index)).flatten();
+    let mut before: Option<Cow<'_, Configuration>> =
+        known.map(|configuration| Cow::Borrowed(&**configuration));
+    for entry in entries.iter().filter(|entry| entry::kind(&entry.payload) == Ok(Kind::Configuration)) {
+        let Ok(configuration) = Configuration::decode(&entry.payload) else { return false };
+        if before.is_some_and(|before| configuration.may_follow(&before).is_err()) {
             return false;
         }
-        before = Some(Cow::Owned(roster));
+        before = Some(Cow::Owned(configuration));
     }
     true
 }
@@ -139,7 +140,7 @@ fn are_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
 
 fn is_entry(entry: &Entry) -> bool {
     let known = match entry::kind(&entry.payload) {
-        Ok(Kind::NoOp | Kind::Command | Kind::Roster) => true,
+        Ok(Kind::NoOp | Kind::Command | Kind::Configuration) => true,
         Ok(Kind::Bootstrap) => entry.position.index == Index(1),
         Err(_) => false,
     };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{Condition, Living, Transaction};
+use crate::{Condition, Transaction, WithTtl};
 
 /// Bytes that the commands of one draft may read and write, one after the other.
 const HANDLED_MAX: usize = 16 << 20;
@@ -24,7 +24,7 @@ pub(super) enum Life {
 /// See the module's description.
 #[derive(Debug, Default)]
 pub(super) struct Draft {
-    read: BTreeMap<Bytes, Option<Living>>,
+    read: BTreeMap<Bytes, Option<WithTtl>>,
     /// `None`: removed.
     written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
     /// Keys that were looked at without having been read: while there are any, nothing here counts.
@@ -33,11 +33,11 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    pub(super) fn new(read: BTreeMap<Bytes, Option<Living>>) -> Self {
+    pub(super) fn new(read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
         Self { read, ..Self::default() }
     }
 
-    fn stored(&mut self, key: &Bytes) -> Option<&Living> {
+    fn stored(&mut self, key: &Bytes) -> Option<&WithTtl> {
         let found = self.read.get(key);
         if found.is_none() {
             self.lacks.insert(key.clone());
@@ -71,14 +71,14 @@ impl Draft {
         }
     }
 
-    pub(super) fn set(&mut self, key: &Bytes, value: Bytes, life: Life) {
-        let life = match (life, self.written.get(key)) {
+    pub(super) fn set(&mut self, key: &Bytes, value: Bytes, ttl: Life) {
+        let ttl = match (ttl, self.written.get(key)) {
             (Life::For(Duration::ZERO), _) => return drop(self.remove(key)),
-            (Life::AsItIs, Some(before)) => before.as_ref().map_or(Life::Forever, |(_, life)| *life),
-            (life, _) => life,
+            (Life::AsItIs, Some(before)) => before.as_ref().map_or(Life::Forever, |(_, ttl)| *ttl),
+            (ttl, _) => ttl,
         };
         self.handled += value.len();
-        self.written.insert(key.clone(), Some((value, life)));
+        self.written.insert(key.clone(), Some((value, ttl)));
     }
 
     /// What was there.
@@ -97,14 +97,14 @@ impl Draft {
     }
 
     pub(super) fn transaction(self) -> Transaction {
-        let at = |(key, found): (Bytes, Option<Living>)| {
+        let at = |(key, found): (Bytes, Option<WithTtl>)| {
             Condition::at(key, found.map_or(0, |living| living.found.version))
         };
         let unchanged = self.read.into_iter().map(at).fold(Transaction::new(), Transaction::when);
         self.written.into_iter().fold(unchanged, |all, (key, written)| match written {
             None => all.delete(key),
             Some((value, Life::Forever)) => all.put(key, value),
-            Some((value, Life::For(life))) => all.put_for(key, value, life),
+            Some((value, Life::For(ttl))) => all.put_for(key, value, ttl),
             Some((value, Life::AsItIs)) => all.replace(key, value),
         })
     }

@@ -11,7 +11,7 @@ use super::commands::{Command, Kind};
 use super::draft::Draft;
 use super::resp::{OK, Outcome, Refusal, Reply, no_number, refusal};
 use super::strings::{increment, overflow};
-use crate::{Clerk, Error, Obstacle, Reads, Transacted, Undone};
+use crate::{AbortReason, Aborted, Clerk, Error, Reads, Transacted};
 
 /// Clients send a command again after two seconds or more, `INCR` too: they have their answer before.
 const DEADLINE: Duration = Duration::from_millis(1_500);
@@ -97,7 +97,7 @@ impl Store {
                 let waited = timeout_at(end, self.turns[crc32fast::hash(key) as usize % TURNS].lock()).await;
                 turn = Some(waited.map_err(|_| Error::Contended)?);
             }
-            let found = clerk().lives(&keys).await?;
+            let found = clerk().get_with_ttl(&keys).await?;
             draft = Draft::new(keys.iter().cloned().zip(found).collect());
         }
     }
@@ -122,8 +122,8 @@ impl From<Error> for Refusal {
             Error::Unknown(_) | Error::SessionExpired => {
                 refusal("unknown outcome: the write may have happened, or may still happen")
             }
-            Error::Undone(Undone { why: Obstacle::NoNumber, .. }) => no_number(),
-            Error::Undone(Undone { why: Obstacle::Overflow, .. }) => overflow(),
+            Error::Undone(Aborted { why: AbortReason::NoNumber, .. }) => no_number(),
+            Error::Undone(Aborted { why: AbortReason::Overflow, .. }) => overflow(),
             Error::QuotaExceeded { .. } => Self(format!("OOM {error}")),
             Error::Undone(_)
             | Error::TooLarge(_)

@@ -85,7 +85,7 @@ pub(super) fn set(draft: &mut Draft, command: &Command) -> Outcome {
             unit => choose(&mut time, Some((Unit::named(unit).ok_or_else(syntax)?, argument()?)))?,
         }
     }
-    let life = match time {
+    let ttl = match time {
         None => Life::Forever,
         Some(None) => Life::AsItIs,
         Some(Some((unit, time))) => Life::For(unit.positive(time, command)?),
@@ -94,7 +94,7 @@ pub(super) fn set(draft: &mut Draft, command: &Command) -> Outcome {
     if only.is_some_and(|only| !only.is_met(draft.get(key))) {
         return Ok(told.unwrap_or(Reply::Nil));
     }
-    draft.set(key, value.clone(), life);
+    draft.set(key, value.clone(), ttl);
     Ok(told.unwrap_or(OK))
 }
 
@@ -133,14 +133,14 @@ pub(super) fn getdel(draft: &mut Draft, command: &Command) -> Outcome {
 
 pub(super) fn getex(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], options) = command.first()?;
-    let life = match options {
+    let ttl = match options {
         [] => return get(draft, command),
         [option] if upper(option) == "PERSIST" => return persist(draft, command).and(get(draft, command)),
         [unit, time] => Unit::named(&upper(unit)).ok_or_else(syntax)?.positive(time, command),
         _ => return Err(syntax()),
     };
     let Some(value) = draft.get(key) else { return Ok(Reply::Nil) };
-    draft.set(key, value.clone(), Life::For(life?));
+    draft.set(key, value.clone(), Life::For(ttl?));
     Ok(Reply::Bulk(value))
 }
 
@@ -213,9 +213,9 @@ pub(super) fn rename(draft: &mut Draft, command: &Command) -> Outcome {
     let ([from, to], _) = command.first()?;
     let value = draft.get(from).ok_or_else(|| refusal("no such key"))?;
     if from != to {
-        let life = draft.left(from).map_or(Life::Forever, Life::For);
+        let ttl = draft.left(from).map_or(Life::Forever, Life::For);
         draft.remove(from);
-        draft.set(to, value, life);
+        draft.set(to, value, ttl);
     }
     Ok(OK)
 }
@@ -242,8 +242,8 @@ pub(super) fn copy(draft: &mut Draft, command: &Command) -> Outcome {
     }
     let is_free = replaces || draft.get(to).is_none();
     let Some(value) = draft.get(from).filter(|_| is_free) else { return Ok(Reply::Integer(0)) };
-    let life = draft.left(from).map_or(Life::Forever, Life::For);
-    draft.set(to, value, life);
+    let ttl = draft.left(from).map_or(Life::Forever, Life::For);
+    draft.set(to, value, ttl);
     Ok(Reply::Integer(1))
 }
 
@@ -262,13 +262,13 @@ pub(super) fn expire(draft: &mut Draft, command: &Command, unit: Unit) -> Outcom
     if if_longer && if_shorter {
         return Err(refusal("GT and LT options at the same time are not compatible"));
     }
-    let life = unit.until(time, command)?;
+    let ttl = unit.until(time, command)?;
     let stays = match draft.left(key) {
         None => if_any || if_longer,
-        Some(left) => if_none || if_longer && life <= left || if_shorter && life >= left,
+        Some(left) => if_none || if_longer && ttl <= left || if_shorter && ttl >= left,
     };
     let Some(value) = draft.get(key).filter(|_| !stays) else { return Ok(Reply::Integer(0)) };
-    draft.set(key, value, Life::For(life));
+    draft.set(key, value, Life::For(ttl));
     Ok(Reply::Integer(1))
 }
 

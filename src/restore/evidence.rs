@@ -24,7 +24,7 @@ use crate::node::io::state_files::cluster_id_of;
 use crate::node::membership::files::{FILE_BYTES_MAX, decode_commit};
 use crate::node::membership::id_entry;
 use crate::raft::entry::{self, Kind};
-use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, GONE, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, Configuration, GONE};
 
 /// See the module's description.
 pub(super) struct Evidence {
@@ -56,7 +56,7 @@ pub(super) struct Claim {
     pub(super) pending: Option<Term>,
     /// The id is in a configuration.
     pub(super) configured: bool,
-    /// The configuration's leader did not know the id of level 1: [`Roster::replaces_cluster_id`].
+    /// The configuration's leader did not know the id of level 1: [`Configuration::replaces_cluster_id`].
     pub(super) replaces: bool,
 }
 
@@ -77,11 +77,12 @@ impl Evidence {
         let bootstrap = source.bootstrap().map(|(bootstrap, _)| bootstrap.cluster);
         let named = source.log.as_ref().and_then(Salvaged::identity).map(|identity| identity.cluster);
         let kept = source.log.iter().flat_map(Salvaged::kept);
-        let logged: Vec<(Position, Roster)> =
-            kept.filter_map(|entry| Some((entry.position, Roster::decode(&entry.payload).ok()?))).collect();
+        let logged: Vec<(Position, Configuration)> = kept
+            .filter_map(|entry| Some((entry.position, Configuration::decode(&entry.payload).ok()?)))
+            .collect();
         let configurations =
             || source.headers.iter().map(|it| &it.configuration).chain(logged.iter().map(|(_, it)| it));
-        let disks = configurations().flat_map(Roster::named).map(|(_, member)| member.disk);
+        let disks = configurations().flat_map(Configuration::named).map(|(_, member)| member.disk);
         let disks = disks.chain(source.log.as_ref().and_then(Salvaged::disk));
         let mut evidence = Self {
             path: source.path.clone(),
@@ -109,7 +110,7 @@ impl Evidence {
     fn read_entries<F: Fs>(&mut self, log: &mut Salvaged<F>) {
         for entry in log.indexes().into_iter().filter_map(|index| log.entry(index)) {
             let is_write = is_write(&entry);
-            let is_unique = is_write || entry::kind(&entry.payload) == Ok(Kind::Roster);
+            let is_unique = is_write || entry::kind(&entry.payload) == Ok(Kind::Configuration);
             let Position { index, term } = entry.position;
             self.entries.insert(index, Fingerprint { term, checksum: entry.payload_crc, is_unique });
             self.has_data |= is_write;
@@ -133,11 +134,11 @@ impl Evidence {
     fn find_claim<F: Fs>(
         &mut self,
         source: &Opened<F>,
-        logged: &[(Position, Roster)],
+        logged: &[(Position, Configuration)],
         recorded: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
-        let configured = |configuration: &Roster, pending| {
+        let configured = |configuration: &Configuration, pending| {
             let (id, replaces) = (configuration.cluster_id()?, configuration.replaces_cluster_id());
             Some(Claim { id, pending, configured: true, replaces })
         };
@@ -169,7 +170,7 @@ impl Evidence {
 /// A snapshot's cluster id is committed, so everything later in the same data directory must have it too.
 fn check_snapshots<F: Fs>(
     source: &Opened<F>,
-    logged: &[(Position, Roster)],
+    logged: &[(Position, Configuration)],
     recorded: Option<ClusterUuid>,
 ) -> Result<(), RestoreError> {
     for header in &source.headers {
@@ -177,7 +178,7 @@ fn check_snapshots<F: Fs>(
         let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
         let others = source.headers.iter().map(|it| &it.configuration).chain(newest.map(|(_, it)| it));
         let recorded = recorded.filter(|_| !header.configuration.replaces_cluster_id());
-        if others.filter_map(Roster::cluster_id).chain(recorded).any(|other| other != id) {
+        if others.filter_map(Configuration::cluster_id).chain(recorded).any(|other| other != id) {
             return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
         }
     }

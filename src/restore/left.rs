@@ -18,7 +18,7 @@ use super::source::{self, Opened, later, rank};
 use super::{RestoreError, Source};
 use crate::kv::StateMachine;
 use crate::node::snapshot::jobs;
-use crate::raft::membership::configuration::{ClusterUuid, Roster};
+use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// Everything that could be put together.
 pub(super) struct Left<F: Fs> {
@@ -28,7 +28,7 @@ pub(super) struct Left<F: Fs> {
     pub(super) cluster_id: Option<ClusterUuid>,
     pub(super) map: StateMachine,
     /// The newest that the map has passed.
-    pub(super) roster: Roster,
+    pub(super) configuration: Configuration,
     /// The highest that anybody has seen.
     pub(super) term: Term,
     /// The first entry that no source has whole, though a later one tells that it was there.
@@ -50,30 +50,38 @@ pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf]) -> Result<Left<F>, Restor
 
     let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.uses(*at));
     let mut used: Vec<&mut Opened<F>> = used.map(|(_, source)| source).collect();
-    let Some((cluster, roster, map)) = begin(&mut used) else {
+    let Some((cluster, configuration, map)) = begin(&mut used) else {
         lineage.check_ignored(Position::ZERO)?;
         return Err(RestoreError::NoBeginning);
     };
-    let mut left =
-        Left { sources, cluster, cluster_id: None, term, map, roster, missing: None, _held: Vec::new() };
+    let mut left = Left {
+        sources,
+        cluster,
+        cluster_id: None,
+        term,
+        map,
+        configuration,
+        missing: None,
+        _held: Vec::new(),
+    };
     left.replay(&mut used)?;
     lineage.check_ignored(left.map.applied())?;
-    left.cluster_id = left.roster.cluster_id().or(lineage.cluster_id());
+    left.cluster_id = left.configuration.cluster_id().or(lineage.cluster_id());
     left._held = opened;
     Ok(left)
 }
 
 /// The newest sound snapshot, or an empty map where a log has its first entry.
-fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Option<(ClusterId, Roster, StateMachine)> {
+fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Option<(ClusterId, Configuration, StateMachine)> {
     let mut snapshots: Vec<&Reader> = opened.iter().filter_map(|source| source.snapshot.as_ref()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(rank(snapshot.id().position)));
     for snapshot in snapshots {
-        if let (Ok(map), Ok(roster)) = (jobs::map_of(snapshot), jobs::roster_of(snapshot)) {
-            return Some((snapshot.header().cluster, roster, map));
+        if let (Ok(map), Ok(configuration)) = (jobs::map_of(snapshot), jobs::configuration_of(snapshot)) {
+            return Some((snapshot.header().cluster, configuration, map));
         }
     }
     let (bootstrap, map) = opened.iter_mut().find_map(|source| source.bootstrap())?;
-    Some((bootstrap.cluster, Roster::first(&bootstrap.voters), map))
+    Some((bootstrap.cluster, Configuration::first(&bootstrap.voters), map))
 }
 
 /// Of each piece of each log the highest entry that belongs into the whole: everything before it in that piece does, too.
@@ -110,8 +118,8 @@ impl<F: Fs> Left<F> {
     }
 
     fn execute(&mut self, entry: &Entry) -> Result<(), RestoreError> {
-        if let Some(roster) = source::apply(&mut self.map, entry)? {
-            self.roster = roster;
+        if let Some(configuration) = source::apply(&mut self.map, entry)? {
+            self.configuration = configuration;
         }
         Ok(())
     }

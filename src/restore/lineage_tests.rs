@@ -67,7 +67,14 @@ impl Log {
         let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
         let members = [(NodeId(1), member)].into();
         self.push(
-            Roster { level: Version::V2, origin, members, ..Roster::first(&[].into()) }.encode().unwrap(),
+            Configuration {
+                cluster_version: Version::V2,
+                origin,
+                members,
+                ..Configuration::first(&[].into())
+            }
+            .encode()
+            .unwrap(),
         )
     }
 
@@ -94,8 +101,8 @@ impl Log {
     fn snapshot(&self, dir: &Path) -> raftmap_storage::types::SnapshotId {
         let mut map = StateMachine::new(Limits::default());
         let newest = self.0.iter().filter_map(|entry| source::apply(&mut map, entry).unwrap()).last();
-        let roster = newest.unwrap_or_else(|| Roster::first(&[1, 2, 3].map(NodeId).into()));
-        jobs::write(&OsFs, dir, AUTHORITY, &map.image(), &roster, None).unwrap()
+        let configuration = newest.unwrap_or_else(|| Configuration::first(&[1, 2, 3].map(NodeId).into()));
+        jobs::write(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
     }
 }
 
@@ -442,7 +449,7 @@ fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
     let restored = restore("new");
     assert_eq!((restored.source_cluster_id, restored.pairs), (Some(X), 3));
     assert_eq!(cluster_id_of(&OsFs, &sources.path("new")), Some(restored.cluster_id));
-    assert_eq!(sources.look(&["new"]).unwrap().0.roster.origin, restored.cluster_id.origin(Some(X)));
+    assert_eq!(sources.look(&["new"]).unwrap().0.configuration.origin, restored.cluster_id.origin(Some(X)));
     assert!(![X, restored.cluster_id].contains(&restore("again").cluster_id));
     sources.check(&["old", "new"], OtherCluster);
     sources.check(&["again", "new"], OtherCluster);

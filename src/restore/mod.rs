@@ -62,8 +62,8 @@ use crate::node::snapshot::jobs;
 use crate::node::start::open;
 use crate::node::{NodeOptions, OptionsError, StartError};
 use crate::raft::Version;
-use crate::raft::entry::ROSTER;
-use crate::raft::membership::configuration::{Address, ClusterUuid, Member, Role, Roster};
+use crate::raft::entry::CONFIGURATION;
+use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
 
 /// Places in the log that the new cluster leaves out. Versions and sessions are named by them, and those that the lost members
 /// may have given after what is left must never come again with another meaning.
@@ -285,29 +285,31 @@ impl<F: Fs> Found<F> {
             return Err(not_empty());
         }
         let (mut wal, recovered, _) =
-            match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, ROSTER) {
+            match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {
                 Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
                 opened => opened?,
             };
         if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
             return Err(not_empty());
         }
-        let Left { mut map, roster, term, .. } = left;
+        let Left { mut map, configuration, term, .. } = left;
         let (index, term) = (Index(map.applied().index.0.saturating_add(GAP)), term.next());
         map.pass_to(Position { index, term });
-        let seat = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
-        let roster = next_era(&fs, roster, node, seat, dir)?;
-        let (cluster_id, source_cluster_id) = (ClusterUuid::of_origin(&roster.origin), left.cluster_id);
-        let roster = Roster { origin: cluster_id.origin(source_cluster_id), ..roster };
+        let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
+        let configuration = next_era(&fs, configuration, node, incarnation, dir)?;
+        let (cluster_id, source_cluster_id) =
+            (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
+        let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
         record_id(&StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard()), cluster_id, dir)?;
-        let written = jobs::write(&fs, dir, identity.cluster, &map.image(), &roster, Some(&wal.guard()));
+        let written =
+            jobs::write(&fs, dir, identity.cluster, &map.image(), &configuration, Some(&wal.guard()));
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
         open::settle(&mut wal)?;
         wal.idle()?;
         Ok(Restored {
-            era: roster.era,
+            era: configuration.era,
             index: index.0,
             pairs: map.len() as u64,
             cluster_id,
@@ -342,23 +344,23 @@ fn address(options: &NodeOptions) -> Result<Address, StartError> {
 /// The first configuration of the new cluster: a new cluster id and one member. Closed ids and revoked keys stay.
 fn next_era(
     fs: &impl Fs,
-    before: Roster,
+    before: Configuration,
     node: NodeId,
-    seat: Member,
+    incarnation: Member,
     dir: &Path,
-) -> Result<Roster, OpenError> {
+) -> Result<Configuration, OpenError> {
     let failed = |source| OpenError::Io { op: "draw a cluster id for", path: dir.to_path_buf(), source };
     let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).origin(None);
-    let mut roster = Roster {
-        level: before.level.max(Version::V2),
+    let mut configuration = Configuration {
+        cluster_version: before.cluster_version.max(Version::V2),
         era: before.era.saturating_add(1),
         origin,
-        members: [(node, seat)].into(),
+        members: [(node, incarnation)].into(),
         outgoing: [].into(),
         ..before
     };
-    roster.closed.remove(&node);
-    Ok(roster)
+    configuration.closed.remove(&node);
+    Ok(configuration)
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use super::RestoreError;
 use crate::clerk::error::chain;
 use crate::kv::{Limits, Proposal, StateMachine};
 use crate::node::snapshot::jobs;
-use crate::raft::entry::{self, Bootstrap, Kind, ROSTER};
-use crate::raft::membership::configuration::Roster;
+use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
+use crate::raft::membership::configuration::Configuration;
 
 /// A source, open.
 pub(super) struct Opened<F: Fs> {
@@ -33,7 +33,7 @@ pub(super) struct SnapshotHeader {
     pub(super) path: PathBuf,
     pub(super) position: Position,
     pub(super) authority: ClusterId,
-    pub(super) configuration: Roster,
+    pub(super) configuration: Configuration,
 }
 
 impl<F: Fs> Opened<F> {
@@ -42,7 +42,7 @@ impl<F: Fs> Opened<F> {
         let is_file = fs
             .list(path)
             .is_err_and(|error| matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound));
-        let log = (!is_file).then(|| salvage(fs.clone(), path, ROSTER)).transpose().map_err(unread)?;
+        let log = (!is_file).then(|| salvage(fs.clone(), path, CONFIGURATION)).transpose().map_err(unread)?;
         let files =
             log.as_ref().map_or_else(|| Ok(vec![path.into()]), Salvaged::snapshots).map_err(unread)?;
         let mut damage = log.as_ref().and_then(Salvaged::damage).map(ToString::to_string);
@@ -120,24 +120,26 @@ impl<F: Fs> Opened<F> {
 
 impl SnapshotHeader {
     fn read(fs: &impl Fs, path: PathBuf) -> Option<Self> {
-        let (header, roster) = read_header(fs, &path).ok()?;
-        let configuration = match roster.is_empty() {
-            true => Roster::first(&header.membership.voters),
-            false => Roster::decode(&roster).ok()?,
+        let (header, configuration) = read_header(fs, &path).ok()?;
+        let configuration = match configuration.is_empty() {
+            true => Configuration::first(&header.membership.voters),
+            false => Configuration::decode(&configuration).ok()?,
         };
         Some(Self { path, position: header.position, authority: header.cluster, configuration })
     }
 }
 
 /// Applies the next entry to the map. Returns the configuration, if the entry is one.
-pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Roster>, RestoreError> {
+pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Configuration>, RestoreError> {
     let position = entry.position;
     let unknown = |what: String| RestoreError::Entry { index: position.index.0, what };
     match entry::kind(&entry.payload).map_err(|error| unknown(error.to_string()))? {
         Kind::NoOp | Kind::Bootstrap => map.skip(position),
-        Kind::Roster => {
+        Kind::Configuration => {
             map.skip(position);
-            return Roster::decode(&entry.payload).map(Some).map_err(|error| unknown(error.to_string()));
+            return Configuration::decode(&entry.payload)
+                .map(Some)
+                .map_err(|error| unknown(error.to_string()));
         }
         Kind::Command => {
             let body = entry.payload.get(1..).unwrap_or_default();

@@ -90,8 +90,8 @@ fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u
     write(&mut wal, random, last);
     if random.below(2) == 0 {
         let image = maps[&(1 + random.below(last))].image();
-        let roster = Roster::first(&[NodeId(1), NodeId(2), NodeId(3)].into());
-        let snapshot = jobs::write(&OsFs, dir, CLUSTER, &image, &roster, None).unwrap();
+        let configuration = Configuration::first(&[NodeId(1), NodeId(2), NodeId(3)].into());
+        let snapshot = jobs::write(&OsFs, dir, CLUSTER, &image, &configuration, None).unwrap();
         let snapshot = Some(SnapshotMark { snapshot, reset: false });
         wal.push(10_000, Batch { snapshot, ..Batch::default() }).unwrap();
         open::settle(&mut wal).unwrap();
@@ -220,7 +220,10 @@ fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
     raftmap_storage::forgot::note(&OsFs, &new, "it had acknowledged more").unwrap();
     let second = look(&[new]).unwrap();
     assert_eq!(second.sources()[0].damage.as_deref(), Some("it had acknowledged more"));
-    assert_eq!((second.index(), second.0.roster.era, second.0.roster.members.len()), (LAST + GAP, 1, 1));
+    assert_eq!(
+        (second.index(), second.0.configuration.era, second.0.configuration.members.len()),
+        (LAST + GAP, 1, 1)
+    );
     assert_eq!(second.0.map.scan(&all()), maps[&LAST].scan(&all()));
 }
 

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::key::MapKey;
-pub use self::views::{TypedAttempt, TypedChange, TypedFollower};
+pub use self::views::{TypedAttempt, TypedChange, TypedMirror};
 use crate::{Clerk, Error, Keys, Scan, Versioned};
 
 type Result<T, E = TypedError> = std::result::Result<T, E>;

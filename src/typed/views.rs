@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{MapKey, Result, TypedMap, encode, found};
-use crate::{Attempt, Change, Error, Follower, Keys, Update};
+use crate::{Attempt, Change, Error, Keys, Mirror, Update};
 
 /// A [`TypedMap`] as one [`Attempt`] reads and writes it.
 #[derive(Debug)]
@@ -20,9 +20,9 @@ pub struct TypedAttempt<K, V> {
 
 /// A copy of a [`TypedMap`] that stays up to date.
 #[derive(Debug)]
-pub struct TypedFollower<K, V> {
+pub struct TypedMirror<K, V> {
     map: TypedMap<K, V>,
-    follower: Follower,
+    follower: Mirror,
 }
 
 /// What has become of one key of a [`TypedMap`].
@@ -58,12 +58,9 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         TypedAttempt { map: self.clone(), attempt: attempt.within_prefix_of(&self.clerk) }
     }
 
-    /// As [`Clerk::follow`](crate::Clerk::follow), of the whole map.
-    pub async fn follow(&self) -> Result<TypedFollower<K, V>> {
-        Ok(TypedFollower {
-            map: self.clone(),
-            follower: self.clerk.follow(Keys::prefix(&self.prefix)).await?,
-        })
+    /// As [`Clerk::mirror`](crate::Clerk::mirror), of the whole map.
+    pub async fn mirror(&self) -> Result<TypedMirror<K, V>> {
+        Ok(TypedMirror { map: self.clone(), follower: self.clerk.mirror(Keys::prefix(&self.prefix)).await? })
     }
 }
 
@@ -92,7 +89,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     }
 }
 
-impl<K: MapKey, V: Serialize + DeserializeOwned> TypedFollower<K, V> {
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
     /// The value of `key` in the copy. Asks nobody.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
@@ -108,7 +105,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedFollower<K, V> {
             .collect()
     }
 
-    /// As [`Follower::changed`]. A pair that does not fit the types is an error of its own, and hides no other.
+    /// As [`Mirror::changed`]. A pair that does not fit the types is an error of its own, and hides no other.
     pub async fn changed(&mut self) -> Result<Vec<Result<TypedChange<K, V>>>, Error> {
         self.follower.changed().await.map(|update| self.typed(update))
     }
@@ -120,14 +117,14 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedFollower<K, V> {
         update.changes.into_iter().map(typed).collect()
     }
 
-    /// The copy in bytes, which knows its [`age`](Follower::age) and what it has [`reached`](Follower::reached).
-    pub fn bytes(&self) -> &Follower {
+    /// The copy in bytes, which knows its [`age`](Mirror::age) and what it has [`reached`](Mirror::reached).
+    pub fn bytes(&self) -> &Mirror {
         &self.follower
     }
 }
 
-/// What [`TypedFollower::changed`] returns. Ends behind its first error.
-impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedFollower<K, V> {
+/// What [`TypedMirror::changed`] returns. Ends behind its first error.
+impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedMirror<K, V> {
     type Item = Result<Vec<Result<TypedChange<K, V>>>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

@@ -12,15 +12,15 @@ use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position, Ter
 
 use super::WireError;
 use super::cluster::{ClusterInfo, ClusterUuid, Init};
-use super::members::{About, Members};
+use super::members::{Members, NodeInfo};
 use super::quota::Quota;
 use crate::codec::{self, named_numbers, octets, text};
-pub use crate::kv::Undone;
+pub use crate::kv::Aborted;
 use crate::kv::{
-    self, Follow, Followed, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId, Transact,
-    Transacted, Versioned, Write,
+    self, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId, Transact, Transacted, Versioned,
+    WatchRequest, WatchResponse, Write,
 };
-use crate::raft::membership::request::{Wish, WishError};
+use crate::raft::membership::request::{AdminError, AdminRequest};
 
 /// Most bytes of a request: the largest key and value any limits allow, and some words.
 pub const REQUEST_MAX: usize = 2 << 20;
@@ -201,15 +201,15 @@ impl Request {
             | Ask::Close { .. }
             | Ask::Status
             | Ask::Digest
-            | Ask::Figures
-            | Ask::About
+            | Ask::Metrics
+            | Ask::NodeInfo
             | Ask::ClusterInfo
             | Ask::Quota
             | Ask::Init(_)
             | Ask::Image { .. }
             | Ask::Part { .. }
             | Ask::Members
-            | Ask::Wish(_) => 0,
+            | Ask::AdminRequest(_) => 0,
         }
     }
 }
@@ -235,7 +235,7 @@ pub enum Ask {
     /// BLAKE3 of this node's map and sessions at its applied index.
     Digest,
     /// What this node has counted. Nodes of 0.1.0 say that they cannot understand it, nor what follows.
-    Figures,
+    Metrics,
     /// The map held still, for a backup.
     Image {
         /// Everything up to here must be in it.
@@ -251,7 +251,7 @@ pub enum Ask {
     /// Who the members are, as this node knows it.
     Members,
     /// Something shall be true of the members. Only the leader sees to it, and it may be asked again and again.
-    Wish(Wish),
+    AdminRequest(AdminRequest),
     /// A transaction, executed once however often it is asked.
     Transact(Transact),
     /// A read at any member that has applied so much. One that has not treats it as [`Ask::Read`].
@@ -262,7 +262,7 @@ pub enum Ask {
         query: Query,
     },
     /// What this node waits for, and whom it refuses.
-    About,
+    NodeInfo,
     /// Which cluster this node belongs to. Nodes of 0.2.0 say that they cannot understand it, nor what follows.
     ClusterInfo,
     /// Bootstrap a cluster on this node.
@@ -277,7 +277,10 @@ impl Ask {
         if let Self::Read(query) | Self::Stale(query) | Self::ReadAt { query, .. } = self {
             return matches!(query, Query::Entry { .. });
         }
-        matches!(self, Self::ClusterInfo | Self::Init(_) | Self::Quota | Self::Wish(Wish::Quota(_)))
+        matches!(
+            self,
+            Self::ClusterInfo | Self::Init(_) | Self::Quota | Self::AdminRequest(AdminRequest::Quota(_))
+        )
     }
 }
 
@@ -297,11 +300,11 @@ pub enum Query {
     /// Several keys, or a page, of one state and under conditions.
     Select(Select),
     /// What has changed since an index.
-    Follow(Box<Follow>),
+    WatchRequest(Box<WatchRequest>),
     /// The changes of the next entry that has any, where they do not fit into one answer.
     Entry {
         /// Which keys, and since which index.
-        follow: Box<Follow>,
+        watch: Box<WatchRequest>,
         /// How many of its changes the asker has already.
         skip: u32,
     },
@@ -314,7 +317,7 @@ impl Prefixed for Query {
             Self::Scan(scan) => scan.put_behind(prefix),
             Self::Len => {}
             Self::Select(select) => select.put_behind(prefix),
-            Self::Follow(follow) | Self::Entry { follow, .. } => follow.put_behind(prefix),
+            Self::WatchRequest(watch) | Self::Entry { watch, .. } => watch.put_behind(prefix),
         }
     }
 }
@@ -327,7 +330,7 @@ impl Query {
             Self::Scan(scan) => scan.longest_key(),
             Self::Len => 0,
             Self::Select(select) => select.longest_key(),
-            Self::Follow(follow) | Self::Entry { follow, .. } => follow.longest_key(),
+            Self::WatchRequest(watch) | Self::Entry { watch, .. } => watch.longest_key(),
         }
     }
 
@@ -336,7 +339,7 @@ impl Query {
         match self {
             Self::Get { key } => key.len(),
             // Each has three keys at most.
-            Self::Scan(_) | Self::Follow(_) | Self::Entry { .. } | Self::Len => 3 * self.longest_key(),
+            Self::Scan(_) | Self::WatchRequest(_) | Self::Entry { .. } | Self::Len => 3 * self.longest_key(),
             Self::Select(select) => select.memory(),
         }
     }
@@ -407,7 +410,7 @@ pub enum Answer {
         digest: [u8; 32],
     },
     /// What the node has counted.
-    Figures(Figures),
+    Metrics(Metrics),
     /// The map is held still.
     Image {
         /// Its number on this node.
@@ -420,7 +423,7 @@ pub enum Answer {
         membership: Membership,
         /// All that was agreed on about the members, as snapshots have it; empty at the first level.
         #[serde(with = "octets")]
-        roster: Bytes,
+        configuration: Bytes,
     },
     /// A piece of an image's content.
     Part {
@@ -439,7 +442,7 @@ pub enum Answer {
         /// Where in the log.
         index: Index,
         /// Done, or why not.
-        result: Result<Transacted, Undone>,
+        result: Result<Transacted, Aborted>,
     },
     /// What was read at once.
     Selected {
@@ -449,9 +452,9 @@ pub enum Answer {
         selected: Selected,
     },
     /// What has changed.
-    Followed(Box<Followed>),
+    WatchResponse(Box<WatchResponse>),
     /// What the node waits for, and whom it refuses.
-    About(Box<About>),
+    NodeInfo(Box<NodeInfo>),
     /// Which cluster the node belongs to.
     ClusterInfo(ClusterInfo),
     /// The quota of the map, and its use.
@@ -468,16 +471,16 @@ impl Answer {
             | Self::Len { index, .. }
             | Self::Transacted { index, .. }
             | Self::Selected { index, .. } => Some(*index),
-            Self::Followed(followed) => Some(Index(followed.index)),
+            Self::WatchResponse(followed) => Some(Index(followed.index)),
             Self::Digest { applied, .. } => Some(*applied),
             Self::Opened { .. }
             | Self::Closed
             | Self::Status(_)
-            | Self::Figures(_)
+            | Self::Metrics(_)
             | Self::Image { .. }
             | Self::Part { .. }
             | Self::Members(_)
-            | Self::About(_)
+            | Self::NodeInfo(_)
             | Self::ClusterInfo(_)
             | Self::Quota(_)
             | Self::Granted => None,
@@ -519,7 +522,7 @@ pub enum Refusal {
     /// The node is stopping.
     Stopping,
     /// A wish is not granted, or not yet.
-    Wish(WishError),
+    AdminRequest(AdminError),
     /// Not everybody may ask this: it takes a member's identity, or that of a client named `operator`.
     NotAllowed,
     /// The write would grow the map beyond its quota. Clients of 0.2.0 and earlier are told `NoSpace`.
@@ -577,13 +580,13 @@ pub struct NodeStatus {
 /// version can read it; what is new has a name here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Figures {
+pub struct Metrics {
     /// Each counter by its name. They only grow, but for those that end in `_now`; versions differ in which they have.
     #[serde(with = "named_numbers")]
     pub counters: BTreeMap<String, u64>,
 }
 
-impl<N: Into<String>> FromIterator<(N, u64)> for Figures {
+impl<N: Into<String>> FromIterator<(N, u64)> for Metrics {
     fn from_iter<I: IntoIterator<Item = (N, u64)>>(counters: I) -> Self {
         Self { counters: counters.into_iter().map(|(name, count)| (name.into(), count)).collect() }
     }

@@ -4,8 +4,8 @@ use raftmap_storage::types::{DiskId, Position};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::at_most;
-use crate::raft::Seat;
-use crate::raft::membership::configuration::{Address, SEATS_MAX};
+use crate::raft::Incarnation;
+use crate::raft::membership::configuration::{Address, MEMBERS_MAX};
 
 pub use crate::raft::membership::configuration::ClusterUuid;
 
@@ -48,7 +48,7 @@ pub enum BootstrapState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialMember {
     /// The node, and the data directory that `init` found empty.
-    pub seat: Seat,
+    pub incarnation: Incarnation,
     /// Where `init` reached it.
     pub address: Address,
 }
@@ -57,7 +57,7 @@ pub struct InitialMember {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Init {
     /// All initial members, the receiver among them: the request counts for that one data directory.
-    #[serde(deserialize_with = "at_most::<SEATS_MAX, _, _>")]
+    #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<InitialMember>,
 }
 

@@ -17,17 +17,17 @@ use super::client::{
 use super::cluster::{BootstrapState, ClusterInfo, ClusterUuid, CommitMark, Init, InitialMember};
 use super::handshake::{Extension, Handshake, IdSource, Note, Process, Receiver};
 use super::hello::Hello;
-use super::members::{About, MemberRole, MemberStatus, Members};
+use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use super::peer::{self, Announcement};
 use crate::kv::{
-    Changed, Command, Condition, Follow, Followed, Keys, Living, Obstacle, Page, Pair, Reply, RequestId,
-    Scan, Select, Selected, SessionId, Through, Transact, Transacted, Transaction, Undone, Versioned, Wanted,
-    WantedKey, Write,
+    AbortReason, Aborted, Changed, Command, Condition, Keys, Page, Pair, Reply, RequestId, Scan, Select,
+    Selected, SessionId, Through, Transact, Transacted, Transaction, Versioned, Wanted, WantedKey,
+    WatchRequest, WatchResponse, WithTtl, Write,
 };
 use crate::raft::Version;
-use crate::raft::membership::configuration::{Roster, SEATS_MAX};
-use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
-use crate::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Seat, Start};
+use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
+use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -95,7 +95,7 @@ fn messages() {
     check_message(Body::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
     check_message(Body::TimeoutNow, "020000000309");
     check_message(Body::Call { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
-    let voters = vec![Seat { id: NodeId(1), disk: DiskId([0xd1; 16]) }];
+    let voters = vec![Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) }];
     let known = Some(Known { followed: true, term: Term(3), voted: Term(2), held: Index(9) });
     let greeting = Greeting { to: Start { count: 7, mark: 5 }, last: Position::new(9, 2), voters, known };
     check_message(
@@ -136,7 +136,8 @@ fn an_entry_that_was_damaged_on_the_way_is_refused() {
 #[test]
 fn what_stays_in_a_node_is_not_sent() {
     let snapshot = SnapshotId { position: Position::new(1, 1), length: 1, digest: [0; 32] };
-    let body = Body::InstallSnapshot { snapshot, roster: Arc::new(Roster::first(&BTreeSet::new())) };
+    let body =
+        Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&BTreeSet::new())) };
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
 
@@ -233,8 +234,8 @@ fn extension() -> Extension {
 #[test]
 fn quotas() {
     check_request(Ask::Quota, "0511");
-    check_request(Ask::Wish(Wish::Quota(Some(9))), "050b050109");
-    check_request(Ask::Wish(Wish::Quota(None)), "050b0500");
+    check_request(Ask::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");
+    check_request(Ask::AdminRequest(AdminRequest::Quota(None)), "050b0500");
     let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8) };
     check_response(Ok(Answer::Quota(quota)), "050012070108000108");
     check_response(Err(Refusal::QuotaExceeded { used: 7, quota: 8 }), "05010b0708");
@@ -263,11 +264,13 @@ fn notes() {
 fn cluster_info_and_init() {
     let (disk, on) = (DiskId([0xd3; 16]), "d3".repeat(16));
     check_request(Ask::ClusterInfo, "050f");
-    let member =
-        InitialMember { seat: Seat { id: NodeId(3), disk }, address: "a:1".parse().expect("an address") };
+    let member = InitialMember {
+        incarnation: Incarnation { id: NodeId(3), disk },
+        address: "a:1".parse().expect("an address"),
+    };
     let init = |count| Ask::Init(Init { members: vec![member.clone(); count] });
     check_request(init(1), &format!("05100103{on}03613a31"));
-    for (count, is_read) in [(SEATS_MAX, true), (SEATS_MAX + 1, false)] {
+    for (count, is_read) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
         let bytes = encode_request(&Request { id: 5, body: init(count) }).expect("encodes");
         assert_eq!(decode_request(&bytes).is_ok(), is_read, "{count} members");
     }
@@ -329,27 +332,27 @@ fn requests() {
     check_request(Ask::Stale(Query::Scan(scan)), "05040100016b000a");
     check_request(Ask::Read(Query::Len), "050302");
     check_request(Ask::Status, "0505");
-    check_request(Ask::Figures, "0507");
+    check_request(Ask::Metrics, "0507");
     check_request(Ask::Image { at_least: Index(9) }, "050809");
     check_request(Ask::Part { image: 1, offset: 2 }, "05090102");
     check_request(Ask::Digest, "0506");
     check_request(Ask::Members, "050a");
     let joiner = Joiner {
-        seat: Seat { id: NodeId(3), disk: DiskId([0xd3; 16]) },
-        speaks: Version::V2,
+        incarnation: Incarnation { id: NodeId(3), disk: DiskId([0xd3; 16]) },
+        max_protocol: Version::V2,
         address: "a:1".parse().expect("an address"),
-        seeks: Seeks::Vote { instead_of: Some(NodeId(1)) },
+        wanted_role: WantedRole::Vote { replacing: Some(NodeId(1)) },
         origin: None,
     };
     let golden = format!("050b0003{}0203613a31", "d3".repeat(16));
-    check_request(Ask::Wish(Wish::Join(joiner.clone())), &format!("{golden}00010100"));
-    let copy = Joiner { seeks: Seeks::Copy, origin: Some([7; 32]), ..joiner };
-    check_request(Ask::Wish(Wish::Join(copy)), &format!("{golden}0101{}", "07".repeat(32)));
-    check_request(Ask::Wish(Wish::Remove(NodeId(3))), "050b0103");
-    check_request(Ask::Wish(Wish::Allow(NodeId(3))), "050b0203");
-    check_request(Ask::Wish(Wish::Lead(Some(NodeId(3)))), "050b030103");
-    check_request(Ask::Wish(Wish::Lead(None)), "050b0300");
-    check_request(Ask::Wish(Wish::Revoke([7; 32])), &format!("050b04{}", "07".repeat(32)));
+    check_request(Ask::AdminRequest(AdminRequest::Join(joiner.clone())), &format!("{golden}00010100"));
+    let copy = Joiner { wanted_role: WantedRole::Copy, origin: Some([7; 32]), ..joiner };
+    check_request(Ask::AdminRequest(AdminRequest::Join(copy)), &format!("{golden}0101{}", "07".repeat(32)));
+    check_request(Ask::AdminRequest(AdminRequest::Remove(NodeId(3))), "050b0103");
+    check_request(Ask::AdminRequest(AdminRequest::Allow(NodeId(3))), "050b0203");
+    check_request(Ask::AdminRequest(AdminRequest::Lead(Some(NodeId(3)))), "050b030103");
+    check_request(Ask::AdminRequest(AdminRequest::Lead(None)), "050b0300");
+    check_request(Ask::AdminRequest(AdminRequest::Revoke([7; 32])), &format!("050b04{}", "07".repeat(32)));
 }
 
 #[test]
@@ -374,11 +377,17 @@ fn responses() {
         Ok(Answer::Digest { applied: index, digest: [7; 32] }),
         "050007090707070707070707070707070707070707070707070707070707070707070707",
     );
-    check_response(Ok(Answer::Figures([("a", 7)].into_iter().collect())), "05000801016107");
+    check_response(Ok(Answer::Metrics([("a", 7)].into_iter().collect())), "05000801016107");
     let membership = Membership { voters: [NodeId(1)].into() };
     let (position, cluster) = (Position::new(9, 2), ClusterId([7; 16]));
     check_response(
-        Ok(Answer::Image { image: 1, position, cluster, membership, roster: Bytes::from_static(b"r") }),
+        Ok(Answer::Image {
+            image: 1,
+            position,
+            cluster,
+            membership,
+            configuration: Bytes::from_static(b"r"),
+        }),
         "0500090109020707070707070707070707070707070701010172",
     );
     check_response(Ok(Answer::Part { bytes: Bytes::from_static(b"xy"), last: true }), "05000a02787901");
@@ -414,7 +423,7 @@ fn transactions_and_reads_of_one_state() {
     let index = Index(9);
     let done = Ok(Transacted::Done { version: 9, number: 1 });
     check_response(Ok(Answer::Transacted { index, result: done }), "05000d0900000902");
-    let undone = Err(Undone { step: 1, why: Obstacle::NoNumber });
+    let undone = Err(Aborted { step: 1, why: AbortReason::NoNumber });
     check_response(Ok(Answer::Transacted { index, result: undone }), "05000d09010100");
     let found = Some(Versioned { value: Bytes::from_static(b"v"), version: 8 });
     let selected = Selected::Values(vec![found, None]);
@@ -429,11 +438,11 @@ fn transactions_and_reads_of_one_state() {
 
 #[test]
 fn what_a_node_tells_about_itself() {
-    check_request(Ask::About, "050e");
+    check_request(Ask::NodeInfo, "050e");
     let limits =
         crate::kv::Limits { key_bytes: 1, value_bytes: 2, sessions: 3, session_ttl_ms: 4, window: 5 };
     let (waits_for, forgot) = (Some("w".into()), Some("f".into()));
-    let about = About {
+    let about = NodeInfo {
         waits_for,
         forgot,
         removed: vec![3],
@@ -442,7 +451,7 @@ fn what_a_node_tells_about_itself() {
         disk: DiskId([0xd3; 16]),
     };
     check_response(
-        Ok(Answer::About(Box::new(about))),
+        Ok(Answer::NodeInfo(Box::new(about))),
         &format!("050010010177010166010301{}010102030405{}", "07".repeat(32), "d3".repeat(16)),
     );
 }
@@ -472,44 +481,45 @@ fn members_and_wishes_about_them() {
     check_response(Ok(Answer::Granted), "05000c");
     let (disk, address) = (DiskId([0xd3; 16]), "a".into());
     for (refusal, golden) in [
-        (WishError::NotLeader { leader: Some(NodeId(2)) }, "000102".into()),
-        (WishError::UnderWay { waits_for: "w".into() }, "010177".into()),
-        (WishError::NoMajority { heard: vec![NodeId(1), NodeId(2)] }, "02020102".into()),
-        (WishError::LastVoter, "03".into()),
-        (WishError::Older { ids: vec![NodeId(2)] }, "040102".into()),
-        (WishError::Taken { address, heard_ms: 7 }, "05016107".into()),
-        (WishError::Retired { disk }, format!("06{}", "d3".repeat(16))),
-        (WishError::Closed { id: NodeId(3) }, "0703".into()),
-        (WishError::Foreign, "08".into()),
-        (WishError::Refused("w".into()), "090177".into()),
+        (AdminError::NotLeader { leader: Some(NodeId(2)) }, "000102".into()),
+        (AdminError::UnderWay { waits_for: "w".into() }, "010177".into()),
+        (AdminError::NoMajority { heard: vec![NodeId(1), NodeId(2)] }, "02020102".into()),
+        (AdminError::LastVoter, "03".into()),
+        (AdminError::Older { ids: vec![NodeId(2)] }, "040102".into()),
+        (AdminError::Taken { address, heard_ms: 7 }, "05016107".into()),
+        (AdminError::Retired { disk }, format!("06{}", "d3".repeat(16))),
+        (AdminError::Closed { id: NodeId(3) }, "0703".into()),
+        (AdminError::Foreign, "08".into()),
+        (AdminError::Refused("w".into()), "090177".into()),
     ] {
-        check_response(Err(Refusal::Wish(refusal)), &format!("050109{golden}"));
+        check_response(Err(Refusal::AdminRequest(refusal)), &format!("050109{golden}"));
     }
 }
 
 #[test]
 fn following_and_reads_on_any_member() {
-    let follow = Follow { keys: Keys::prefix("p"), after: 7, through: Through::Key("q".into()), wait_ms: 9 };
+    let watch =
+        WatchRequest { keys: Keys::prefix("p"), after: 7, through: Through::Key("q".into()), wait_ms: 9 };
     check_request(
-        Ask::Read(Query::Entry { follow: follow.clone().into(), skip: 3 }),
+        Ask::Read(Query::Entry { watch: watch.clone().into(), skip: 3 }),
         "050305000170070101710903",
     );
     check_request(
-        Ask::ReadAt { at_least: Index(6), query: Query::Follow(follow.into()) },
+        Ask::ReadAt { at_least: Index(6), query: Query::WatchRequest(watch.into()) },
         "050d06040001700701017109",
     );
     let changed = |value, expired| Changed { index: 8, key: "k".into(), value, expired };
     let changes = vec![changed(Some("v".into()), false), changed(None, true)];
-    let followed = Followed { after: 7, index: 9, changes, page: Some(Page::default()) };
-    check_response(Ok(Answer::Followed(followed.into())), "05000f07090208016b0101760008016b0001010000");
+    let followed = WatchResponse { after: 7, index: 9, changes, page: Some(Page::default()) };
+    check_response(Ok(Answer::WatchResponse(followed.into())), "05000f07090208016b0101760008016b0001010000");
 
-    let select = Select { conditions: Vec::new(), wanted: Wanted::Lives(vec![WantedKey("k".into())]) };
+    let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(vec![WantedKey("k".into())]) };
     check_request(Ask::Read(Query::Select(select)), "050303000201016b");
-    let living = Living {
+    let living = WithTtl {
         found: Versioned { value: "v".into(), version: 2 },
         left: Some(std::time::Duration::from_secs(3)),
     };
-    let selected = Selected::Lives(vec![Some(living), None]);
+    let selected = Selected::Ttls(vec![Some(living), None]);
     check_response(Ok(Answer::Selected { index: Index(4), selected }), "05000e0404020101760201030000");
     let transaction = Transaction::new().replace("k", "v");
     check_request(

@@ -11,7 +11,7 @@ use raftmap_storage::types::{ClusterId, DiskId, NodeId};
 use super::WireError;
 use crate::codec::{self, text};
 use crate::raft::Version;
-use crate::raft::membership::configuration::{ClusterUuid, Roster};
+use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The bit in [`Hello::features`] of a log that has begun.
 const BEGUN: u64 = 1;
@@ -29,7 +29,7 @@ pub struct Hello {
     pub protocol_min: Version,
     /// The newest protocol it understands.
     pub protocol_max: Version,
-    /// Bit 0: the sender's log has begun. Where protocol 2 is spoken, bits 1 to 19: a part of its roster's origin, or 0;
+    /// Bit 0: the sender's log has begun. Where protocol 2 is spoken, bits 1 to 19: a part of its configuration's origin, or 0;
     /// bits 20 to 31: drawn at each start. In the upper half the [`DiskMark`] by which the sender knows the receiver, or 0.
     /// Version 0.1.0 sets none.
     pub features: u64,
@@ -80,15 +80,15 @@ impl Hello {
         Some(DiskMark((self.features >> 32) as u32)).filter(|mark| mark.0 != 0)
     }
 
-    /// The same, of a log whose `newest` roster counts, committed or not, and whose `settled` one cannot be taken
+    /// The same, of a log whose `newest` configuration counts, committed or not, and whose `settled` one cannot be taken
     /// back.
-    pub fn of_log(self, newest: &Roster, settled: &Roster) -> Self {
-        let level = settled.level;
+    pub fn of_log(self, newest: &Configuration, settled: &Configuration) -> Self {
+        let cluster_version = settled.cluster_version;
         let begun = if newest.members.is_empty() { 0 } else { BEGUN };
         let origin = settled.cluster_id().map_or(0, mark_of);
         Self {
-            protocol_min: self.protocol_min.max(level),
-            protocol_max: self.protocol_max.max(level),
+            protocol_min: self.protocol_min.max(cluster_version),
+            protocol_max: self.protocol_max.max(cluster_version),
             features: self.features & !(BEGUN | ORIGIN) | begun | origin,
             ..self
         }
@@ -166,7 +166,7 @@ impl Hello {
     }
 }
 
-/// What stands for a roster's origin. Never 0, which stands for none.
+/// What stands for a configuration's origin. Never 0, which stands for none.
 fn mark_of(id: ClusterUuid) -> u64 {
     let [first, second, third, fourth, ..] = id.to_bytes();
     (u64::from(u32::from_be_bytes([first, second, third, fourth])) & ORIGIN).max(BEGUN << 1)
@@ -220,14 +220,14 @@ mod tests {
 
     /// A log of level 2 that began with these bytes.
     fn of_origin(hello: Hello, origin: u8) -> Hello {
-        let first = Roster::first(&[NodeId(1), NodeId(2)].into());
-        let roster = Roster { level: Version::V2, origin: [origin; 32], ..first };
-        hello.of_log(&roster, &roster)
+        let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
+        let configuration = Configuration { cluster_version: Version::V2, origin: [origin; 32], ..first };
+        hello.of_log(&configuration, &configuration)
     }
 
     #[test]
     fn protocol_2_says_whether_the_log_has_begun_and_where() {
-        let (none, first) = (Roster::first(&[].into()), Roster::first(&[NodeId(1)].into()));
+        let (none, first) = (Configuration::first(&[].into()), Configuration::first(&[NodeId(1)].into()));
         let old = Hello { protocol_max: Version::V1, ..hello() };
         assert!(old.has_begun() && !old.remembers());
         let held_back = old.clone().of_log(&first, &first);

@@ -7,8 +7,8 @@ use crate::codec::at_most;
 use crate::kv::Limits;
 use crate::raft::membership::configuration::BARRED_MAX;
 
-pub use crate::raft::membership::configuration::{Address, SEATS_MAX, Seat};
-pub use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
+pub use crate::raft::membership::configuration::{Address, Incarnation, MEMBERS_MAX};
+pub use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 
 /// The members of a cluster, as one of them knows them. Only the leader knows how the others do.
 ///
@@ -35,7 +35,7 @@ pub struct Members {
     /// and holds everything that was committed by then. It waits up to 200 ms for that.
     pub tolerates: Option<u32>,
     /// Each of them, by rising ids.
-    #[serde(deserialize_with = "at_most::<SEATS_MAX, _, _>")]
+    #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<MemberStatus>,
     /// What a change under way waits for, in words; `None`: there is none under way.
     #[serde(deserialize_with = "words")]
@@ -45,7 +45,7 @@ pub struct Members {
 /// What one node knows besides its [`NodeStatus`](crate::NodeStatus) and the [`Members`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct About {
+pub struct NodeInfo {
     /// What keeps it from its seat, in the words of its log.
     #[serde(deserialize_with = "words")]
     pub waits_for: Option<String>,

@@ -14,8 +14,8 @@ use raftmap_storage::types::{Entry, Index, Membership, Position, SnapshotId, Ter
 
 use super::WireError;
 use crate::codec;
-use crate::raft::membership::configuration::SEATS_MAX;
-use crate::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Seat, Start};
+use crate::raft::membership::configuration::MEMBERS_MAX;
+use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start};
 
 /// Most bytes of a head. That of [`ENTRIES_MAX`] entries takes less than a tenth.
 const HEAD_MAX: usize = 1 << 20;
@@ -28,8 +28,8 @@ const ENTRY_HEAD: usize = 12;
 const COPY_MAX: usize = 4 * 1024;
 /// Most entries in one message: an empty one takes 3 bytes here, and some 70 in memory.
 pub const ENTRIES_MAX: usize = 4096;
-/// Most voters that a greeting names: those of a roster, and those before them.
-const VOTERS_MAX: usize = 2 * SEATS_MAX;
+/// Most voters that a greeting names: those of a configuration, and those before them.
+const VOTERS_MAX: usize = 2 * MEMBERS_MAX;
 /// Most bytes of an announcement. One with as many members as a snapshot's header holds takes about half.
 const ANNOUNCEMENT_MAX: usize = 8 * 1024;
 
@@ -88,7 +88,7 @@ enum WireBody {
         to: Start,
         last: Position,
         #[serde(deserialize_with = "codec::at_most::<VOTERS_MAX, _, _>")]
-        voters: Vec<Seat>,
+        voters: Vec<Incarnation>,
         known: Option<Known>,
     },
 }

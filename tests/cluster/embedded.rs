@@ -352,7 +352,7 @@ async fn clerks_that_start_at_once_share_their_handshakes() -> Result<(), Box<dy
     }
     assert!(calls.join_all().await.iter().all(Result::is_ok));
     // Two, unless a stalled machine lets some fail.
-    let connections = node.figures().await?.counters["net_client_connections"];
+    let connections = node.metrics().await?.counters["net_client_connections"];
     assert!(connections <= 8, "{connections}");
     Ok(())
 }

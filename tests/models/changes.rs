@@ -1,13 +1,13 @@
-//! Changes of members. What a leader would like is drawn at random, nonsense too: `Roster::may_follow` says
+//! Changes of members. What a leader would like is drawn at random, nonsense too: `Configuration::may_follow` says
 //! whether it may append that.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raftmap::raft::Version;
-use raftmap::raft::membership::configuration::{Member, Role as Seated, Roster, Seat};
+use raftmap::raft::membership::configuration::{Configuration, Incarnation, Member, Role as Seated};
 
-use super::disk::{DISKS, Disk, Life, Role, disk_of, first_seat, seat};
+use super::disk::{DISKS, Disk, Life, Role, disk_of, first_incarnation, incarnation};
 use super::rules::Rule;
 use super::world::{Fault, World};
 
@@ -17,17 +17,21 @@ impl World {
         if !self.may_change(at, before.is_joint()) {
             return;
         }
-        let disk = seat(self.any_disk());
-        let next = self.draw_roster(at, disk, &before);
-        let stays = next.voters().any(|voter| voter == seat(at)) || !self.holds(Rule::NobodyRemovesItself);
+        let disk = incarnation(self.any_disk());
+        let next = self.draw_configuration(at, disk, &before);
+        let stays =
+            next.voters().any(|voter| voter == incarnation(at)) || !self.holds(Rule::NobodyRemovesItself);
         if next == *before || !stays || !self.may_follow(&next, &before) {
             return;
         }
-        let is_new = |disk: &usize| match before.level {
-            Version::V1 => next.names(seat(*disk)) && first_seat(seat(*disk).id) != seat(*disk),
-            _ => next.names(seat(*disk)) && !before.names(seat(*disk)),
+        let is_new = |disk: &usize| match before.cluster_version {
+            Version::V1 => {
+                next.names(incarnation(*disk))
+                    && first_incarnation(incarnation(*disk).id) != incarnation(*disk)
+            }
+            _ => next.names(incarnation(*disk)) && !before.names(incarnation(*disk)),
         };
-        // Of the first roster with disks several may be new.
+        // Of the first configuration with disks several may be new.
         let newcomers: Vec<usize> = (0..DISKS).filter(is_new).collect();
         if !newcomers.into_iter().all(|disk| self.begin(disk)) {
             return;
@@ -35,7 +39,7 @@ impl World {
         self.append(at, Some(Arc::new(next)));
     }
 
-    /// Whether a leader may append a roster now.
+    /// Whether a leader may append a configuration now.
     fn may_change(&self, at: usize, is_joint: bool) -> bool {
         let disk = &self.disks[at];
         let Role::Leader { first, .. } = disk.role else { return false };
@@ -50,24 +54,24 @@ impl World {
         }
     }
 
-    fn may_follow(&self, next: &Roster, before: &Roster) -> bool {
+    fn may_follow(&self, next: &Configuration, before: &Configuration) -> bool {
         // Of two voters one that forgets is one too many.
         let enough = self.fault == Fault::Loss || next.voters().count() >= 3;
         if self.holds(Rule::JointSteps) {
             return enough && next.may_follow(before).is_ok();
         }
-        let voters = |roster: &Roster| roster.voters().collect::<BTreeSet<_>>();
+        let voters = |configuration: &Configuration| configuration.voters().collect::<BTreeSet<_>>();
         let moved = voters(next).symmetric_difference(&voters(before)).count();
-        let one_at_a_time = moved <= 1 || before.level.has_static_membership();
+        let one_at_a_time = moved <= 1 || before.cluster_version.has_static_membership();
         enough && next.outgoing.is_empty() && next.voters().next().is_some() && one_at_a_time
     }
 
-    /// Another roster, which does something for or against `disk`.
-    fn draw_roster(&mut self, at: usize, disk: Seat, before: &Roster) -> Roster {
+    /// Another configuration, which does something for or against `disk`.
+    fn draw_configuration(&mut self, at: usize, disk: Incarnation, before: &Configuration) -> Configuration {
         let mut next = before.left();
-        if before.level.has_static_membership() {
-            next.level = Version::V2;
-            next.members.iter_mut().for_each(|(id, member)| member.disk = first_seat(*id).disk);
+        if before.cluster_version.has_static_membership() {
+            next.cluster_version = Version::V2;
+            next.members.iter_mut().for_each(|(id, member)| member.disk = first_incarnation(*id).disk);
             // A founder's disk may have been lost by now, and another one says hello in its place.
             if let Some(member) = next.members.get_mut(&disk.id).filter(|_| self.random.one_in(2)) {
                 member.disk = disk.disk;
@@ -96,8 +100,8 @@ impl World {
     }
 
     /// To a learner that has what is committed; sometimes another leaves at once.
-    fn give_vote(&mut self, at: usize, disk: Seat, next: &mut Roster) {
-        let gone = seat(self.any_disk()).id;
+    fn give_vote(&mut self, at: usize, disk: Incarnation, next: &mut Configuration) {
+        let gone = incarnation(self.any_disk()).id;
         let instead = self.random.one_in(2) && gone != disk.id;
         let Role::Leader { matched, .. } = self.disks[at].role else { return };
         let Some(member) = next.members.get_mut(&disk.id).filter(|member| member.disk == disk.disk) else {

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use raftmap::raft::membership::configuration::{ANY_DISK, Roster, Seat};
-use raftmap::raft::membership::history::Rosters;
+use raftmap::raft::membership::configuration::{ANY_DISK, Configuration, Incarnation};
+use raftmap::raft::membership::history::Configurations;
 use raftmap::storage::types::{DiskId, Index, NodeId};
 
 /// The node of each disk: three disks belong to node 3, and two to node 1.
@@ -12,25 +12,26 @@ const NODES: [u64; 8] = [1, 2, 3, 3, 3, 4, 5, 1];
 pub(crate) const DISKS: usize = NODES.len();
 
 /// The seat of a disk.
-pub(crate) fn seat(disk: usize) -> Seat {
-    Seat { id: NodeId(NODES[disk]), disk: DiskId([disk as u8 + 1; 16]) }
+pub(crate) fn incarnation(disk: usize) -> Incarnation {
+    Incarnation { id: NodeId(NODES[disk]), disk: DiskId([disk as u8 + 1; 16]) }
 }
 
 /// The seat of the disk that a founder began with.
-pub(crate) fn first_seat(node: NodeId) -> Seat {
-    seat(NODES.iter().position(|id| *id == node.0).expect("a node has a disk"))
+pub(crate) fn first_incarnation(node: NodeId) -> Incarnation {
+    incarnation(NODES.iter().position(|id| *id == node.0).expect("a node has a disk"))
 }
 
-/// The disk that has a seat. The first roster names nodes alone.
-pub(crate) fn disk_of(seat: Seat) -> usize {
-    let Seat { disk, .. } = if seat.disk == ANY_DISK { first_seat(seat.id) } else { seat };
+/// The disk that has a seat. The first configuration names nodes alone.
+pub(crate) fn disk_of(incarnation: Incarnation) -> usize {
+    let Incarnation { disk, .. } =
+        if incarnation.disk == ANY_DISK { first_incarnation(incarnation.id) } else { incarnation };
     usize::from(disk.0[0]) - 1
 }
 
-/// Whether a roster's seat is this disk's. The first roster names nodes on whatever disks they have.
-pub(crate) fn is_of(named: Seat, disk: usize) -> bool {
-    let seat = seat(disk);
-    named.id == seat.id && (named.disk == seat.disk || named.disk == ANY_DISK)
+/// Whether a configuration's seat is this disk's. The first configuration names nodes on whatever disks they have.
+pub(crate) fn is_of(named: Incarnation, disk: usize) -> bool {
+    let incarnation = incarnation(disk);
+    named.id == incarnation.id && (named.disk == incarnation.disk || named.disk == ANY_DISK)
 }
 
 /// Some of the disks.
@@ -62,15 +63,22 @@ impl FromIterator<usize> for Set {
 pub(crate) struct Entry {
     pub(crate) term: u64,
     pub(crate) value: u64,
-    pub(crate) roster: Option<Arc<Roster>>,
+    pub(crate) configuration: Option<Arc<Configuration>>,
 }
 
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "value {} of term {}", self.value, self.term)?;
-        let Some(roster) = &self.roster else { return Ok(()) };
-        let disks = |seats: &mut dyn Iterator<Item = Seat>| seats.map(disk_of).collect::<Vec<_>>();
-        write!(f, ", voters {:?}, outgoing {:?}", disks(&mut roster.voters()), disks(&mut roster.outgoing()))
+        let Some(configuration) = &self.configuration else { return Ok(()) };
+        let disks = |incarnations: &mut dyn Iterator<Item = Incarnation>| {
+            incarnations.map(disk_of).collect::<Vec<_>>()
+        };
+        write!(
+            f,
+            ", voters {:?}, outgoing {:?}",
+            disks(&mut configuration.voters()),
+            disks(&mut configuration.outgoing())
+        )
     }
 }
 
@@ -87,7 +95,7 @@ pub(crate) enum Vote {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum Role {
     #[default]
-    Follower,
+    Mirror,
     Candidate {
         votes: Set,
     },
@@ -101,9 +109,9 @@ pub(crate) enum Role {
 
 /// What a restarted node has heard from the others.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RollCall {
+pub(crate) struct StartupCheck {
     pub(crate) greeted: Set,
-    /// Voters of the rosters that it was told of.
+    /// Voters of the configurations that it was told of.
     pub(crate) awaited: Set,
     pub(crate) longest: (u64, usize),
     pub(crate) highest_term: u64,
@@ -124,10 +132,10 @@ pub(crate) struct Disk {
     pub(crate) term: u64,
     pub(crate) vote: Vote,
     pub(crate) log: Vec<Entry>,
-    pub(crate) rosters: Rosters,
+    pub(crate) configurations: Configurations,
     pub(crate) committed: usize,
     pub(crate) role: Role,
-    pub(crate) roll_call: Option<RollCall>,
+    pub(crate) startup_wait: Option<StartupCheck>,
     /// It has lost something and nobody has noticed yet.
     pub(crate) forgot: bool,
 }
@@ -135,16 +143,16 @@ pub(crate) struct Disk {
 impl Disk {
     /// A disk with a copy of `log`, of which `committed` entries are known to be committed.
     pub(crate) fn new(log: &[Entry], committed: usize) -> Self {
-        let first = log[0].roster.clone().expect("a log begins with its first roster");
+        let first = log[0].configuration.clone().expect("a log begins with its first configuration");
         let mut disk = Self {
             life: Life::Running,
             term: log[log.len() - 1].term,
             vote: Vote::Free,
             log: log[..1].to_vec(),
-            rosters: Rosters::new(Index(1), first),
+            configurations: Configurations::new(Index(1), first),
             committed,
             role: Role::Follower,
-            roll_call: None,
+            startup_wait: None,
             forgot: false,
         };
         log[1..].iter().for_each(|entry| disk.append(entry.clone()));
@@ -153,15 +161,15 @@ impl Disk {
 
     pub(crate) fn append(&mut self, entry: Entry) {
         self.log.push(entry.clone());
-        if let Some(roster) = entry.roster {
-            self.rosters.append(Index(self.log.len() as u64), roster);
+        if let Some(configuration) = entry.configuration {
+            self.configurations.append(Index(self.log.len() as u64), configuration);
         }
     }
 
     /// Cuts what stands behind the first `length` entries.
     pub(crate) fn truncate(&mut self, length: usize) {
         self.log.truncate(length);
-        self.rosters.truncate(Index(length as u64));
+        self.configurations.truncate(Index(length as u64));
     }
 
     /// What logs are compared by in elections: the last term, then the length.
@@ -169,14 +177,14 @@ impl Disk {
         (self.log.last().map_or(0, |entry| entry.term), self.log.len())
     }
 
-    pub(crate) fn newest(&self) -> (usize, &Arc<Roster>) {
-        let (Index(index), roster) = self.rosters.newest();
-        (index as usize, roster)
+    pub(crate) fn newest(&self) -> (usize, &Arc<Configuration>) {
+        let (Index(index), configuration) = self.configurations.newest();
+        (index as usize, configuration)
     }
 
-    /// The newest roster among its entries: the one that must count.
-    pub(crate) fn newest_entry(&self) -> &Arc<Roster> {
-        self.log.iter().rev().find_map(|entry| entry.roster.as_ref()).expect("the first entry has one")
+    /// The newest configuration among its entries: the one that must count.
+    pub(crate) fn newest_entry(&self) -> &Arc<Configuration> {
+        self.log.iter().rev().find_map(|entry| entry.configuration.as_ref()).expect("the first entry has one")
     }
 
     /// Takes a higher term, in which nobody has its vote.

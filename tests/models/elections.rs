@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use raftmap::raft::membership::configuration::{Roster, Seat, Tally};
+use raftmap::raft::membership::configuration::{Configuration, Incarnation, Tally};
 
-use super::disk::{DISKS, Role, Set, Vote, is_of, seat};
+use super::disk::{DISKS, Role, Set, Vote, incarnation, is_of};
 use super::rules::Rule;
 use super::world::World;
 
@@ -14,7 +14,7 @@ const TERM_MAX: u64 = 60;
 impl World {
     pub(super) fn campaign(&mut self, at: usize) {
         let disk = &self.disks[at];
-        let may = disk.newest().1.has_vote(seat(at)) || !self.holds(Rule::VotersCampaign);
+        let may = disk.newest().1.has_vote(incarnation(at)) || !self.holds(Rule::VotersCampaign);
         if disk.leads() || disk.term >= TERM_MAX || !may || !self.supports(at, disk.end()) {
             return;
         }
@@ -29,8 +29,8 @@ impl World {
     pub(super) fn ask_for_vote(&mut self, at: usize) {
         let voter = self.any_disk();
         let (term, end) = (self.disks[at].term, self.disks[at].end());
-        // Every disk of a node that the roster names is asked. Whose answers count is another question.
-        let asks = voter != at && self.disks[at].newest().1.disk_of(seat(voter).id).is_some();
+        // Every disk of a node that the configuration names is asked. Whose answers count is another question.
+        let asks = voter != at && self.disks[at].newest().1.disk_of(incarnation(voter).id).is_some();
         if !asks || !self.runs(voter) || self.disks[voter].term > term {
             return;
         }
@@ -39,7 +39,8 @@ impl World {
         let free = match disk.vote {
             Vote::Free => !disk.leads(),
             Vote::To(other) => {
-                other == at || !self.holds(Rule::VotesGoToDisks) && seat(other).id == seat(at).id
+                other == at
+                    || !self.holds(Rule::VotesGoToDisks) && incarnation(other).id == incarnation(at).id
             }
             Vote::Spent => false,
         };
@@ -77,19 +78,21 @@ impl World {
     }
 
     /// Whether these votes are enough.
-    pub(super) fn elects(&self, roster: &Roster, votes: Set) -> bool {
-        let granted = |seat: Seat| match self.holds(Rule::AnswersCountByDisk) {
-            true => (0..DISKS).any(|disk| votes.has(disk) && is_of(seat, disk)),
-            false => (0..DISKS).any(|disk| votes.has(disk) && super::disk::seat(disk).id == seat.id),
+    pub(super) fn elects(&self, configuration: &Configuration, votes: Set) -> bool {
+        let granted = |incarnation: Incarnation| match self.holds(Rule::AnswersCountByDisk) {
+            true => (0..DISKS).any(|disk| votes.has(disk) && is_of(incarnation, disk)),
+            false => {
+                (0..DISKS).any(|disk| votes.has(disk) && super::disk::incarnation(disk).id == incarnation.id)
+            }
         };
-        self.as_counted(roster).tally(|seat| granted(seat).then_some(true)) == Tally::Won
+        self.as_counted(configuration).tally(|incarnation| granted(incarnation).then_some(true)) == Tally::Won
     }
 
-    /// The roster as majorities are counted by it.
-    pub(super) fn as_counted<'a>(&self, roster: &'a Roster) -> Cow<'a, Roster> {
+    /// The configuration as majorities are counted by it.
+    pub(super) fn as_counted<'a>(&self, configuration: &'a Configuration) -> Cow<'a, Configuration> {
         match self.holds(Rule::OutgoingCount) {
-            true => Cow::Borrowed(roster),
-            false => Cow::Owned(roster.left()),
+            true => Cow::Borrowed(configuration),
+            false => Cow::Owned(configuration.left()),
         }
     }
 }

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use raftmap::raft::membership::configuration::{Roster, Seat};
+use raftmap::raft::membership::configuration::{Configuration, Incarnation};
 use raftmap::storage::types::Index;
 
-use super::disk::{DISKS, Disk, Entry, Life, Role, is_of, seat};
+use super::disk::{DISKS, Disk, Entry, Life, Role, incarnation, is_of};
 use super::rules::Rule;
 use super::world::World;
 
 impl World {
-    pub(super) fn append(&mut self, at: usize, roster: Option<Arc<Roster>>) {
+    pub(super) fn append(&mut self, at: usize, configuration: Option<Arc<Configuration>>) {
         self.last_value += 1;
-        let entry = Entry { term: self.disks[at].term, value: self.last_value, roster };
+        let entry = Entry { term: self.disks[at].term, value: self.last_value, configuration };
         let index = self.disks[at].log.len() + 1;
         self.say(|| format!("{at} appends {index}: {entry}"));
         self.disks[at].append(entry);
@@ -43,11 +43,15 @@ impl World {
         self.commit(at);
     }
 
-    /// Fills an empty log with some of what is committed, once the newest roster is.
+    /// Fills an empty log with some of what is committed, once the newest configuration is.
     pub(super) fn fill(&mut self, at: usize, to: usize) {
         let leader = &self.disks[at];
-        let names_disks =
-            |entry: &Entry| entry.roster.as_ref().is_some_and(|roster| roster.level.has_dynamic_membership());
+        let names_disks = |entry: &Entry| {
+            entry
+                .configuration
+                .as_ref()
+                .is_some_and(|configuration| configuration.cluster_version.has_dynamic_membership())
+        };
         let least = match self.holds(Rule::FilledWithDisks) {
             true => leader.log.iter().position(names_disks).map(|first| first + 1),
             false => Some(1),
@@ -63,13 +67,13 @@ impl World {
 
     /// Whether a leader sends entries to this disk.
     pub(super) fn sends(&self, at: usize, to: usize) -> bool {
-        let names = |roster: &Roster| match self.holds(Rule::AnswersCountByDisk) {
-            true => roster.names(seat(to)),
-            false => roster.disk_of(seat(to).id).is_some(),
+        let names = |configuration: &Configuration| match self.holds(Rule::AnswersCountByDisk) {
+            true => configuration.names(incarnation(to)),
+            false => configuration.disk_of(incarnation(to).id).is_some(),
         };
         let disk = &self.disks[at];
         let (index, newest) = disk.newest();
-        let before = disk.rosters.at(Index(index as u64).prev());
+        let before = disk.configurations.at(Index(index as u64).prev());
         names(newest) || !self.holds(Rule::NamedAreSentTo) && before.is_some_and(|before| names(before))
     }
 
@@ -77,7 +81,8 @@ impl World {
     pub(super) fn send(&mut self, at: usize, to: usize, through: usize) {
         let leader = &self.disks[at];
         let Role::Leader { first, .. } = leader.role else { return };
-        let may_have_all = leader.newest().1.has_vote(seat(to)) || !self.holds(Rule::LearnersStayBehind);
+        let may_have_all =
+            leader.newest().1.has_vote(incarnation(to)) || !self.holds(Rule::LearnersStayBehind);
         let end = if may_have_all { leader.log.len() } else { leader.committed };
         let (log, committed) = (leader.log[..end.min(through)].to_vec(), leader.committed);
         let follower = &self.disks[to];
@@ -95,7 +100,7 @@ impl World {
         follower.committed = follower.committed.max(committed.min(log.len()));
         // It holds what a leader has committed in its own term: what it once forgot is made up for.
         if log.len() >= committed && committed >= first {
-            (follower.roll_call, follower.forgot) = (None, false);
+            (follower.startup_wait, follower.forgot) = (None, false);
         }
         if let Role::Leader { matched, .. } = &mut self.disks[at].role {
             matched[to] = matched[to].max(log.len());
@@ -104,12 +109,12 @@ impl World {
     }
 
     fn cut(&mut self, at: usize, length: usize) {
-        let keeps_roster = !self.holds(Rule::CutRostersGo);
+        let keeps_configuration = !self.holds(Rule::CutConfigurationsGo);
         let disk = &mut self.disks[at];
         let newest = disk.newest().1.clone();
         disk.truncate(length);
-        if keeps_roster && *disk.newest().1 != newest && disk.newest().0 < length {
-            disk.rosters.append(Index(length as u64), newest);
+        if keeps_configuration && *disk.newest().1 != newest && disk.newest().0 < length {
+            disk.configurations.append(Index(length as u64), newest);
         }
     }
 
@@ -119,11 +124,15 @@ impl World {
         let Role::Leader { mut matched, .. } = disk.role else { return };
         matched[at] = disk.log.len();
         let by_disk = self.holds(Rule::AnswersCountByDisk);
-        let is_of = |seat: Seat, disk: usize| {
-            if by_disk { is_of(seat, disk) } else { super::disk::seat(disk).id == seat.id }
+        let is_of = |incarnation: Incarnation, disk: usize| {
+            if by_disk {
+                is_of(incarnation, disk)
+            } else {
+                super::disk::incarnation(disk).id == incarnation.id
+            }
         };
-        let held_by = |seat: Seat| {
-            (0..DISKS).filter(|disk| is_of(seat, *disk)).map(|disk| matched[disk]).max().unwrap()
+        let held_by = |incarnation: Incarnation| {
+            (0..DISKS).filter(|disk| is_of(incarnation, *disk)).map(|disk| matched[disk]).max().unwrap()
         };
         let index = self.as_counted(disk.newest().1).reached(held_by);
         if index <= disk.committed || disk.log[index - 1].term != disk.term {

@@ -1,5 +1,5 @@
 //! The rules by which members come and go, walked at random: eight disks of five nodes, as little of each as
-//! the rules speak of, and thousands of short worlds. `Roster` and `Rosters` are the product's; so what they
+//! the rules speak of, and thousands of short worlds. `Configuration` and `Configurations` are the product's; so what they
 //! allow and how they count is judged here before anything else runs on it.
 //!
 //! No term may have two leaders, and no committed entry may be cut or be another one elsewhere. Left alone at
@@ -83,12 +83,12 @@ const NEEDED: &[(Fault, &[Rule], u64)] = &[
     (Fault::Loss, &[NewestCommittedFirst], 200),
     (Fault::Loss, &[JointCommittedFirst], 1_500),
     (Fault::Loss, &[NobodyRemovesItself], 1_000),
-    (Fault::Loss, &[CutRostersGo], 400),
+    (Fault::Loss, &[CutConfigurationsGo], 400),
     (Fault::Loss, &[EmptyIsSilent], 1_500),
     (Fault::Loss, &[FilledWithDisks], 1_000),
     (Fault::Loss, &[EmptiedIsAnother], 50),
     (Fault::Loss, &[RetiredStaysOut], 3_000),
-    (Fault::Forgetting, &[RollCall], 50),
+    (Fault::Forgetting, &[StartupCheck], 50),
     (Fault::Forgetting, &[SilentUntilCalled], 15_000),
     (Fault::Forgetting, &[HighestTermTaken], 1_000),
     (Fault::Forgetting, &[LongestLogKept], 100),

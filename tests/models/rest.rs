@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use raftmap::raft::membership::configuration::Roster;
+use raftmap::raft::membership::configuration::Configuration;
 
-use super::disk::{DISKS, Life, Role, Set, disk_of, seat};
+use super::disk::{DISKS, Life, Role, Set, disk_of, incarnation};
 use super::world::World;
 
 /// The lead is handed on at most so often before everything is settled.
@@ -40,29 +40,31 @@ impl World {
         self.breaks("the lead is handed on and on".into());
     }
 
-    /// Nothing was promised to whoever waits for a majority that is gone, also if only an uncommitted roster
+    /// Nothing was promised to whoever waits for a majority that is gone, also if only an uncommitted configuration
     /// needs it.
     fn has_majorities(&self, running: &[usize]) -> bool {
-        let last = self.committed.iter().rev().find_map(|entry| entry.roster.as_ref());
+        let last = self.committed.iter().rev().find_map(|entry| entry.configuration.as_ref());
         let in_use = running.iter().map(|disk| self.disks[*disk].newest_entry());
-        in_use.chain(last).all(|roster| roster.agrees(|seat| self.runs(disk_of(seat))))
+        in_use
+            .chain(last)
+            .all(|configuration| configuration.agrees(|incarnation| self.runs(disk_of(incarnation))))
     }
 
     /// Ends the change of voters that a leader finds. Returns who must do it where the leader is on its way
     /// out itself.
     fn end_change(&mut self, leader: usize, running: &[usize]) -> Option<usize> {
-        let roster = self.settle(leader, running)?;
-        if !roster.is_joint() {
+        let configuration = self.settle(leader, running)?;
+        if !configuration.is_joint() {
             return None;
         }
-        if roster.voters().any(|voter| voter == seat(leader)) {
-            self.append(leader, Some(Arc::new(roster.left())));
+        if configuration.voters().any(|voter| voter == incarnation(leader)) {
+            self.append(leader, Some(Arc::new(configuration.left())));
             self.settle(leader, running);
             return None;
         }
         let holds_all =
             |disk: &usize| self.runs(*disk) && self.disks[*disk].end() == self.disks[leader].end();
-        let successor = roster.voters().map(disk_of).find(holds_all);
+        let successor = configuration.voters().map(disk_of).find(holds_all);
         if successor.is_none() {
             self.breaks(format!("{leader} is to go and finds nobody to hand over to"));
         }
@@ -70,9 +72,9 @@ impl World {
     }
 
     fn can_win(&self, at: usize, running: &[usize]) -> bool {
-        let (end, roster) = (self.disks[at].end(), self.disks[at].newest().1);
+        let (end, configuration) = (self.disks[at].end(), self.disks[at].newest().1);
         let votes: Set = running.iter().copied().filter(|voter| end >= self.disks[*voter].end()).collect();
-        roster.has_vote(seat(at)) && self.elects(roster, votes)
+        configuration.has_vote(incarnation(at)) && self.elects(configuration, votes)
     }
 
     fn elect(&mut self, leader: usize, running: &[usize]) {
@@ -86,8 +88,8 @@ impl World {
         self.reign(leader);
     }
 
-    /// Everybody gets everything, and knows what is committed. The newest roster must be.
-    fn settle(&mut self, leader: usize, running: &[usize]) -> Option<Arc<Roster>> {
+    /// Everybody gets everything, and knows what is committed. The newest configuration must be.
+    fn settle(&mut self, leader: usize, running: &[usize]) -> Option<Arc<Configuration>> {
         for _ in 0..3 {
             for to in (0..DISKS).filter(|to| self.disks[*to].life == Life::Empty).collect::<Vec<_>>() {
                 if self.sends(leader, to) {
@@ -101,12 +103,12 @@ impl World {
             }
             self.commit(leader);
         }
-        let (index, roster) = self.disks[leader].newest();
-        let roster = roster.clone();
+        let (index, configuration) = self.disks[leader].newest();
+        let configuration = configuration.clone();
         if index > self.disks[leader].committed {
-            self.breaks(format!("{leader} leads and cannot commit its roster at {index}"));
+            self.breaks(format!("{leader} leads and cannot commit its configuration at {index}"));
             return None;
         }
-        Some(roster)
+        Some(configuration)
     }
 }

@@ -11,13 +11,13 @@ pub(crate) enum Rule {
     VotesGoToDisks,
     /// Who has no vote does not campaign.
     VotersCampaign,
-    /// Entries go to those alone whom the newest roster names.
+    /// Entries go to those alone whom the newest configuration names.
     NamedAreSentTo,
     /// Who has no vote is sent only what is committed.
     LearnersStayBehind,
     /// A leader changes nothing before an entry of its own term is committed.
     OwnTermFirst,
-    /// A leader changes nothing before the newest roster is committed.
+    /// A leader changes nothing before the newest configuration is committed.
     NewestCommittedFirst,
     /// The outgoing voters leave once it is committed that they are to.
     JointCommittedFirst,
@@ -25,19 +25,19 @@ pub(crate) enum Rule {
     JointSteps,
     /// A leader stays a voter in what it writes.
     NobodyRemovesItself,
-    /// A roster whose entry is cut is no longer in force.
-    CutRostersGo,
+    /// A configuration whose entry is cut is no longer in force.
+    CutConfigurationsGo,
     /// A new disk begins with nothing and says nothing, until a leader fills it; without it, with the first
     /// entry that founders write.
     EmptyIsSilent,
-    /// What fills it names disks: no late disk has a log whose roster could mean another one by its node.
+    /// What fills it names disks: no late disk has a log whose configuration could mean another one by its node.
     FilledWithDisks,
     /// An emptied disk is another disk.
     EmptiedIsAnother,
     /// A disk that is no longer named never is again.
     RetiredStaysOut,
     /// A restarted node hears all voters before it takes part.
-    RollCall,
+    StartupCheck,
     /// Nor does it answer a leader before.
     SilentUntilCalled,
     /// It takes the highest term that it hears of, in which it has no vote.

@@ -1,7 +1,7 @@
 //! Nodes that start again, disks that are lost or forget something, and the roll call that makes such a start
 //! safe: what the others greet a node with is more than its disk may remember.
 
-use super::disk::{Disk, Life, Role, RollCall, Vote, disk_of};
+use super::disk::{Disk, Life, Role, StartupCheck, Vote, disk_of};
 use super::rules::Rule;
 use super::world::{Fault, World};
 
@@ -15,7 +15,7 @@ impl World {
         }
         self.say(|| format!("{at} restarts"));
         if self.fault == Fault::Forgetting {
-            self.disks[at].roll_call = self.holds(Rule::RollCall).then(RollCall::default);
+            self.disks[at].startup_wait = self.holds(Rule::StartupCheck).then(StartupCheck::default);
             if self.random.one_in(3) && !self.disks.iter().any(|disk| disk.forgot) {
                 self.forget(at);
             }
@@ -49,7 +49,7 @@ impl World {
     /// Some node tells a restarted one what it knows.
     pub(super) fn hear_greeting(&mut self, at: usize) {
         let from = self.any_disk();
-        let Some(mut call) = self.disks[at].roll_call.filter(|_| from != at && self.runs(from)) else {
+        let Some(mut call) = self.disks[at].startup_wait.filter(|_| from != at && self.runs(from)) else {
             return;
         };
         let length = self.disks[at].log.len();
@@ -63,12 +63,15 @@ impl World {
                 matched[at] = 0; // it begins anew with each life
             }
         }
-        let roster = greeter.newest().1;
-        roster.voters().chain(roster.outgoing()).for_each(|seat| call.awaited.add(disk_of(seat)));
+        let configuration = greeter.newest().1;
+        configuration
+            .voters()
+            .chain(configuration.outgoing())
+            .for_each(|incarnation| call.awaited.add(disk_of(incarnation)));
         call.greeted.add(from);
         call.longest = call.longest.max(greeter.end());
         call.highest_term = call.highest_term.max(greeter.term);
-        self.disks[at].roll_call = Some(call);
+        self.disks[at].startup_wait = Some(call);
         if self.has_called(at)
             && self.holds(Rule::HighestTermTaken)
             && call.highest_term >= self.disks[at].term
@@ -79,15 +82,15 @@ impl World {
 
     /// Whether every voter has greeted it since its start, as far as it knows who votes.
     pub(super) fn has_called(&self, at: usize) -> bool {
-        let Some(call) = self.disks[at].roll_call else { return true };
-        let roster = self.disks[at].newest().1;
-        let voters = roster.voters().chain(roster.outgoing()).map(disk_of);
+        let Some(call) = self.disks[at].startup_wait else { return true };
+        let configuration = self.disks[at].newest().1;
+        let voters = configuration.voters().chain(configuration.outgoing()).map(disk_of);
         voters.chain(call.awaited.iter()).all(|voter| voter == at || call.greeted.has(voter))
     }
 
     /// Whether this node votes, for itself or another, for a log that ends in `end`.
     pub(super) fn supports(&self, at: usize, end: (u64, usize)) -> bool {
-        let longest = self.disks[at].roll_call.map_or((0, 0), |call| call.longest);
+        let longest = self.disks[at].startup_wait.map_or((0, 0), |call| call.longest);
         self.has_called(at) && (end >= longest || !self.holds(Rule::LongestLogKept))
     }
 }

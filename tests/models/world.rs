@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raftmap::raft::membership::configuration::Roster;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::model::Random;
 
-use super::disk::{DISKS, Disk, Entry, Life, Role, Set, seat};
+use super::disk::{DISKS, Disk, Entry, Life, Role, Set, incarnation};
 use super::rules::Rule;
 
 /// Where leaders make no more entries.
@@ -33,7 +33,7 @@ pub(crate) struct World {
     /// How many steps in 2,000 begin an election.
     haste: u64,
     pub(super) disks: Vec<Disk>,
-    /// Disks that some roster has named.
+    /// Disks that some configuration has named.
     pub(super) named: Set,
     /// What any leader has called committed.
     pub(super) committed: Vec<Entry>,
@@ -51,8 +51,8 @@ impl World {
         let mut random = Random::new(seed);
         let founders: &[usize] = if random.one_in(4) { &[0, 1, 2, 5, 6] } else { &[0, 1, 2] };
         let haste = [5, 15, 40, 120][random.below(4) as usize];
-        let voters = founders.iter().map(|disk| seat(*disk).id).collect();
-        let first = Entry { term: 1, value: 0, roster: Some(Arc::new(Roster::first(&voters))) };
+        let voters = founders.iter().map(|disk| incarnation(*disk).id).collect();
+        let first = Entry { term: 1, value: 0, configuration: Some(Arc::new(Configuration::first(&voters))) };
         let founder = Disk::new(std::slice::from_ref(&first), 0);
         let mut disks = vec![Disk { life: Life::Unused, ..founder.clone() }; DISKS];
         founders.iter().for_each(|at| disks[*at] = founder.clone());

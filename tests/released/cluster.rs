@@ -310,7 +310,7 @@ impl Cluster {
         let page = clerk.scan(Scan::prefix("")).await.unwrap();
         assert!(!page.more);
         let keys = page.pairs.iter().map(|pair| &pair.key);
-        let found = keys.clone().zip(clerk.lives(keys).await.unwrap());
+        let found = keys.clone().zip(clerk.get_with_ttl(keys).await.unwrap());
         found.filter_map(|(key, found)| Some((text(key), found?.left?.as_millis() as u64))).collect()
     }
 
@@ -318,7 +318,7 @@ impl Cluster {
     pub(crate) async fn membership(&self) -> (BTreeMap<u64, String>, Vec<u64>, Vec<String>) {
         let members = self.voters().await.members;
         let about = self
-            .answer(async |options| raftmap::admin::about(self.address(1), options, PATIENCE).await)
+            .answer(async |options| raftmap::admin::node_info(self.address(1), options, PATIENCE).await)
             .await;
         let disks = members.iter().map(|member| (member.id, member.disk.unwrap().to_string()));
         let revoked = about.revoked.iter().map(|key| Fingerprint(*key).to_string());

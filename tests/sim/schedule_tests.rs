@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftmap::node::replica::Input;
-use raftmap::raft::membership::request::{Seeks, Wish};
+use raftmap::raft::membership::request::{AdminRequest, WantedRole};
 use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Status};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
@@ -439,7 +439,7 @@ fn an_acknowledgement_of_what_was_never_sent_commits_nothing() {
         assert!(last.index > committed, "seed {seed}: nothing waits for a majority");
         let body = Body::AppendReply(AppendOutcome::Accepted { matched: last.index, full: false });
         let bytes = peer::encode(&Message { term, body }).unwrap().unwrap();
-        let disk = world.nodes[away].seat().disk;
+        let disk = world.nodes[away].incarnation().disk;
         world.after(millis(1), Event::Peer { from: away, life: 0, disk, to: leader, bytes });
         run(&mut world, Duration::from_secs(3) + millis(160));
         assert_eq!(raft(&world, leader).committed, committed, "seed {seed}: committed on one disk of three");
@@ -579,18 +579,18 @@ fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
             }
         };
         let (third, empty) = (NodeId(3), || ModelFs::new(seed));
-        world.install(NodeId(4), empty(), Seeks::Copy);
-        world.want(Wish::Remove(third));
-        wait(&mut world, &|world| world.wishes.are_granted());
+        world.install(NodeId(4), empty(), WantedRole::Copy);
+        world.want(AdminRequest::Remove(third));
+        wait(&mut world, &|world| world.admin_requests.are_granted());
         world.retire(2);
-        let refused = world.install(third, empty(), Seeks::Vote { instead_of: None });
+        let refused = world.install(third, empty(), WantedRole::Vote { replacing: None });
         wait(&mut world, &|world| world.nodes[refused].is_out);
-        world.want(Wish::Allow(third));
-        wait(&mut world, &|world| world.wishes.are_granted());
+        world.want(AdminRequest::Allow(third));
+        wait(&mut world, &|world| world.admin_requests.are_granted());
         world.live();
-        let roster = world.watch.roster().expect("a roster");
-        let voters: Vec<u64> = roster.voters().map(|seat| seat.id.0).collect();
-        assert_eq!((voters, roster.members.len()), (vec![1, 2, 3], 4), "seed {seed}");
+        let configuration = world.watch.configuration().expect("a configuration");
+        let voters: Vec<u64> = configuration.voters().map(|incarnation| incarnation.id.0).collect();
+        assert_eq!((voters, configuration.members.len()), (vec![1, 2, 3], 4), "seed {seed}");
         world.to_the_end();
     }
 }
@@ -603,7 +603,7 @@ fn clerks_that_ask_for_the_members_outlive_the_only_server_they_were_given() {
         setup.load.keeps_up = keeps_up;
         let mut world = World::new(setup);
         run_for(&mut world, Duration::from_secs(2));
-        (0..2).for_each(|_| world.add(Seeks::Vote { instead_of: None }));
+        (0..2).for_each(|_| world.add(WantedRole::Vote { replacing: None }));
         step_until(&mut world, |world| world.members_have_settled().is_ok());
         run_for(&mut world, Duration::from_secs(6));
         world.retire(0);

@@ -25,7 +25,7 @@ async fn start(
         named.insert(*id, format!("localhost:{}", address.port()).parse()?);
     }
     let config = NodeConfig::new(id, dir.join(id.to_string()), listen);
-    Ok(Node::start(NodeOptions::of(config).peers(named).speak(protocol)).await?)
+    Ok(Node::start(NodeOptions::of(config).peers(named).max_protocol(protocol)).await?)
 }
 
 async fn start_all(
@@ -88,7 +88,7 @@ async fn a_member_that_has_moved_finds_the_others() -> Result<(), Box<dyn Error>
 async fn join(id: u64, dir: &Path, addresses: &Addresses) -> Result<Node, Box<dyn Error>> {
     let config = NodeConfig::new(id, dir.join(id.to_string()), addresses[&id]);
     let known = (id > 1).then(|| addresses[&1].into());
-    Ok(Node::start(NodeOptions::of(config).speak(2).join(known)).await?)
+    Ok(Node::start(NodeOptions::of(config).max_protocol(2).join(known)).await?)
 }
 
 /// Then that address is all that they have: those in the log are of nobody.

@@ -488,7 +488,7 @@ async fn an_older_copy_of_the_leader_is_known_by_its_followers() {
     writer.check(&clerk).await;
 }
 
-/// Both logs have the same indexes and terms, and no roster names disks yet.
+/// Both logs have the same indexes and terms, and no configuration names disks yet.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_log_that_was_begun_while_a_founder_was_away_stops_beside_it() {
     let mut cluster = Cluster::prepare(3, &[]);

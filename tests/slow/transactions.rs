@@ -89,7 +89,7 @@ async fn a_command_runs_while_its_lock_is_held() {
         assert!(begun.elapsed() < PATIENCE, "a key outlives its time");
     }
     cluster.call(&["touch", "short", "--for", "1s"]).code(1);
-    let long = clerk.lives(["long"]).await.unwrap().remove(0).unwrap();
+    let long = clerk.get_with_ttl(["long"]).await.unwrap().remove(0).unwrap();
     assert!(long.left > Some(Duration::from_secs(60)), "{long:?}");
 }
 

@@ -98,7 +98,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "crate::clerk",
             "crate::error",
             "crate::kv",
-            "crate::raft::roster",
+            "crate::raft::configuration",
             "crate::wire",
             "raftmap_storage",
             // Of its tests.

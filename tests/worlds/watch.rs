@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::membership::configuration::{ANY_DISK, Roster};
-use raftmap::raft::{AppendOutcome, Body, Message, Outbound, RoleKind, Seat, SoftState};
+use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
+use raftmap::raft::{AppendOutcome, Body, Incarnation, Message, Outbound, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
 use raftmap::wire::client::{Answer, Response};
@@ -27,16 +27,16 @@ fn nodes() -> Vec<Node> {
 }
 
 /// They vote, on whatever disks.
-fn voters(nodes: u64) -> Arc<Roster> {
-    Arc::new(Roster::first(&(1..=nodes).map(NodeId).collect()))
+fn voters(nodes: u64) -> Arc<Configuration> {
+    Arc::new(Configuration::first(&(1..=nodes).map(NodeId).collect()))
 }
 
-fn three() -> Arc<Roster> {
+fn three() -> Arc<Configuration> {
     voters(3)
 }
 
-fn seat(id: u64) -> Seat {
-    Seat { id: NodeId(id), disk: ANY_DISK }
+fn incarnation(id: u64) -> Incarnation {
+    Incarnation { id: NodeId(id), disk: ANY_DISK }
 }
 
 fn entry(index: u64, term: u64, text: &'static str) -> Entry {
@@ -289,10 +289,15 @@ fn read(term: u64, index: u64, confirmed: &[(u64, u64)]) -> Result<(), String> {
     reads.elected(at(10), Term(3));
     reads.acknowledged(Index(5));
     reads.asked(at(20), 1, 1);
-    let confirmed = (2..).zip(confirmed).map(|(from, (term, time))| (seat(from), (Term(*term), at(*time))));
-    let confirmed: BTreeMap<Seat, (Term, Duration)> = confirmed.collect();
+    let confirmed =
+        (2..).zip(confirmed).map(|(from, (term, time))| (incarnation(from), (Term(*term), at(*time))));
+    let confirmed: BTreeMap<Incarnation, (Term, Duration)> = confirmed.collect();
     let (term, index) = (Term(term), Index(index));
-    reads.answered(1, 1, Answering { seat: seat(1), term, index, confirmed: &confirmed, by: &[three()] })
+    reads.answered(
+        1,
+        1,
+        Answering { incarnation: incarnation(1), term, index, confirmed: &confirmed, by: &[three()] },
+    )
 }
 
 #[test]
@@ -321,7 +326,13 @@ fn a_node_alone_reads_in_a_term_that_it_has_been_in_before() {
         reads.answered(
             1,
             1,
-            Answering { seat: seat(1), term: Term(10), index, confirmed: &confirmed, by: &[voters(1)] },
+            Answering {
+                incarnation: incarnation(1),
+                term: Term(10),
+                index,
+                confirmed: &confirmed,
+                by: &[voters(1)],
+            },
         )
     };
     assert_eq!(read(true), Ok(()));

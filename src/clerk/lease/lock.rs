@@ -232,7 +232,7 @@ impl Clerk {
         places.retain(|pair| line.may_be_place(pair));
         let own = places.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
         // A key that has gone since counts as it did in the page.
-        let mut found = newest.lives_of(&places).await?.into_iter();
+        let mut found = newest.ttls_of(&places).await?.into_iter();
         places.retain(|_| found.next().flatten().is_none_or(|found| found.left.is_some()));
         places.extend(own);
         Ok((index, places, next))

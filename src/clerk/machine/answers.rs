@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::calls::{Call, State, What};
 use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
 use crate::wire::client::{Answer, Query, Refusal, Response};
-use crate::wire::members::WishError;
+use crate::wire::members::AdminError;
 
 /// The id under which servers answer what they cannot read.
 const UNREADABLE: u64 = 0;
@@ -55,16 +55,16 @@ impl Machine {
     /// Of what this server was asked, it can have misread nothing but what 0.1.0 does not know.
     fn not_understood(&mut self, server: ServerId) {
         let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
-        let is_new = |call: &Call| call.is_new() || matches!(call.what, What::About(_));
+        let is_new = |call: &Call| call.is_new() || matches!(call.what, What::NodeInfo(_));
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && is_there(call));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
-            let (Some(call), older) = (self.calls.get_mut(id), WishError::Older { ids: Vec::new() }) else {
+            let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
                 continue;
             };
             match &call.what {
                 // Any member that is upgraded can tell.
-                What::ReadAt { query: Query::Follow(_), .. } => {
-                    call.set_back(Ending::NotDone(Refusal::Wish(older)));
+                What::ReadAt { query: Query::WatchRequest(_), .. } => {
+                    call.set_back(Ending::NotDone(Refusal::AdminRequest(older)));
                     self.servers.leave(self.now, server);
                     self.pause_longer(id);
                 }
@@ -76,15 +76,15 @@ impl Machine {
                 | What::Read { .. }
                 | What::Stale { .. }
                 | What::Close(_)
-                | What::About(_) => self.not_supported(id, older),
+                | What::NodeInfo(_) => self.not_supported(id, older),
             }
         }
     }
 
     /// Members that do not know of transactions have done nothing. Whether others have is another question.
-    fn not_supported(&mut self, id: CallId, error: WishError) {
+    fn not_supported(&mut self, id: CallId, error: AdminError) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let ending = Ending::NotDone(Refusal::Wish(error));
+        let ending = Ending::NotDone(Refusal::AdminRequest(error));
         call.set_back(ending.clone());
         if call.doubtful { self.pause(id, BUSY_PAUSES.1) } else { self.finish(id, ending) }
     }
@@ -123,8 +123,8 @@ impl Machine {
                 }
             }
             Refusal::Busy | Refusal::SessionTableFull => self.pause_longer(id),
-            Refusal::Wish(WishError::UnderWay { .. }) if call.is_new() => self.pause_longer(id),
-            Refusal::Wish(error) if call.is_new() => self.not_supported(id, error),
+            Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_new() => self.pause_longer(id),
+            Refusal::AdminRequest(error) if call.is_new() => self.not_supported(id, error),
             Refusal::NoSpace | Refusal::QuotaExceeded { .. } if call.doubtful => {
                 self.pause(id, BUSY_PAUSES.1)
             }
@@ -138,7 +138,7 @@ impl Machine {
             | Refusal::QuotaExceeded { .. }
             | Refusal::TooLarge { .. }
             | Refusal::BadRequest { .. }
-            | Refusal::Wish(_)
+            | Refusal::AdminRequest(_)
             | Refusal::NotAllowed => {
                 self.finish(id, Ending::NotDone(refusal));
             }

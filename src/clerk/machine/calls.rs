@@ -38,7 +38,7 @@ pub(super) enum What {
     },
     Close(Option<SessionId>),
     /// About the cluster and not the map: it may be asked as often as one likes.
-    About(Ask),
+    NodeInfo(Ask),
 }
 
 /// Who is asked first.
@@ -51,8 +51,8 @@ pub(super) enum First {
 impl What {
     /// How long a server may keep its answer back.
     pub(super) fn wait(&self) -> Duration {
-        let Self::ReadAt { query: Query::Follow(follow), .. } = self else { return Duration::ZERO };
-        Duration::from_millis(follow.wait_ms.into())
+        let Self::ReadAt { query: Query::WatchRequest(watch), .. } = self else { return Duration::ZERO };
+        Duration::from_millis(watch.wait_ms.into())
     }
 }
 
@@ -152,9 +152,9 @@ impl Call {
         match &self.what {
             What::Write { change: Change::Transaction(_), .. } | What::ReadAt { .. } => true,
             What::Read { query, .. } | What::Stale { query, .. } => {
-                matches!(query, Query::Select(_) | Query::Follow(_) | Query::Entry { .. })
+                matches!(query, Query::Select(_) | Query::WatchRequest(_) | Query::Entry { .. })
             }
-            What::Write { change: Change::Command(_), .. } | What::Close(_) | What::About(_) => false,
+            What::Write { change: Change::Command(_), .. } | What::Close(_) | What::NodeInfo(_) => false,
         }
     }
 

@@ -203,7 +203,7 @@ impl Machine {
             What::ReadAt { at_least: index, .. } | What::Stale { seen: index, .. } => *index = Index(0),
             // In the new cluster this session id may be another client's.
             What::Close(session) => *session = None,
-            What::Read { .. } | What::About(_) => {}
+            What::Read { .. } | What::NodeInfo(_) => {}
         }
         if call.is_parked() {
             // `resume` ends it: a parked write without a number has expired.

@@ -17,7 +17,7 @@ impl Machine {
             | What::Read { .. }
             | What::Write { .. }
             | What::Close(_)
-            | What::About(_) => None,
+            | What::NodeInfo(_) => None,
         });
         near.unwrap_or(self.servers.current())
     }
@@ -35,7 +35,7 @@ impl Machine {
             | Refusal::BadRequest { .. }
             | Refusal::Lost
             | Refusal::Stopping
-            | Refusal::Wish(_)
+            | Refusal::AdminRequest(_)
             | Refusal::NotAllowed => None,
         };
         // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from a change.

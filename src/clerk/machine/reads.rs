@@ -38,13 +38,13 @@ impl Machine {
         let is_within = |age| self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age);
         let what = match (&query, reads) {
             // A copy goes on from its own index. The leader is the first to know of a change.
-            (Query::Follow(follow), _) if follow.through != Through::Nothing => {
+            (Query::WatchRequest(watch), _) if watch.through != Through::Nothing => {
                 let first = if reads == Reads::Newest { First::Leader } else { First::Nearest };
-                What::ReadAt { at_least: Index(follow.after), query, first }
+                What::ReadAt { at_least: Index(watch.after), query, first }
             }
             (_, Reads::Newest) => What::Read { query, begun: now },
             (_, Reads::Within(age)) if !is_within(age) => What::Read { query, begun: now },
-            (_, Reads::Own | Reads::Within(_)) | (Query::Follow(_), Reads::Any) => {
+            (_, Reads::Own | Reads::Within(_)) | (Query::WatchRequest(_), Reads::Any) => {
                 What::ReadAt { query, at_least: self.seen, first: First::Nearest }
             }
             (_, Reads::Any) => What::Stale { query, seen: self.seen, behind: Vec::new() },

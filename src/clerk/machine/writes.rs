@@ -61,7 +61,7 @@ impl Machine {
                 }
             }
             What::Close(_) => self.closed(id),
-            What::Read { .. } | What::ReadAt { .. } | What::Stale { .. } | What::About(_) => {
+            What::Read { .. } | What::ReadAt { .. } | What::Stale { .. } | What::NodeInfo(_) => {
                 self.finish(id, Ending::NotDone(Refusal::SessionExpired))
             }
         }

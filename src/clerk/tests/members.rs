@@ -98,7 +98,10 @@ fn whoever_asks_an_older_server_about_members_hears_so_at_once() {
     machine.ask(ms(1), ms(900), Ask::Members);
     sent(&mut machine, A);
     respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
-    assert!(matches!(machine.outputs().as_slice(), [Output::Finish(_, Ending::NotDone(Refusal::Wish(_)))]));
+    assert!(matches!(
+        machine.outputs().as_slice(),
+        [Output::Finish(_, Ending::NotDone(Refusal::AdminRequest(_)))]
+    ));
 }
 
 /// A node of this process that grants each wish, and has lost its majority by the next question.
@@ -109,7 +112,7 @@ impl LocalServer for LastWish {
         let nobody = Refusal::NotLeader { leader: None };
         self.0.response(Response {
             id,
-            body: matches!(body, Ask::Wish(_)).then_some(Answer::Granted).ok_or(nobody),
+            body: matches!(body, Ask::AdminRequest(_)).then_some(Answer::Granted).ok_or(nobody),
         });
         Handed::Sent
     }

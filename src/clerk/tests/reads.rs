@@ -1,8 +1,8 @@
 //! Reads at any member, stale ones, and questions that wait for a change.
 
 use super::*;
-use crate::clerk::watch::cursor::{Cursor, Mirror};
-use crate::kv::{Changed, Followed, Keys, Page};
+use crate::clerk::watch::cursor::{Cursor, MirrorState};
+use crate::kv::{Changed, Keys, Page, WatchResponse};
 
 fn all() -> Keys {
     Keys::Prefix(Bytes::new())
@@ -10,7 +10,7 @@ fn all() -> Keys {
 
 fn watch(machine: &mut Machine) {
     let question = Cursor { keys: all(), after: 9 }.question(5_000);
-    machine.read(ms(10), ms(9_000), Query::Follow(Box::new(question)), Reads::Newest);
+    machine.read(ms(10), ms(9_000), Query::WatchRequest(Box::new(question)), Reads::Newest);
     sent(machine, A);
 }
 
@@ -64,12 +64,13 @@ fn an_index_of_another_log_is_given_up_and_a_write_meanwhile_is_not() {
 
 #[test]
 fn a_reader_who_has_seen_a_key_come_hears_that_it_went() {
-    let mut mirror = Mirror::new(all());
+    let mut mirror = MirrorState::new(all());
     let page = Some(Page { pairs: Vec::new(), more: false });
-    mirror.take(&mirror.question(0), Followed { page, ..Followed::nothing(1..1) });
-    let change = |mirror: &mut Mirror, index, value| {
+    mirror.take(&mirror.question(0), WatchResponse { page, ..WatchResponse::nothing(1..1) });
+    let change = |mirror: &mut MirrorState, index, value| {
         let changes = vec![Changed { index, key: "k".into(), value, expired: false }];
-        mirror.take(&mirror.question(0), Followed { changes, ..Followed::nothing(index - 1..index) });
+        mirror
+            .take(&mirror.question(0), WatchResponse { changes, ..WatchResponse::nothing(index - 1..index) });
     };
     change(&mut mirror, 2, Some(Bytes::new()));
     assert_eq!(mirror.take_view().len(), 1);

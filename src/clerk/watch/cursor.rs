@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use imbl::OrdMap;
 
-use crate::kv::{Changed, Follow, Followed, Keys, Through, Versioned};
+use crate::kv::{Changed, Keys, Through, Versioned, WatchRequest, WatchResponse};
 
 /// Some keys of the map, all as they were at one place in the log. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +29,7 @@ pub struct Change {
     pub expired: bool,
 }
 
-/// The difference between two views of a [`Follower`](crate::Follower).
+/// The difference between two views of a [`Mirror`](crate::Mirror).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Update {
@@ -119,8 +119,8 @@ pub struct Cursor {
 
 impl Cursor {
     /// What to ask next.
-    pub fn question(&self, wait_ms: u32) -> Follow {
-        Follow { keys: self.keys.clone(), after: self.after, through: Through::All, wait_ms }
+    pub fn question(&self, wait_ms: u32) -> WatchRequest {
+        WatchRequest { keys: self.keys.clone(), after: self.after, through: Through::All, wait_ms }
     }
 
     /// Goes on after this index of another cluster's log.
@@ -129,7 +129,7 @@ impl Cursor {
     }
 
     /// Goes on by the answer to that.
-    pub fn take(&mut self, followed: Followed) -> Vec<Event> {
+    pub fn take(&mut self, followed: WatchResponse) -> Vec<Event> {
         let mut events = Vec::new();
         if followed.after != self.after {
             events.push(Event::Gap { after: self.after, until: followed.after });
@@ -151,7 +151,7 @@ impl Cursor {
 
 /// A copy of some keys, and how it differs from what its reader was told last.
 #[derive(Debug)]
-pub struct Mirror {
+pub struct MirrorState {
     keys: Keys,
     shown: View,
     was_whole: bool,
@@ -168,7 +168,7 @@ pub struct Mirror {
     has_glimpsed: bool,
 }
 
-impl Mirror {
+impl MirrorState {
     /// Empty, and to be loaded.
     pub fn new(keys: Keys) -> Self {
         let (shown, loading) = (View::default(), Some((View::default(), Through::Nothing)));
@@ -212,16 +212,18 @@ impl Mirror {
     }
 
     /// What to ask next.
-    pub fn question(&self, wait_ms: u32) -> Follow {
+    pub fn question(&self, wait_ms: u32) -> WatchRequest {
         let keys = self.keys.clone();
         match &self.loading {
-            Some((view, through)) => Follow { keys, after: view.index, through: through.clone(), wait_ms: 0 },
-            None => Follow { keys, after: self.shown.index, through: Through::All, wait_ms },
+            Some((view, through)) => {
+                WatchRequest { keys, after: view.index, through: through.clone(), wait_ms: 0 }
+            }
+            None => WatchRequest { keys, after: self.shown.index, through: Through::All, wait_ms },
         }
     }
 
     /// Goes on by an answer, unless another one to the same question was quicker.
-    pub fn take(&mut self, asked: &Follow, followed: Followed) {
+    pub fn take(&mut self, asked: &WatchRequest, followed: WatchResponse) {
         if *asked != self.question(asked.wait_ms) {
             return;
         }
@@ -241,7 +243,7 @@ impl Mirror {
         }
     }
 
-    fn load(&mut self, mut view: View, mut through: Through, followed: Followed) {
+    fn load(&mut self, mut view: View, mut through: Through, followed: WatchResponse) {
         view.index = followed.index;
         followed.changes.into_iter().for_each(|changed| _ = view.apply(changed));
         if let Some(page) = followed.page {

@@ -8,21 +8,21 @@ use std::time::Duration;
 use futures_core::Stream;
 use tokio::sync::mpsc;
 
-use super::cursor::{Mirror, Update, View};
+use super::cursor::{MirrorState, Update, View};
 use super::stream::{Task, WAIT_MS};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::lease::clock;
 use crate::clerk::{Clerk, Reads};
-use crate::kv::{Follow, Followed, Keys};
+use crate::kv::{Keys, WatchRequest, WatchResponse};
 
 /// How often the first copy is begun anew, where more changes between two pages than members remember.
 const SETBACKS_MAX: u32 = 3;
 /// Between two questions whether the log has come to an index.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// A copy of some keys that stays up to date until it is dropped: [`Clerk::follow`]. It never fails for being late.
+/// A copy of some keys that stays up to date until it is dropped: [`Clerk::mirror`]. It never fails for being late.
 #[derive(Debug)]
-pub struct Follower {
+pub struct Mirror {
     clerk: Clerk,
     state: Arc<State>,
     /// Says that there may be an update, or why there will be none.
@@ -35,7 +35,7 @@ struct State(Mutex<Mirrored>);
 
 #[derive(Debug)]
 struct Mirrored {
-    mirror: Mirror,
+    replica: MirrorState,
     /// When a member last confirmed it.
     confirmed: Duration,
     /// The client's count of cluster changes that the mirror's questions belong to.
@@ -49,28 +49,28 @@ impl State {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn mirror<T>(&self, look: impl FnOnce(&mut Mirror) -> T) -> T {
-        look(&mut self.lock().mirror)
+    fn replica<T>(&self, look: impl FnOnce(&mut MirrorState) -> T) -> T {
+        look(&mut self.lock().replica)
     }
 
     /// The next question, and the handle that asks it of the right cluster.
-    fn question(&self, clerk: &Clerk, wait_ms: u32) -> (Follow, Clerk) {
+    fn question(&self, clerk: &Clerk, wait_ms: u32) -> (WatchRequest, Clerk) {
         let (changes, mut copy) = (clerk.cluster_changes(), self.lock());
         if changes > copy.asks {
             copy.asks = changes;
-            copy.mirror.reload();
+            copy.replica.reload();
         }
-        (copy.mirror.question(wait_ms), clerk.bound_to(copy.asks))
+        (copy.replica.question(wait_ms), clerk.bound_to(copy.asks))
     }
 
-    fn take(&self, bound: &Clerk, asked: &Follow, followed: Followed) {
+    fn take(&self, bound: &Clerk, asked: &WatchRequest, followed: WatchResponse) {
         let (changes, mut copy) = (bound.cluster_changes(), self.lock());
         if changes != copy.asks {
             return;
         }
         let confirmed = if followed.may_be_cut_short() { copy.confirmed } else { clock::now() };
-        copy.mirror.take(asked, followed);
-        if !copy.mirror.is_loading() {
+        copy.replica.take(asked, followed);
+        if !copy.replica.is_loading() {
             (copy.confirmed, copy.shows) = (confirmed, changes);
         }
     }
@@ -105,7 +105,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// let mut config = map.follow(raftmap::Keys::prefix("config/")).await?;
+    /// let mut config = map.mirror(raftmap::Keys::prefix("config/")).await?;
     /// map.put("config/level", "debug").await?;
     /// assert_eq!(config.changed().await?.changes[0].key, "config/level");
     /// assert_eq!(config.view().get("config/level").ok_or("absent")?.value, "debug");
@@ -115,26 +115,26 @@ impl Clerk {
     /// # Errors
     /// As [`watch`](Self::watch); the deadline is for each page. [`Error::Busy`]: the map changes faster than it is
     /// loaded.
-    pub async fn follow(&self, keys: Keys) -> Result<Follower> {
-        let (mirror, changes) = (Mirror::new(keys), self.cluster_changes());
-        let copy = Mirrored { mirror, confirmed: clock::now(), asks: changes, shows: changes };
+    pub async fn mirror(&self, keys: Keys) -> Result<Mirror> {
+        let (replica, changes) = (MirrorState::new(keys), self.cluster_changes());
+        let copy = Mirrored { replica, confirmed: clock::now(), asks: changes, shows: changes };
         let state = Arc::new(State(Mutex::new(copy)));
-        while state.mirror(|mirror| mirror.is_loading()) {
-            if state.mirror(|mirror| mirror.setbacks()) >= SETBACKS_MAX {
+        while state.replica(|replica| replica.is_loading()) {
+            if state.replica(|replica| replica.setbacks()) >= SETBACKS_MAX {
                 return Err(Error::Busy("the map changes faster than these keys are loaded: follow fewer"));
             }
             state.step(self).await?;
         }
         let (sender, news) = mpsc::channel(1);
         let task = tokio::spawn(state.clone().keep_up(self.clone(), sender));
-        Ok(Follower { clerk: self.with_reads(Reads::Newest), state, news, _task: Task(task) })
+        Ok(Mirror { clerk: self.with_reads(Reads::Newest), state, news, _task: Task(task) })
     }
 }
 
-impl Follower {
+impl Mirror {
     /// All followed keys as one entry of the log has left them. Asks nobody.
     pub fn view(&self) -> View {
-        self.state.mirror(Mirror::take_view)
+        self.state.replica(MirrorState::take_view)
     }
 
     /// Waits for a difference to what this call returned last, or to the first copy. The future may be dropped at any
@@ -154,7 +154,7 @@ impl Follower {
     pub async fn reached(&self, index: u64) -> Result<()> {
         let is_behind = || {
             let (changes, copy) = (self.clerk.cluster_changes(), self.state.lock());
-            copy.shows < changes || copy.mirror.view().index() < index
+            copy.shows < changes || copy.replica.view().index() < index
         };
         let catch_up = async {
             while is_behind() {
@@ -175,13 +175,13 @@ impl Follower {
     }
 }
 
-/// What [`Follower::changed`] returns. Ends behind its first error.
-impl Stream for Follower {
+/// What [`Mirror::changed`] returns. Ends behind its first error.
+impl Stream for Mirror {
     type Item = Result<Update>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(update) = self.state.mirror(Mirror::update) {
+            if let Some(update) = self.state.replica(MirrorState::update) {
                 return Poll::Ready(Some(Ok(update)));
             }
             let Some(news) = ready!(self.news.poll_recv(context)) else { return Poll::Ready(None) };

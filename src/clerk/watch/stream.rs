@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use super::cursor::{Cursor, Event};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, unexpected};
-use crate::kv::{Follow, Followed, Keys};
+use crate::kv::{Keys, WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Query};
 
 /// How long a member may wait for a change before it says that there was none.
@@ -88,15 +88,15 @@ impl Clerk {
         Ok(Watch { events, answers, _task: Task(task) })
     }
 
-    pub(in crate::clerk) async fn ask_follow(&self, follow: Follow) -> Result<Followed> {
-        let followed = self.followed(Query::Follow(Box::new(follow.clone())), self.reads).await?;
+    pub(in crate::clerk) async fn ask_follow(&self, watch: WatchRequest) -> Result<WatchResponse> {
+        let followed = self.followed(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
         // That is how a member tells of an entry whose changes do not fit into one answer.
         let may_be_long =
-            followed.after > follow.after && followed.after == followed.index && followed.page.is_none();
+            followed.after > watch.after && followed.after == followed.index && followed.page.is_none();
         if !may_be_long {
             return Ok(followed);
         }
-        match self.entry_in_parts(&follow).await {
+        match self.entry_in_parts(&watch).await {
             Ok(entry) => Ok(entry.unwrap_or(followed)),
             Err(Error::Unsupported(_)) => Ok(followed),
             Err(error) => Err(error),
@@ -104,35 +104,35 @@ impl Clerk {
     }
 
     /// The changes of the next entry that has any. `None`: the member no longer has them.
-    async fn entry_in_parts(&self, follow: &Follow) -> Result<Option<Followed>> {
-        let mut whole = Followed::nothing(follow.after..follow.after);
+    async fn entry_in_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
+        let mut whole = WatchResponse::nothing(watch.after..watch.after);
         loop {
             let skip = u32::try_from(whole.changes.len()).unwrap_or(u32::MAX);
             let part =
-                self.followed(Query::Entry { follow: Box::new(follow.clone()), skip }, Reads::Own).await?;
+                self.followed(Query::Entry { watch: Box::new(watch.clone()), skip }, Reads::Own).await?;
             let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
-            if part.after != follow.after || whole.changes.len() > CHANGED_BY_ENTRY_MAX {
+            if part.after != watch.after || whole.changes.len() > CHANGED_BY_ENTRY_MAX {
                 return Ok(None);
             }
             whole.changes.extend(part.changes);
             if part.index == entry {
-                return Ok(Some(Followed { index: entry, ..whole }));
+                return Ok(Some(WatchResponse { index: entry, ..whole }));
             }
         }
     }
 
-    async fn followed(&self, query: Query, reads: Reads) -> Result<Followed> {
+    async fn followed(&self, query: Query, reads: Reads) -> Result<WatchResponse> {
         match self.read(query, reads).await? {
-            Answer::Followed(followed) => Ok(*followed),
+            Answer::WatchResponse(followed) => Ok(*followed),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Asks until there is an answer, or never will be.
-    pub(in crate::clerk) async fn keep_asking(&self, follow: &Follow) -> Result<Followed> {
-        let patient = self.with_deadline(Duration::from_millis(follow.wait_ms.into()) + PATIENCE);
+    pub(in crate::clerk) async fn keep_asking(&self, watch: &WatchRequest) -> Result<WatchResponse> {
+        let patient = self.with_deadline(Duration::from_millis(watch.wait_ms.into()) + PATIENCE);
         loop {
-            match patient.ask_follow(follow.clone()).await {
+            match patient.ask_follow(watch.clone()).await {
                 Err(error) if !self.is_final(&error) => {
                     tracing::debug!(%error, "nobody could say what has changed")
                 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use raftmap::backup::Contents;
 use raftmap::lines::pairs;
-use raftmap::{Clerk, Living, Page, Pair, Scan};
+use raftmap::{Clerk, Page, Pair, Scan, WithTtl};
 use serde_json::Value;
 
 use super::backup;
@@ -76,7 +76,7 @@ impl Source {
 
 /// The pairs of a page with their TTLs, which takes another read. A key that has gone since is left out.
 pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
-    let found = match clerk.lives_of(&page.pairs).await {
+    let found = match clerk.ttls_of(&page.pairs).await {
         // Version 0.1.0 has no TTLs.
         Err(raftmap::Error::Unsupported(_)) => {
             return Ok(page
@@ -87,7 +87,7 @@ pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Res
         }
         found => found?,
     };
-    let line = |(pair, now): (&Pair, Option<Living>)| {
+    let line = |(pair, now): (&Pair, Option<WithTtl>)| {
         now.map(|now| pairs::pair(&pair.key, &now.found.value, now.found.version, now.left))
     };
     Ok(page.pairs.iter().zip(found).filter_map(line).collect())

@@ -106,7 +106,7 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             )?;
         }
         Command::Lead(Lead { id, cluster }) => {
-            let leader = hand_over(&cluster.connect()?, id).await?;
+            let leader = transfer_leadership(&cluster.connect()?, id).await?;
             style.print(|| format!("node {leader} leads"), || json!({ "leader": leader }))?;
         }
     }
@@ -130,7 +130,7 @@ async fn waits_for(clerk: &Clerk) -> String {
 }
 
 /// A transfer that was requested may succeed unseen, for instance if this client cannot reach the new leader.
-async fn hand_over(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
+async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
     use raftmap::Error::{LeaderUnreached, NoAnswer, NoLeader, NotConnected};
     let unknown = |why: String| {
         let words = format!("the outcome is unknown: {why}; `raftmap status` shows which node leads");
@@ -139,7 +139,7 @@ async fn hand_over(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
     let transfer = async {
         // No request has been sent yet, so a failure here is definite.
         clerk.members().await?;
-        clerk.hand_over(to).await.map_err(|error| match error {
+        clerk.transfer_leadership(to).await.map_err(|error| match error {
             MemberError::Unfinished { waits_for } => unknown(format!("waiting for {waits_for}")),
             MemberError::Call(
                 error @ (NoAnswer { .. } | NoLeader | NotConnected { .. } | LeaderUnreached { .. }),

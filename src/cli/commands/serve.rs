@@ -93,7 +93,7 @@ pub(crate) struct Args {
     /// At a restart, wait this long for voters that are down: they may know that this disk has lost something.
     /// Otherwise, and at least, twice --election-max
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
-    roll_call: Option<Duration>,
+    startup_wait: Option<Duration>,
     /// Speak protocols up to this one; while one member is told 1, all may go back to the version before, and
     /// members cannot change
     #[arg(long, value_name = "PROTOCOL")]
@@ -198,7 +198,7 @@ impl Args {
             options = options.advertise(address);
         }
         if let Some(id) = self.instead_of {
-            options = options.instead_of(id);
+            options = options.replacing(id);
         }
         if self.learner {
             options = options.without_vote();
@@ -206,14 +206,14 @@ impl Args {
         if self.no_repair {
             options = options.repair(Repair::Never);
         }
-        if let Some(wait) = self.roll_call {
-            options = options.roll_call(wait);
+        if let Some(wait) = self.startup_wait {
+            options = options.startup_wait(wait);
         }
         if let Some(bytes) = self.memory {
             options = options.memory(bytes);
         }
         if let Some(protocol) = self.speak {
-            options = options.speak(protocol);
+            options = options.max_protocol(protocol);
         }
         options.validate().map_err(|error| Failure::usage(chain(&error)))?;
         Ok(options)
@@ -325,7 +325,7 @@ async fn while_gaining<T: PartialEq>(
 
 /// How much of a snapshot has come, and how much of the log is applied.
 async fn gains(node: &Node) -> Option<impl PartialEq + use<>> {
-    let filled = node.figures().await.ok()?.counters.get("node_filled_bytes_now").copied();
+    let filled = node.metrics().await.ok()?.counters.get("node_filled_bytes_now").copied();
     Some((filled, node.node_status().await.ok()?.applied))
 }
 

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use raftmap::net::Fingerprint;
 use raftmap::{
-    About, Address, BootstrapState, ClusterInfo, ClusterUuid, MemberRole, Members, NodeStatus, admin,
+    Address, BootstrapState, ClusterInfo, ClusterUuid, MemberRole, Members, NodeInfo, NodeStatus, admin,
 };
 use serde_json::{Value, json};
 
@@ -46,7 +46,7 @@ struct Row {
     counters: BTreeMap<String, u64>,
     /// The members, as it knows them; none from such a node.
     members: Members,
-    about: Option<About>,
+    about: Option<NodeInfo>,
     /// None from a node of version 0.2.0 or earlier.
     info: Option<ClusterInfo>,
     /// It answered with another id than `--cluster-id`.
@@ -85,11 +85,11 @@ impl Row {
 
     async fn ask(server: Address, address: SocketAddr, cluster: Cluster) -> Self {
         let (options, timeout) = (cluster.options(), cluster.timeout);
-        let (answer, figures, members, about, info) = tokio::join!(
+        let (answer, metrics, members, about, info) = tokio::join!(
             admin::status(address, &options, timeout),
-            admin::figures(address, &options, timeout),
+            admin::metrics(address, &options, timeout),
             admin::members(address, &options, timeout),
-            admin::about(address, &options, timeout),
+            admin::node_info(address, &options, timeout),
             admin::cluster_info(address, &options, timeout),
         );
         let info = info.ok();
@@ -104,7 +104,7 @@ impl Row {
             server,
             address: address.into(),
             answer: answer.map_err(|error| why(address, &error)),
-            counters: figures.unwrap_or_default().counters,
+            counters: metrics.unwrap_or_default().counters,
             members: members.unwrap_or_default(),
             about: about.ok(),
             info,
@@ -421,7 +421,7 @@ fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members:
     let (filled_bytes, fill_bytes) = row.filled().unzip();
     let about = row.about.as_ref();
     let revoked =
-        |about: &About| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
+        |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
     json!({
         "cluster_id": row.cluster_id().map(|id| id.to_string()),
         "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state(info.state).0),
@@ -573,7 +573,8 @@ mod tests {
 
     #[test]
     fn a_node_whose_seat_another_disk_has_is_no_voter() {
-        let (mut rows, mut seated, mut about) = (rows(), raftmap::MemberStatus::default(), About::default());
+        let (mut rows, mut seated, mut about) =
+            (rows(), raftmap::MemberStatus::default(), NodeInfo::default());
         (seated.id, seated.role, seated.disk) = (2, MemberRole::Voter, Some(DiskId([1; 16])));
         rows[0].members.members.push(seated);
         for (disk, seat) in [(1, "voter"), (2, "retired")] {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use raftmap::lines::parts::{self, Line, Part};
-use raftmap::{Condition, Error, Keys, Obstacle, Transacted, Transaction};
+use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
 use super::calls::{Cluster, call, done};
@@ -91,7 +91,7 @@ impl Args {
                     "nothing was changed, line {line} cannot be done: {}",
                     undone.why
                 ));
-                Err(if undone.why == Obstacle::TooMany {
+                Err(if undone.why == AbortReason::TooMany {
                     failure.and("raftmap delete --prefix does that")
                 } else {
                     failure

@@ -104,7 +104,7 @@ impl Recipes {
     /// At whichever member is nearest.
     async fn follow(&self, clerk: &Clerk) -> Result<(), Problem> {
         let nearby = clerk.with_reads(Reads::Own);
-        let Some(follower) = self.begin(|| nearby.follow(Keys::prefix("account/"))).await else {
+        let Some(follower) = self.begin(|| nearby.mirror(Keys::prefix("account/"))).await else {
             return Ok(());
         };
         let mut at_least = 0;

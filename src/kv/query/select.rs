@@ -33,14 +33,14 @@ pub enum Wanted {
     /// A page of pairs.
     Page(Scan),
     /// The values of some keys, and how long they live.
-    Lives(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+    Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
 }
 
 impl Wanted {
     /// The keys that it names one by one.
     pub fn keys(&self) -> &[WantedKey] {
         match self {
-            Self::Keys(keys) | Self::Lives(keys) => keys,
+            Self::Keys(keys) | Self::Ttls(keys) => keys,
             Self::Page(_) => &[],
         }
     }
@@ -49,7 +49,7 @@ impl Wanted {
 /// A value, and how long its key lives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Living {
+pub struct WithTtl {
     /// The value and its version.
     pub found: Versioned,
     /// What is left of its life; `None`: it lives for ever.
@@ -72,7 +72,7 @@ pub enum Selected {
     /// The values have more bytes than [`SELECTED_BYTES_MAX`].
     TooLong,
     /// As `Values`, with their lives.
-    Lives(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Living>>),
+    Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<WithTtl>>),
 }
 
 impl Selected {
@@ -80,7 +80,7 @@ impl Selected {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Values(values) => values.iter().flatten().map(|found| found.value.len()).sum(),
-            Self::Lives(lives) => lives.iter().flatten().map(|living| living.found.value.len()).sum(),
+            Self::Ttls(ttls) => ttls.iter().flatten().map(|living| living.found.value.len()).sum(),
             Self::Page(page) => {
                 page.pairs.iter().map(|pair| size_of_val(pair) + pair.key.len() + pair.value.len()).sum()
             }
@@ -95,7 +95,7 @@ impl Select {
     pub fn longest_key(&self) -> usize {
         let conditions = self.conditions.iter().map(Condition::longest_key).max().unwrap_or_default();
         conditions.max(match &self.wanted {
-            Wanted::Keys(keys) | Wanted::Lives(keys) => {
+            Wanted::Keys(keys) | Wanted::Ttls(keys) => {
                 keys.iter().map(|key| key.0.len()).max().unwrap_or_default()
             }
             Wanted::Page(scan) => scan.longest_key(),
@@ -129,14 +129,14 @@ impl StateMachine {
         }
         let living = |key: &[u8], found| {
             let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
-            Living { found, left: self.pairs.lives.ends.get(key).map(left) }
+            WithTtl { found, left: self.pairs.ttls.ends.get(key).map(left) }
         };
         match &select.wanted {
             Wanted::Page(scan) => Selected::Page(self.scan(scan)),
             Wanted::Keys(keys) => {
                 self.each(keys, |_, found| found).map_or(Selected::TooLong, Selected::Values)
             }
-            Wanted::Lives(keys) => self.each(keys, living).map_or(Selected::TooLong, Selected::Lives),
+            Wanted::Ttls(keys) => self.each(keys, living).map_or(Selected::TooLong, Selected::Ttls),
         }
     }
 

@@ -18,7 +18,7 @@ const CHANGES_MAX: usize = CHANGES_BYTES / CHANGE_BYTES;
 
 /// "I hold these keys up to `through`, as they were at `after`. What now?"
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Follow {
+pub struct WatchRequest {
     /// Which keys.
     pub keys: Keys,
     /// The index of the asker's copy.
@@ -40,9 +40,9 @@ pub enum Through {
     All,
 }
 
-/// The answer to a [`Follow`].
+/// The answer to a [`WatchRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Followed {
+pub struct WatchResponse {
     /// Where `changes` begin. Another index than was asked for: what lies between is not known here.
     pub after: u64,
     /// Where they end.
@@ -69,7 +69,7 @@ pub struct Changed {
     pub expired: bool,
 }
 
-impl Follow {
+impl WatchRequest {
     /// Bytes of the longest key it names.
     pub fn longest_key(&self) -> usize {
         self.keys.longest().max(if let Through::Key(key) = &self.through { key.len() } else { 0 })
@@ -97,7 +97,7 @@ impl Changed {
     }
 }
 
-impl Followed {
+impl WatchResponse {
     /// Nothing has changed between two indexes.
     pub fn nothing(between: std::ops::Range<u64>) -> Self {
         Self { after: between.start, index: between.end, changes: Vec::new(), page: None }
@@ -111,56 +111,56 @@ impl Followed {
 
 impl StateMachine {
     /// Answers from this map and the `history` of its changes.
-    pub fn follow(&self, history: &History, follow: &Follow) -> Followed {
+    pub fn watch(&self, history: &History, watch: &WatchRequest) -> WatchResponse {
         let applied = self.applied.index.0;
-        let mut followed = match follow.through {
-            Through::Nothing => Followed::nothing(applied..applied),
-            Through::Key(_) | Through::All => changes(history, follow, applied),
+        let mut response = match watch.through {
+            Through::Nothing => WatchResponse::nothing(applied..applied),
+            Through::Key(_) | Through::All => changes(history, watch, applied),
         };
-        let after = match &follow.through {
+        let after = match &watch.through {
             Through::Nothing => None,
-            Through::Key(last) if (followed.after, followed.index) == (follow.after, applied) => {
+            Through::Key(last) if (response.after, response.index) == (watch.after, applied) => {
                 Some(last.clone())
             }
-            Through::Key(_) | Through::All => return followed,
+            Through::Key(_) | Through::All => return response,
         };
-        followed.page = Some(self.scan(&Scan { keys: follow.keys.clone(), after, limit: PAGE_PAIRS }));
-        followed
+        response.page = Some(self.scan(&Scan { keys: watch.keys.clone(), after, limit: PAGE_PAIRS }));
+        response
     }
 
     /// The changes of the first entry that has any, but for the first `skip`. Until the last of them is told, the answer's index is
     /// the one before that entry.
-    pub(crate) fn follow_entry(&self, history: &History, follow: &Follow, skip: u32) -> Followed {
+    pub(crate) fn watch_entry(&self, history: &History, watch: &WatchRequest, skip: u32) -> WatchResponse {
         let (applied, mut bytes) = (self.applied.index.0, 0);
-        let after = follow.after.max(history.since()).min(applied);
-        let mut all = history.after(after).filter(|(_, key, _)| follow.has(key)).peekable();
-        let Some((entry, ..)) = all.peek().copied() else { return Followed::nothing(after..applied) };
-        let mut followed = Followed::nothing(after..entry);
+        let after = watch.after.max(history.since()).min(applied);
+        let mut all = history.after(after).filter(|(_, key, _)| watch.has(key)).peekable();
+        let Some((entry, ..)) = all.peek().copied() else { return WatchResponse::nothing(after..applied) };
+        let mut response = WatchResponse::nothing(after..entry);
         for changed in all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(Changed::of) {
             bytes += changed.bytes();
             if bytes > CHANGES_BYTES {
-                followed.index = entry - 1;
+                response.index = entry - 1;
                 break;
             }
-            followed.changes.push(changed);
+            response.changes.push(changed);
         }
-        followed
+        response
     }
 }
 
 /// As many whole entries as fit into an answer.
-fn changes(history: &History, follow: &Follow, applied: u64) -> Followed {
-    let after = follow.after.max(history.since()).min(applied);
-    let (mut followed, mut bytes) = (Followed::nothing(after..applied), 0);
-    for changed in history.after(after).filter(|(_, key, _)| follow.has(key)).map(Changed::of) {
+fn changes(history: &History, watch: &WatchRequest, applied: u64) -> WatchResponse {
+    let after = watch.after.max(history.since()).min(applied);
+    let (mut response, mut bytes) = (WatchResponse::nothing(after..applied), 0);
+    for changed in history.after(after).filter(|(_, key, _)| watch.has(key)).map(Changed::of) {
         let index = changed.index;
         bytes += changed.bytes();
         if bytes > CHANGES_BYTES {
-            followed.changes.retain(|change| change.index < index);
-            followed.index = index - 1;
-            return if followed.changes.is_empty() { Followed::nothing(index..index) } else { followed };
+            response.changes.retain(|change| change.index < index);
+            response.index = index - 1;
+            return if response.changes.is_empty() { WatchResponse::nothing(index..index) } else { response };
         }
-        followed.changes.push(changed);
+        response.changes.push(changed);
     }
-    followed
+    response
 }

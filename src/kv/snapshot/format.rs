@@ -1,8 +1,8 @@
 //! The bytes of a snapshot's content. Equal states give equal bytes; integers are little-endian.
 //!
 //! ```text
-//! content := version (1) head pair* session* life*
-//! record  := kind (1) body length (4) body            head is kind 1, pair 2, session 3, life 4
+//! content := version (1) head pair* session* ttl*
+//! record  := kind (1) body length (4) body            head is kind 1, pair 2, session 3, ttl 4
 //! ```
 //!
 //! | body    | fields and their bytes                                                                   |
@@ -59,7 +59,7 @@ pub(in crate::kv) struct Head {
     pub(in crate::kv) pairs: u64,
     pub(in crate::kv) sessions: u64,
     /// 0 in version 1.
-    pub(in crate::kv) lives: u64,
+    pub(in crate::kv) ttls: u64,
 }
 
 impl Kind {
@@ -86,7 +86,7 @@ impl Head {
             applied: machine.applied,
             pairs: machine.pairs.length as u64,
             sessions: machine.sessions.len() as u64,
-            lives: machine.lives_len() as u64,
+            ttls: machine.ttls_len() as u64,
         }
     }
 
@@ -103,7 +103,7 @@ impl Head {
             .into_iter()
             .for_each(|word| out.put_u64_le(word));
         if version != FIRST_VERSION {
-            out.put_u64_le(self.lives);
+            out.put_u64_le(self.ttls);
         }
     }
 
@@ -114,8 +114,8 @@ impl Head {
         let log_time = LogTime(body.u64()?);
         let applied = Position::new(body.u64()?, body.u64()?);
         let (pairs, sessions) = (body.u64()?, body.u64()?);
-        let lives = if version == FIRST_VERSION { 0 } else { body.u64()? };
-        body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, lives })
+        let ttls = if version == FIRST_VERSION { 0 } else { body.u64()? };
+        body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, ttls })
     }
 }
 

@@ -10,7 +10,7 @@ use crate::kv::command::SessionId;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::pairs::{Builder, Pairs};
-use crate::kv::store::ttl::Lives;
+use crate::kv::store::ttl::Ttls;
 use crate::kv::transaction::PARTS_MAX;
 
 /// Why a content is not restored. Nothing of it is used then.
@@ -58,7 +58,7 @@ pub struct Restore {
     machine: StateMachine,
     /// The machine's pairs so far.
     pairs: Builder,
-    lives: Lives,
+    ttls: Ttls,
     version: u8,
     head: Head,
     next: Expected,
@@ -106,7 +106,7 @@ impl Restore {
         Self {
             machine: StateMachine::new(head.limits),
             pairs: Builder::default(),
-            lives: Lives::default(),
+            ttls: Ttls::default(),
             version: FIRST_VERSION,
             head,
             next: Expected::Version,
@@ -137,10 +137,10 @@ impl Restore {
             (Some(error), _) => Err(error),
             (None, Expected::End) => {
                 let pairs = self.pairs.finish();
-                if self.lives.ends.keys().any(|key| pairs.find(key).is_none()) {
+                if self.ttls.ends.keys().any(|key| pairs.find(key).is_none()) {
                     return Err(RestoreError::Damaged { at: self.record, what: "life of no key" });
                 }
-                Ok(StateMachine { pairs: Pairs { lives: self.lives, ..pairs }, ..self.machine })
+                Ok(StateMachine { pairs: Pairs { ttls: self.ttls, ..pairs }, ..self.machine })
             }
             (None, Expected::Version | Expected::Header(_) | Expected::Body(..)) => {
                 Err(RestoreError::Incomplete { at: self.fed })
@@ -182,7 +182,7 @@ impl Restore {
                     Kind::Head => self.head(bytes)?,
                     Kind::Pair => self.pair(bytes)?,
                     Kind::Session => self.session(bytes)?,
-                    Kind::Life => self.life(bytes)?,
+                    Kind::Life => self.ttl(bytes)?,
                 }
                 self.next = self.following();
                 self.record = self.fed;
@@ -198,7 +198,7 @@ impl Restore {
             Expected::Header(Kind::Pair)
         } else if (self.machine.sessions.len() as u64) < self.head.sessions {
             Expected::Header(Kind::Session)
-        } else if (self.lives.ends.len() as u64) < self.head.lives {
+        } else if (self.ttls.ends.len() as u64) < self.head.ttls {
             Expected::Header(Kind::Life)
         } else {
             Expected::End
@@ -239,7 +239,7 @@ impl Restore {
         let together = if self.version == FIRST_VERSION { 1 } else { PARTS_MAX as u64 };
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
         self.check(made <= head.applied.index.0, "more records than entries")?;
-        self.check(head.lives <= head.pairs, "more lives than pairs")?;
+        self.check(head.ttls <= head.pairs, "more lives than pairs")?;
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
         self.machine.applied = head.applied;
@@ -272,11 +272,11 @@ impl Restore {
         Ok(())
     }
 
-    fn life(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn ttl(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         let (end, key) = take_life(Body(bytes)).ok_or_else(|| self.damaged("life without an end"))?;
-        let rises = self.lives.ends.get_max().is_none_or(|(last, _)| last[..] < *key);
+        let rises = self.ttls.ends.get_max().is_none_or(|(last, _)| last[..] < *key);
         self.check(rises, "lives do not rise")?;
-        self.lives.set(key, Some(end));
+        self.ttls.set(key, Some(end));
         Ok(())
     }
 

@@ -39,8 +39,8 @@ impl Image {
         let mut start = vec![self.machine.version];
         Head::of(&self.machine).put(self.machine.version, &mut start);
         let pages = self.machine.pairs.tree.pages_from(&[]);
-        let (sessions, lives) = (self.machine.sessions.table.iter(), self.machine.pairs.lives.ends.iter());
-        Chunks { start, pages, pairs: format::Pairs(&[]), sessions, lives }
+        let (sessions, ttls) = (self.machine.sessions.table.iter(), self.machine.pairs.ttls.ends.iter());
+        Chunks { start, pages, pairs: format::Pairs(&[]), sessions, ttls }
     }
 
     /// BLAKE3 of the content.
@@ -62,7 +62,7 @@ pub struct Chunks<'a> {
     /// What is left of the last page.
     pairs: format::Pairs<'a>,
     sessions: ordmap::Iter<'a, SessionId, Arc<Session>, DefaultSharedPtr>,
-    lives: ordmap::Iter<'a, Key, LogTime, DefaultSharedPtr>,
+    ttls: ordmap::Iter<'a, Key, LogTime, DefaultSharedPtr>,
 }
 
 impl<'a> Chunks<'a> {
@@ -81,7 +81,7 @@ impl<'a> Chunks<'a> {
             pair.put(chunk);
         } else if let Some((id, session)) = self.sessions.next() {
             put_session(chunk, *id, session);
-        } else if let Some((key, end)) = self.lives.next() {
+        } else if let Some((key, end)) = self.ttls.next() {
             put_life(chunk, key, *end);
         } else {
             return false;

@@ -25,7 +25,7 @@ pub struct Growth {
 
 impl Pairs {
     fn footprint(&self) -> u64 {
-        let ttls = self.lives.ends.len() as u64 * TTL_BYTES + 2 * self.lives.key_bytes;
+        let ttls = self.ttls.ends.len() as u64 * TTL_BYTES + 2 * self.ttls.key_bytes;
         self.bytes + self.length as u64 * PAIR_BYTES + ttls
     }
 

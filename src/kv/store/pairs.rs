@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::key::Key;
 use super::page::{PAGE_BYTES, Page};
 use super::tree::Tree;
-use super::ttl::Lives;
+use super::ttl::Ttls;
 use crate::codec::octets;
 use crate::kv::command::{LogTime, Reply};
 use crate::kv::limits::Limits;
@@ -34,7 +34,7 @@ pub(in crate::kv) struct Pairs {
     /// Bytes of all keys and values.
     pub(in crate::kv) bytes: u64,
     /// Those of keys that are there.
-    pub(in crate::kv) lives: Lives,
+    pub(in crate::kv) ttls: Ttls,
 }
 
 impl Pairs {
@@ -140,15 +140,15 @@ impl Pairs {
 
     /// `key`, which is there, lives until `end`; `None`: for ever, as most do.
     pub(in crate::kv) fn let_live(&mut self, key: &[u8], end: Option<LogTime>) {
-        if end.is_some() || !self.lives.is_empty() {
-            self.lives.set(key, end);
+        if end.is_some() || !self.ttls.is_empty() {
+            self.ttls.set(key, end);
         }
     }
 
     /// Removes pairs whose lives are over, `most` of them at most.
-    pub(in crate::kv) fn end_lives(&mut self, now: LogTime, most: usize, observer: &mut impl Observer) {
+    pub(in crate::kv) fn remove_expired(&mut self, now: LogTime, most: usize, observer: &mut impl Observer) {
         for _ in 0..most {
-            let Some((_, key)) = self.lives.next().filter(|(end, _)| *end <= now).cloned() else { return };
+            let Some((_, key)) = self.ttls.next().filter(|(end, _)| *end <= now).cloned() else { return };
             sometimes!("a key went by itself");
             self.delete(&key);
             observer(&key, Effect::Expired);

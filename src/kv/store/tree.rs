@@ -50,18 +50,18 @@ fn place(children: &[Child], key: &[u8]) -> usize {
 impl Tree {
     /// A tree of these pages, each with its first key, which rise.
     pub(in crate::kv) fn build(pages: impl IntoIterator<Item = (Key, Page)>) -> Self {
-        let mut level: Vec<Child> =
+        let mut cluster_version: Vec<Child> =
             pages.into_iter().map(|(from, page)| Child { from, below: Below::Page(page) }).collect();
-        while level.len() > WIDTH {
-            let mut children = level.into_iter();
-            level = Vec::new();
+        while cluster_version.len() > WIDTH {
+            let mut children = cluster_version.into_iter();
+            cluster_version = Vec::new();
             while let Some(first) = children.next() {
                 let from = first.from.clone();
                 let branch = iter::once(first).chain(children.by_ref().take(WIDTH - 1)).collect();
-                level.push(Child { from, below: Below::Branch(branch) });
+                cluster_version.push(Child { from, below: Below::Branch(branch) });
             }
         }
-        Self { root: level.into() }
+        Self { root: cluster_version.into() }
     }
 
     /// The page that has `key`, if any has.

@@ -8,7 +8,7 @@ use crate::kv::command::{LogTime, Request};
 
 /// Pairs that a write removes because their lives are over, at most. Hundreds of writes are applied together, and
 /// each waits for what all of them remove.
-pub(in crate::kv) const ENDED_PER_ENTRY: usize = 1;
+pub(in crate::kv) const EXPIRED_PER_ENTRY: usize = 1;
 /// The same, of an entry that is there for nothing else.
 const ENDED_PER_TICK: usize = 1_024;
 
@@ -16,21 +16,21 @@ const ENDED_PER_TICK: usize = 1_024;
 pub(in crate::kv) fn ended_by(request: &Request) -> usize {
     match request {
         Request::Tick => ENDED_PER_TICK,
-        Request::Transact { transact, .. } => ENDED_PER_ENTRY + transact.transaction.steps.len(),
-        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => ENDED_PER_ENTRY,
+        Request::Transact { transact, .. } => EXPIRED_PER_ENTRY + transact.transaction.steps.len(),
+        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => EXPIRED_PER_ENTRY,
     }
 }
 
 /// The ends of those lives that have one.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct Lives {
+pub(in crate::kv) struct Ttls {
     pub(in crate::kv) ends: OrdMap<Key, LogTime>,
     queue: OrdSet<(LogTime, Key)>,
     /// Bytes of the keys in `ends`.
     pub(in crate::kv) key_bytes: u64,
 }
 
-impl Lives {
+impl Ttls {
     /// Costs those nothing who do not use it.
     pub(in crate::kv) fn is_empty(&self) -> bool {
         self.ends.is_empty()

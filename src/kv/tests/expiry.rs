@@ -4,13 +4,13 @@ use super::*;
 
 #[test]
 fn a_session_lives_to_the_last_millisecond_and_no_longer() {
-    for (at, lives) in [(0, true), (999, true), (1_000, false), (u64::MAX, false)] {
+    for (at, ttls) in [(0, true), (999, true), (1_000, false), (u64::MAX, false)] {
         let mut log = Log::new(SMALL);
         let session = log.open(0, ALICE);
         let outcome = log.run(at, session, (1, 1), put("a", "x"));
-        assert_eq!(matches!(outcome, Outcome::Executed { .. }), lives, "{at}");
-        assert_eq!(outcome == refused(SessionError::SessionExpired), !lives, "{at}");
-        assert_eq!(log.map.sessions_len(), usize::from(lives), "{at}");
+        assert_eq!(matches!(outcome, Outcome::Executed { .. }), ttls, "{at}");
+        assert_eq!(outcome == refused(SessionError::SessionExpired), !ttls, "{at}");
+        assert_eq!(log.map.sessions_len(), usize::from(ttls), "{at}");
     }
 }
 

@@ -109,7 +109,7 @@ fn outcomes_have_these_bytes() {
     let transacted = |result| Outcome::Transacted { at: Index(9), result };
     check(transacted(Ok(Transacted::Done { version: 9, number: -1 })), "07 09 00 00 09 01");
     check(transacted(Ok(Transacted::Unmet { condition: 1, current: 7 })), "07 09 00 01 01 07");
-    check(transacted(Err(Undone { step: 1, why: Obstacle::Overflow })), "07 09 01 01 01");
+    check(transacted(Err(Aborted { step: 1, why: AbortReason::Overflow })), "07 09 01 01 01");
 }
 
 #[test]

@@ -80,13 +80,13 @@ fn transaction(rng: &mut Rng, model: &Model) -> Transaction {
     for _ in 0..rng.below(5) {
         let (key, value) =
             (format!("k{}", rng.below(12)), vec![b'1' + rng.below(9) as u8; rng.below(20) as usize]);
-        let life = std::time::Duration::from_millis(rng.below(200));
+        let ttl = std::time::Duration::from_millis(rng.below(200));
         transaction = match rng.below(12) {
             0 | 1 => transaction.put(key, value),
-            2 => transaction.put_for(key, value, life),
-            7 => transaction.touch(key, life),
+            2 => transaction.put_for(key, value, ttl),
+            7 => transaction.touch(key, ttl),
             8 if rng.below(2) == 0 => transaction.keep(key),
-            9 => transaction.add_for(format!("n{}", rng.below(3)), 1, life),
+            9 => transaction.add_for(format!("n{}", rng.below(3)), 1, ttl),
             3 => transaction.append(key, value),
             4 => transaction.delete(key),
             5 if rng.below(4) == 0 => transaction.clear(stretch(rng)),

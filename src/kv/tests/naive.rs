@@ -38,7 +38,7 @@ enum Asked {
 #[derive(Clone, Copy)]
 enum Told {
     Reply(Reply),
-    Transacted(Result<Transacted, Undone>),
+    Transacted(Result<Transacted, Aborted>),
 }
 
 type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
@@ -200,8 +200,8 @@ impl Model {
         let page = map.scan(&Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: PAGE_PAIRS });
         let found = page.pairs.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.pairs.clone()), "pairs differ");
-        assert_eq!(map.lives_len(), self.ends.len());
-        assert_eq!(map.next_end(), self.ends.values().min().copied().map(LogTime));
+        assert_eq!(map.ttls_len(), self.ends.len());
+        assert_eq!(map.next_key_expiry(), self.ends.values().min().copied().map(LogTime));
         assert_eq!(map.sessions_len(), self.sessions.len());
         let replies: usize = self.sessions.values().map(|session| session.replies.len()).sum();
         assert_eq!(map.replies_len(), replies);
@@ -215,9 +215,9 @@ fn transact(
     limits: &Limits,
     (version, now): (u64, u64),
     transaction: &Transaction,
-) -> Result<Transacted, Undone> {
+) -> Result<Transacted, Aborted> {
     if transaction.check_parts(limits).is_err() {
-        return Err(Undone { step: 0, why: Obstacle::Outside });
+        return Err(Aborted { step: 0, why: AbortReason::Outside });
     }
     let (conditions, steps) = transaction.parts();
     for (condition, asked) in conditions.iter().enumerate() {
@@ -228,8 +228,8 @@ fn transact(
     let (mut next, mut next_ends, mut number) = (pairs.clone(), ends.clone(), 0);
     for (step, asked) in steps.iter().enumerate() {
         let value = |key: &[u8]| next.get(key).map_or(Vec::new(), |(value, _)| value.clone());
-        let mut let_live = |key: &[u8], life: &Option<u64>| match life {
-            Some(life) => _ = next_ends.insert(key.to_vec(), now.saturating_add(*life)),
+        let mut let_live = |key: &[u8], ttl: &Option<u64>| match ttl {
+            Some(ttl) => _ = next_ends.insert(key.to_vec(), now.saturating_add(*ttl)),
             None => _ = next_ends.remove(key),
         };
         let (key, value) = match asked {
@@ -259,8 +259,8 @@ fn transact(
                 let old = String::from_utf8(text)
                     .ok()
                     .and_then(|text| text.parse::<i64>().ok().filter(|old| old.to_string() == text));
-                let old = old.ok_or(Undone { step, why: Obstacle::NoNumber })?;
-                number = old.checked_add(*by).ok_or(Undone { step, why: Obstacle::Overflow })?;
+                let old = old.ok_or(Aborted { step, why: AbortReason::NoNumber })?;
+                number = old.checked_add(*by).ok_or(Aborted { step, why: AbortReason::Overflow })?;
                 (key.to_vec(), number.to_string().into_bytes())
             }
             Step::Delete { key } => {
@@ -277,7 +277,7 @@ fn transact(
             }
         };
         if value.len() > limits.value_bytes as usize {
-            return Err(Undone { step, why: Obstacle::TooLong });
+            return Err(Aborted { step, why: AbortReason::TooLong });
         }
         next.insert(key, (value, version));
     }

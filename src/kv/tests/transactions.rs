@@ -7,7 +7,7 @@ use crate::kv::cached_reply::Kept;
 
 impl Log {
     /// One transaction in a session of its own.
-    fn transact(&mut self, transaction: Transaction) -> Result<Transacted, Undone> {
+    fn transact(&mut self, transaction: Transaction) -> Result<Transacted, Aborted> {
         let session = self.open(0, ALICE);
         let outcome = self.apply(0, transact(session, (1, 1), transaction));
         self.close(0, ALICE, session);
@@ -18,12 +18,12 @@ impl Log {
     }
 }
 
-fn done(version: u64, number: i64) -> Result<Transacted, Undone> {
+fn done(version: u64, number: i64) -> Result<Transacted, Aborted> {
     Ok(Transacted::Done { version, number })
 }
 
-fn undone(step: usize, why: Obstacle) -> Result<Transacted, Undone> {
-    Err(Undone { step, why })
+fn undone(step: usize, why: AbortReason) -> Result<Transacted, Aborted> {
+    Err(Aborted { step, why })
 }
 
 #[test]
@@ -54,9 +54,9 @@ fn a_step_that_fails_takes_all_others_back() {
         );
         assert_eq!((log.map.pairs.length, log.map.pairs.bytes), (before.length, before.bytes));
     };
-    check(begun.clone().add("full", 1), undone(2, Obstacle::Overflow));
-    check(Transaction::new().put("a", "1").add("word", 1), undone(1, Obstacle::NoNumber));
-    check(begun.clone().put("b", "v".repeat(32)).append("b", "v"), undone(3, Obstacle::TooLong));
+    check(begun.clone().add("full", 1), undone(2, AbortReason::Overflow));
+    check(Transaction::new().put("a", "1").add("word", 1), undone(1, AbortReason::NoNumber));
+    check(begun.clone().put("b", "v".repeat(32)).append("b", "v"), undone(3, AbortReason::TooLong));
     check(begun.when(Condition::absent("word")), Ok(Transacted::Unmet { condition: 0, current: 2 }));
 }
 
@@ -143,15 +143,20 @@ fn the_content_has_its_second_version_from_the_first_transaction_on() {
 
 #[test]
 fn every_result_is_read_back() {
-    let obstacles =
-        [Obstacle::NoNumber, Obstacle::Overflow, Obstacle::TooLong, Obstacle::TooMany, Obstacle::Outside];
+    let obstacles = [
+        AbortReason::NoNumber,
+        AbortReason::Overflow,
+        AbortReason::TooLong,
+        AbortReason::TooMany,
+        AbortReason::Outside,
+    ];
     // It does not compile as long as one is missing above.
-    let _complete = |obstacle: Obstacle| match obstacle {
-        Obstacle::NoNumber
-        | Obstacle::Overflow
-        | Obstacle::TooLong
-        | Obstacle::TooMany
-        | Obstacle::Outside => (),
+    let _complete = |obstacle: AbortReason| match obstacle {
+        AbortReason::NoNumber
+        | AbortReason::Overflow
+        | AbortReason::TooLong
+        | AbortReason::TooMany
+        | AbortReason::Outside => (),
     };
     let results = obstacles.map(|why| undone(7, why)).into_iter();
     let unmet = Ok(Transacted::Unmet { condition: 3, current: 9 });
@@ -171,7 +176,7 @@ fn transactions_have_bounds() {
     assert_eq!(many(1_025).check(&Limits::default()), Err(TransactionError::Parts { found: 1_025 }));
     let mut log = Log::new(Limits::default());
     assert_eq!(log.transact(many(1_024)), done(2, 1_024));
-    assert_eq!(log.transact(many(1_025)), undone(0, Obstacle::Outside));
+    assert_eq!(log.transact(many(1_025)), undone(0, AbortReason::Outside));
 
     let count = |pairs| Condition::Count { keys: Keys::prefix(""), pairs: 0..=pairs, since: 0 };
     let counts = |number, pairs| (0..number).fold(Transaction::new(), |all, _| all.when(count(pairs)));
@@ -189,12 +194,12 @@ fn transactions_have_bounds() {
     // One long value that is stored over and over would be copied each time.
     log.once(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
     let append = Transaction::new().append("long", "").append("long", "");
-    assert_eq!(log.transact(append), undone(1, Obstacle::TooLong));
+    assert_eq!(log.transact(append), undone(1, AbortReason::TooLong));
     for number in 0..1_025 {
         log.map.pairs.put(format!("many/{number}").as_bytes(), b"", 1);
     }
     let clear = || Transaction::new().clear(Keys::prefix("many/"));
-    assert_eq!(log.transact(clear()), undone(0, Obstacle::TooMany));
+    assert_eq!(log.transact(clear()), undone(0, AbortReason::TooMany));
     log.once(delete("many/7"));
     let version = log.map.applied().index.0 + 2;
     assert_eq!(log.transact(clear()), done(version, 1_024));
@@ -269,12 +274,12 @@ fn seconds(seconds: u64) -> Duration {
 fn a_key_goes_when_its_life_is_over_and_not_before() {
     let mut log = Log::new(SMALL);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put("b", "y"));
-    assert_eq!(log.map.next_end(), Some(LogTime(2_000)));
+    assert_eq!(log.map.next_key_expiry(), Some(LogTime(2_000)));
     log.apply(1_999, Request::Tick);
     assert_eq!(log.value("a"), Some(b"x".to_vec()));
     log.apply(2_000, Request::Tick);
     assert_eq!((log.value("a"), log.value("b")), (None, Some(b"y".to_vec())));
-    assert_eq!((log.map.next_end(), log.map.data_bytes()), (None, 2));
+    assert_eq!((log.map.next_key_expiry(), log.map.data_bytes()), (None, 2));
 }
 
 #[test]
@@ -293,13 +298,13 @@ fn a_life_is_changed_by_a_touch_and_by_a_put_and_not_by_an_addition() {
     ));
     let _sum = log.transact(Transaction::new().add_for("n", 1, seconds(9)));
     log.once(append("n", "0"));
-    assert_eq!((log.version("a"), log.map.lives_len()), (version, 2), "the same version");
+    assert_eq!((log.version("a"), log.map.ttls_len()), (version, 2), "the same version");
     log.apply(2_000, Request::Tick);
     assert_eq!((log.value("a"), log.value("n")), (Some(b"1".to_vec()), None));
     log.once(put("a", "2"));
-    assert_eq!(log.map.next_end(), None, "a put is for ever");
+    assert_eq!(log.map.next_key_expiry(), None, "a put is for ever");
     let _done = log.transact(Transaction::new().put_for("a", "3", seconds(1)).keep("a"));
-    assert_eq!(log.map.next_end(), None);
+    assert_eq!(log.map.next_key_expiry(), None);
 }
 
 #[test]
@@ -308,7 +313,10 @@ fn a_snapshot_keeps_lives_and_none_without_its_key() {
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put_for("b", "y", seconds(3)));
     let content = whole(&log.map.image());
     let restored = restore(&content, 7).unwrap();
-    assert_eq!((restored.next_end(), restored.digest()), (log.map.next_end(), log.map.digest()));
+    assert_eq!(
+        (restored.next_key_expiry(), restored.digest()),
+        (log.map.next_key_expiry(), log.map.digest())
+    );
     let mut other = content.clone();
     *other.last_mut().unwrap() = b'c';
     assert!(matches!(restore(&other, 99), Err(RestoreError::Damaged { what: "life of no key", .. })));

@@ -19,12 +19,12 @@ use crate::node::replica::{ClientId, Host, Job};
 use crate::node::shared::{Shared, lock};
 use crate::node::snapshot::jobs::JobSender;
 use crate::node::snapshot::receive::{Gauge, Progress};
-use crate::raft::membership::configuration::Roster;
+use crate::raft::membership::configuration::Configuration;
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
 use crate::wire::handshake::Note;
 use crate::wire::hello::Hello;
-use crate::wire::members::About;
+use crate::wire::members::NodeInfo;
 
 /// What the replica acts through in a running node.
 pub(in crate::node) struct LiveHost<F: Fs> {
@@ -46,8 +46,8 @@ pub(in crate::node) struct LiveHost<F: Fs> {
 }
 
 impl<F: Fs> Host for LiveHost<F> {
-    fn roster(&mut self, roster: &Arc<Roster>) {
-        self.peers.peers.revoke(&roster.revoked);
+    fn configuration(&mut self, configuration: &Arc<Configuration>) {
+        self.peers.peers.revoke(&configuration.revoked);
     }
 
     fn admission(&mut self, admission: &Arc<Admission>) {
@@ -89,9 +89,9 @@ impl<F: Fs> Host for LiveHost<F> {
         self.progress.read().map(|Progress { here, of }| (here, of))
     }
 
-    fn may_revoke(&self, key: [u8; 32], roster: &Roster) -> Result<(), String> {
+    fn may_revoke(&self, key: [u8; 32], configuration: &Configuration) -> Result<(), String> {
         let peers = &self.peers.peers;
-        revocation::check(key, roster, peers.own_key(), &peers.keys())
+        revocation::check(key, configuration, peers.own_key(), &peers.keys())
     }
 
     fn forgot(&mut self, why: &str) {
@@ -135,8 +135,8 @@ impl<F: Fs> Host for LiveHost<F> {
         self.started.elapsed()
     }
 
-    fn about(&self) -> About {
-        About { disk: self.hello.disk, ..lock(&self.shared.about).clone() }
+    fn node_info(&self) -> NodeInfo {
+        NodeInfo { disk: self.hello.disk, ..lock(&self.shared.node_info).clone() }
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {

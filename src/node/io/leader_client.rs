@@ -10,7 +10,7 @@ use crate::clerk::Clerk;
 use crate::node::membership::{LeaderAnswer, Question};
 use crate::node::replica::Input;
 use crate::node::shared::Shared;
-use crate::wire::members::Wish;
+use crate::wire::members::AdminRequest;
 
 /// How long one question may take.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +34,9 @@ pub(in crate::node) fn start(clerk: Clerk, shared: Arc<Shared>) -> mpsc::Sender<
 async fn ask(clerk: &Clerk, Question { joiner, connected }: Question) -> Option<LeaderAnswer> {
     connected.into_iter().for_each(|address| clerk.meet(&address.into()));
     match joiner {
-        Some(joiner) => clerk.wish_once(Wish::Join(joiner)).await.ok()?.map(LeaderAnswer::NotGranted),
+        Some(joiner) => {
+            clerk.admin_request_once(AdminRequest::Join(joiner)).await.ok()?.map(LeaderAnswer::NotGranted)
+        }
         None => clerk.members().await.ok().map(|members| LeaderAnswer::Members(Box::new(members))),
     }
 }

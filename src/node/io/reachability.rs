@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use crate::admin::Conversation;
 use crate::node::shared::lock;
-use crate::raft::membership::request::WishError;
+use crate::raft::membership::request::AdminError;
 use crate::wire::client::{Answer, Ask};
 use crate::wire::members::Address;
 
@@ -48,7 +48,7 @@ impl Reachability {
         self: &Arc<Self>,
         id: NodeId,
         address: Address,
-        then: impl FnOnce(Result<(), WishError>) + Send + 'static,
+        then: impl FnOnce(Result<(), AdminError>) + Send + 'static,
     ) {
         let mut calls = lock(&self.calls);
         if calls.len() >= NODES_MAX {
@@ -57,8 +57,8 @@ impl Reachability {
         let call = calls.entry(id).or_default();
         let was_running = std::mem::replace(&mut call.is_running, true);
         let known = match &call.failed {
-            Some((failed, words)) if *failed == address => Some(WishError::Refused(words.clone())),
-            _ => was_running.then(|| WishError::UnderWay { waits_for: format!("an answer at {address}") }),
+            Some((failed, words)) if *failed == address => Some(AdminError::Refused(words.clone())),
+            _ => was_running.then(|| AdminError::UnderWay { waits_for: format!("an answer at {address}") }),
         };
         drop(calls);
         let then = match known {
@@ -95,7 +95,7 @@ impl Reachability {
         Err(why)
     }
 
-    fn record(&self, id: NodeId, address: Address, result: Result<(), String>) -> Result<(), WishError> {
+    fn record(&self, id: NodeId, address: Address, result: Result<(), String>) -> Result<(), AdminError> {
         let mut calls = lock(&self.calls);
         let before = calls.remove(&id).and_then(|call| call.failed);
         let Err(why) = result else { return Ok(()) };
@@ -107,6 +107,6 @@ impl Reachability {
             tracing::warn!("{words}");
         }
         calls.insert(id, Call { is_running: false, failed: Some((address, words.clone())) });
-        Err(WishError::Refused(words))
+        Err(AdminError::Refused(words))
     }
 }

@@ -15,7 +15,7 @@ use super::reachability::Reachability;
 use crate::kv::Owner;
 use crate::node::replica::{ClientId, Input};
 use crate::node::shared::{Shared, lock};
-use crate::raft::membership::request::{Joiner, Wish, WishError};
+use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
     Answer, Ask, ClientHello, NodeCluster, Refusal, Request, Response, Welcome, decode_request,
@@ -37,10 +37,14 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
         Ask::Image { .. }
         | Ask::Part { .. }
         | Ask::Init(_)
-        | Ask::Wish(Wish::Remove(_) | Wish::Allow(_) | Wish::Lead(_) | Wish::Revoke(_) | Wish::Quota(_)) => {
-            is_operator(role)
-        }
-        Ask::Wish(Wish::Join(joiner)) => *role == Role::Node(joiner.seat.id.0),
+        | Ask::AdminRequest(
+            AdminRequest::Remove(_)
+            | AdminRequest::Allow(_)
+            | AdminRequest::Lead(_)
+            | AdminRequest::Revoke(_)
+            | AdminRequest::Quota(_),
+        ) => is_operator(role),
+        Ask::AdminRequest(AdminRequest::Join(joiner)) => *role == Role::Node(joiner.incarnation.id.0),
         Ask::Open
         | Ask::Close { .. }
         | Ask::Write(_)
@@ -50,8 +54,8 @@ fn may_ask(role: &Role, ask: &Ask) -> bool {
         | Ask::ReadAt { .. }
         | Ask::Status
         | Ask::Digest
-        | Ask::Figures
-        | Ask::About
+        | Ask::Metrics
+        | Ask::NodeInfo
         | Ask::ClusterInfo
         | Ask::Quota
         | Ask::Members => true,
@@ -177,7 +181,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::Len { .. }
             | Answer::Part { .. }
             | Answer::Selected { .. }
-            | Answer::Followed(_),
+            | Answer::WatchResponse(_),
         ) => true,
         Ok(
             Answer::Opened { .. }
@@ -186,10 +190,10 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::Transacted { .. }
             | Answer::Status(_)
             | Answer::Digest { .. }
-            | Answer::Figures(_)
+            | Answer::Metrics(_)
             | Answer::Image { .. }
             | Answer::Members(_)
-            | Answer::About(_)
+            | Answer::NodeInfo(_)
             | Answer::ClusterInfo(_)
             | Answer::Quota(_)
             | Answer::Granted,
@@ -217,9 +221,9 @@ impl Connection {
     fn join(&self, id: u64, joiner: Joiner, length: usize) {
         let (shared, replies, client, owner) =
             (self.shared.clone(), self.replies.clone(), self.client, self.owner);
-        self.reachability.check(joiner.seat.id, joiner.address.clone(), move |reached| {
-            let request = Request { id, body: Ask::Wish(Wish::Join(joiner)) };
-            let refused = |error| Response { id, body: Err(Refusal::Wish(error)) };
+        self.reachability.check(joiner.incarnation.id, joiner.address.clone(), move |reached| {
+            let request = Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) };
+            let refused = |error| Response { id, body: Err(Refusal::AdminRequest(error)) };
             let submitted =
                 reached.map_err(refused).and_then(|()| submit(&shared.inbox, client, owner, request, length));
             submitted.unwrap_or_else(|response| replies.reply(response));
@@ -234,12 +238,12 @@ impl ClientSession for Connection {
             Ok(Request { id, body }) if !may_ask(&self.role, &body) => {
                 self.replies.reply(Response { id, body: Err(Refusal::NotAllowed) });
             }
-            Ok(Request { id, body: Ask::Wish(Wish::Revoke(key)) }) if key == self.key => {
+            Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Revoke(key)) }) if key == self.key => {
                 let what = "it is the key of the identity that asks: ask with another one".into();
-                let body = Err(Refusal::Wish(WishError::Refused(what)));
+                let body = Err(Refusal::AdminRequest(AdminError::Refused(what)));
                 self.replies.reply(Response { id, body });
             }
-            Ok(Request { id, body: Ask::Wish(Wish::Join(joiner)) })
+            Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) })
                 if self.soft.borrow().role == RoleKind::Leader =>
             {
                 self.join(id, joiner, payload.len());
@@ -289,15 +293,20 @@ mod tests {
     use raftmap_storage::types::DiskId;
 
     use super::*;
-    use crate::raft::{Seat, Version};
-    use crate::wire::members::Seeks;
+    use crate::raft::{Incarnation, Version};
+    use crate::wire::members::WantedRole;
 
     #[test]
     fn an_ordinary_client_may_change_neither_members_nor_keys_nor_the_quota() {
         let id = NodeId(2);
-        let wishes =
-            [Wish::Remove(id), Wish::Allow(id), Wish::Lead(None), Wish::Revoke([0; 32]), Wish::Quota(None)];
-        for ask in wishes.map(Ask::Wish) {
+        let admin_requests = [
+            AdminRequest::Remove(id),
+            AdminRequest::Allow(id),
+            AdminRequest::Lead(None),
+            AdminRequest::Revoke([0; 32]),
+            AdminRequest::Quota(None),
+        ];
+        for ask in admin_requests.map(Ask::AdminRequest) {
             for (name, may) in
                 [("app", false), ("operators", false), ("operator", true), ("operator-2", true)]
             {
@@ -309,9 +318,15 @@ mod tests {
 
     #[test]
     fn a_node_joins_under_its_own_id_alone() {
-        let seat = Seat { id: NodeId(2), disk: DiskId([2; 16]) };
-        let (address, seeks) = ("a:1".parse().unwrap(), Seeks::Copy);
-        let join = Ask::Wish(Wish::Join(Joiner { seat, speaks: Version::V2, address, seeks, origin: None }));
+        let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
+        let (address, wanted_role) = ("a:1".parse().unwrap(), WantedRole::Copy);
+        let join = Ask::AdminRequest(AdminRequest::Join(Joiner {
+            incarnation,
+            max_protocol: Version::V2,
+            address,
+            wanted_role,
+            origin: None,
+        }));
         let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
         assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
     }

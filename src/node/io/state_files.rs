@@ -9,9 +9,7 @@ use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS};
 use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
-use crate::node::membership::files::{
-    self, ClusterRecord, FILE_BYTES_MAX, Incarnations, NotStored, StateFile,
-};
+use crate::node::membership::files::{self, ClusterRecord, FILE_BYTES_MAX, NotStored, PeerStarts, StateFile};
 use crate::node::stop::chain;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommitMark;
@@ -49,11 +47,11 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// The content of `PEERS`.
-    pub(in crate::node) fn peers(&self) -> io::Result<Incarnations> {
-        let Some(bytes) = read(&self.fs, &self.dir, PEERS)? else { return Ok(Incarnations::new()) };
+    pub(in crate::node) fn peers(&self) -> io::Result<PeerStarts> {
+        let Some(bytes) = read(&self.fs, &self.dir, PEERS)? else { return Ok(PeerStarts::new()) };
         Ok(files::decode_peers(&bytes).unwrap_or_else(|| {
             tracing::warn!(dir = %self.dir.display(), "{PEERS} cannot be read: the other members are met anew");
-            Incarnations::new()
+            PeerStarts::new()
         }))
     }
 
@@ -157,7 +155,7 @@ mod tests {
     use raftmap_storage::types::{ClusterId, NodeId, Position};
 
     use super::*;
-    use crate::node::membership::files::Incarnation;
+    use crate::node::membership::files::PeerStart;
 
     const DIR: &str = "/ours";
     const ID: ClusterUuid = ClusterUuid::from_bytes([7; 16]);
@@ -177,8 +175,8 @@ mod tests {
         CommitMark { position: Position::new(index, 2), checksum: 3 }
     }
 
-    fn peers() -> Incarnations {
-        [(NodeId(3), Incarnation { disk: DiskId([3; 16]), boot: 5, memory: None })].into()
+    fn peers() -> PeerStarts {
+        [(NodeId(3), PeerStart { disk: DiskId([3; 16]), boot: 5, memory: None })].into()
     }
 
     fn all() -> [(&'static str, StateFile); 4] {

@@ -2,7 +2,7 @@
 //! come.
 //!
 //! Touching a segment may wait for the disk, and so may letting go of one whose file is unlinked. Both are
-//! [`Errand`]s for a thread beside the replica, one read after another: a slow disk holds up those who need
+//! [`ReadJob`]s for a thread beside the replica, one read after another: a slow disk holds up those who need
 //! it, and nobody else.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +12,7 @@ use raftmap_storage::SealedSegment;
 use raftmap_storage::types::{Entry, Index};
 
 use crate::node::host::Input;
-use crate::raft::{OlderEntries, ReadError};
+use crate::raft::{EvictedEntries, ReadError};
 
 /// Reads that may wait for their turn. Whoever finds no place asks again after the next one: there is one for
 /// each member, and one for the map.
@@ -20,7 +20,7 @@ const WANTED_MAX: usize = 16;
 
 /// The sealed segments, each with the part of it that is still the log.
 #[derive(Debug)]
-pub struct Older {
+pub struct Evicted {
     /// By the last entry that counts.
     segments: BTreeMap<Index, Arc<SealedSegment>>,
     /// Asked for and not here, in the order of asking.
@@ -58,8 +58,8 @@ pub struct Unreadable {
 
 /// What may wait for the disk.
 #[derive(Debug)]
-pub enum Errand {
-    /// Read entries and answer by [`Input::OlderRead`].
+pub enum ReadJob {
+    /// Read entries and answer by [`Input::EvictedRead`].
     Read(Reading),
     /// Let go of them: the file system frees the file with the last one who had it.
     LetGo(Vec<Arc<SealedSegment>>),
@@ -73,11 +73,11 @@ pub struct Reading {
     through: Index,
 }
 
-impl Errand {
+impl ReadJob {
     /// Runs it, for as long as the disk takes. Returns what the replica must hear.
     pub fn run(self) -> Option<Input> {
         match self {
-            Self::Read(reading) => Some(Input::OlderRead(reading.run())),
+            Self::Read(reading) => Some(Input::EvictedRead(reading.run())),
             Self::LetGo(segments) => {
                 drop(segments);
                 None
@@ -113,13 +113,13 @@ impl Reading {
     }
 }
 
-impl Older {
+impl Evicted {
     /// Starts with the segments found at opening, oldest first.
     pub fn new(segments: Vec<Arc<SealedSegment>>) -> Self {
-        let mut older =
+        let mut evicted =
             Self { segments: BTreeMap::new(), wanted: VecDeque::new(), here: None, gone: Vec::new() };
-        segments.into_iter().for_each(|segment| older.add(segment));
-        older
+        segments.into_iter().for_each(|segment| evicted.add(segment));
+        evicted
     }
 
     /// One more was sealed.
@@ -130,11 +130,11 @@ impl Older {
         // Where it begins below the end of an older one lies a truncation: the older one counts up to there
         // only.
         let mut cut = self.segments.split_off(&segment.first()).into_values();
-        if let Some(older) = cut.next() {
-            if older.first() < segment.first() {
-                self.segments.insert(segment.first().prev(), older);
+        if let Some(evicted) = cut.next() {
+            if evicted.first() < segment.first() {
+                self.segments.insert(segment.first().prev(), evicted);
             } else {
-                self.gone.push(older);
+                self.gone.push(evicted);
             }
         }
         self.gone.extend(cut);
@@ -169,16 +169,16 @@ impl Older {
     }
 
     /// What is to be done beside the replica now. To be asked after each `Ready`.
-    pub fn errands(&mut self) -> impl Iterator<Item = Errand> + use<> {
+    pub fn read_jobs(&mut self) -> impl Iterator<Item = ReadJob> + use<> {
         self.here = None;
         let gone = std::mem::take(&mut self.gone);
-        let let_go = (!gone.is_empty()).then_some(Errand::LetGo(gone));
+        let let_go = (!gone.is_empty()).then_some(ReadJob::LetGo(gone));
         self.new_read().into_iter().chain(let_go)
     }
 
     /// The read whose turn has come, if it has not been started.
-    pub fn new_read(&mut self) -> Option<Errand> {
-        self.wanted.front_mut().and_then(|wanted| wanted.reading.take()).map(Errand::Read)
+    pub fn new_read(&mut self) -> Option<ReadJob> {
+        self.wanted.front_mut().and_then(|wanted| wanted.reading.take()).map(ReadJob::Read)
     }
 
     fn reading(&self, ask: Ask, through: Index) -> Reading {
@@ -188,7 +188,7 @@ impl Older {
     }
 }
 
-impl OlderEntries for Older {
+impl EvictedEntries for Evicted {
     fn read(
         &mut self,
         from: Index,
@@ -232,11 +232,11 @@ mod tests {
         indexes.map(|index| Entry::new(Position::new(index, term), Bytes::from(vec![7; PAYLOAD]))).collect()
     }
 
-    fn write(wal: &mut Wal<OsFs>, older: &mut Older, number: u64, batch: Batch) {
+    fn write(wal: &mut Wal<OsFs>, evicted: &mut Evicted, number: u64, batch: Batch) {
         wal.push(number, batch).expect("queued");
         while wal.queued() {
             let synced = wal.sync().expect("synced");
-            synced.sealed.into_iter().for_each(|segment| older.add(segment));
+            synced.sealed.into_iter().for_each(|segment| evicted.add(segment));
             while let Some(chore) = wal.next_chore() {
                 wal.chore_done(chore.run().expect("done")).expect("taken");
             }
@@ -244,19 +244,24 @@ mod tests {
     }
 
     /// Asks, has it read, and asks again.
-    fn read(older: &mut Older, from: u64, through: u64, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
-        let ask = |older: &mut Older| older.read(Index(from), Index(through), bytes_max);
-        assert!(ask(older)?.is_none(), "nobody has read it yet");
-        for errand in older.errands() {
-            if let Some(Input::OlderRead(entries)) = errand.run() {
-                older.arrived(entries).map_err(|unreadable| unreadable.error)?;
+    fn read(
+        evicted: &mut Evicted,
+        from: u64,
+        through: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, ReadError> {
+        let ask = |evicted: &mut Evicted| evicted.read(Index(from), Index(through), bytes_max);
+        assert!(ask(evicted)?.is_none(), "nobody has read it yet");
+        for read_job in evicted.read_jobs() {
+            if let Some(Input::EvictedRead(entries)) = read_job.run() {
+                evicted.arrived(entries).map_err(|unreadable| unreadable.error)?;
             }
         }
-        Ok(ask(older)?.expect("it is here"))
+        Ok(ask(evicted)?.expect("it is here"))
     }
 
-    fn terms(older: &mut Older, from: u64, through: u64) -> Vec<u64> {
-        let entries = read(older, from, through, usize::MAX).expect("is there");
+    fn terms(evicted: &mut Evicted, from: u64, through: u64) -> Vec<u64> {
+        let entries = read(evicted, from, through, usize::MAX).expect("is there");
         let indexes: Vec<u64> = entries.iter().map(|entry| entry.position.index.0).collect();
         assert_eq!(indexes, (from..=through).collect::<Vec<_>>());
         entries.iter().map(|entry| entry.position.term.0).collect()
@@ -265,65 +270,65 @@ mod tests {
     #[test]
     fn entries_are_read_across_segments_and_within_the_bytes() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut older) = (log(dir.path()), Older::new(vec![]));
-        write(&mut wal, &mut older, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
-        assert!(older.segments.len() >= 3, "{}", older.segments.len());
-        assert_eq!(terms(&mut older, 1, 300), vec![1; 300]);
-        assert_eq!(read(&mut older, 5, 300, 3 * PAYLOAD).expect("is there").len(), 3);
-        assert_eq!(read(&mut older, 5, 300, 1).expect("one always fits").len(), 1);
-        assert!(read(&mut older, 399, 400, usize::MAX).is_err(), "not sealed yet");
+        let (mut wal, mut evicted) = (log(dir.path()), Evicted::new(vec![]));
+        write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
+        assert!(evicted.segments.len() >= 3, "{}", evicted.segments.len());
+        assert_eq!(terms(&mut evicted, 1, 300), vec![1; 300]);
+        assert_eq!(read(&mut evicted, 5, 300, 3 * PAYLOAD).expect("is there").len(), 3);
+        assert_eq!(read(&mut evicted, 5, 300, 1).expect("one always fits").len(), 1);
+        assert!(read(&mut evicted, 399, 400, usize::MAX).is_err(), "not sealed yet");
     }
 
     #[test]
     fn what_was_replaced_later_is_not_read() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut older) = (log(dir.path()), Older::new(vec![]));
-        write(&mut wal, &mut older, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
+        let (mut wal, mut evicted) = (log(dir.path()), Evicted::new(vec![]));
+        write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
         let truncate = Some(Position::new(100, 1));
         write(
             &mut wal,
-            &mut older,
+            &mut evicted,
             3,
             Batch { truncate, entries: entries(101..=600, 2), ..Batch::default() },
         );
-        assert_eq!(terms(&mut older, 50, 100), vec![1; 51]);
-        assert_eq!(terms(&mut older, 101, 200), vec![2; 100]);
-        older.forget_through(Index(300));
-        assert!(read(&mut older, 10, 20, usize::MAX).is_err(), "in the snapshot");
-        older.log_was_cut();
-        assert_eq!(terms(&mut older, 301, 310), vec![2; 10]);
+        assert_eq!(terms(&mut evicted, 50, 100), vec![1; 51]);
+        assert_eq!(terms(&mut evicted, 101, 200), vec![2; 100]);
+        evicted.forget_through(Index(300));
+        assert!(read(&mut evicted, 10, 20, usize::MAX).is_err(), "in the snapshot");
+        evicted.log_was_cut();
+        assert_eq!(terms(&mut evicted, 301, 310), vec![2; 10]);
     }
 
     /// Two members behind and the map ask, and ask again, while one read after another is done.
     #[test]
     fn each_range_is_read_once_in_its_turn_whatever_is_forgotten_meanwhile() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut older) = (log(dir.path()), Older::new(vec![]));
-        write(&mut wal, &mut older, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
-        let ask = |older: &mut Older, from: u64| {
-            let found = older.read(Index(from), Index(300), PAYLOAD).expect("can be read");
+        let (mut wal, mut evicted) = (log(dir.path()), Evicted::new(vec![]));
+        write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
+        let ask = |evicted: &mut Evicted, from: u64| {
+            let found = evicted.read(Index(from), Index(300), PAYLOAD).expect("can be read");
             found.map(|entries| entries.iter().map(|entry| entry.position.index.0).collect::<Vec<_>>())
         };
         for from in [7, 9, 7, 9] {
-            assert_eq!(ask(&mut older, from), None);
+            assert_eq!(ask(&mut evicted, from), None);
         }
         for turn in [7, 9] {
-            let Some(Errand::Read(reading)) = older.errands().next() else { panic!("nothing to read") };
-            assert_eq!(older.errands().count(), 0, "one read at a time");
-            older.forget_through(Index(300));
-            older.arrived(reading.run()).expect("can be read");
-            assert_eq!(ask(&mut older, turn), Some(vec![turn]));
+            let Some(ReadJob::Read(reading)) = evicted.read_jobs().next() else { panic!("nothing to read") };
+            assert_eq!(evicted.read_jobs().count(), 0, "one read at a time");
+            evicted.forget_through(Index(300));
+            evicted.arrived(reading.run()).expect("can be read");
+            assert_eq!(ask(&mut evicted, turn), Some(vec![turn]));
         }
-        assert_eq!(older.errands().count(), 0, "each is read once");
+        assert_eq!(evicted.read_jobs().count(), 0, "each is read once");
         // What comes after a cut may be what was cut.
-        assert_eq!(ask(&mut older, 301), None);
-        let Some(Errand::Read(reading)) = older.errands().next() else { panic!("nothing to read") };
-        older.log_was_cut();
-        older.arrived(reading.run()).expect("can be read");
-        assert_eq!(ask(&mut older, 301), None);
+        assert_eq!(ask(&mut evicted, 301), None);
+        let Some(ReadJob::Read(reading)) = evicted.read_jobs().next() else { panic!("nothing to read") };
+        evicted.log_was_cut();
+        evicted.arrived(reading.run()).expect("can be read");
+        assert_eq!(ask(&mut evicted, 301), None);
         // So may what cannot be read.
-        assert_eq!(older.errands().count(), 1);
-        older.log_was_cut();
-        older.arrived(Err(ReadError::store("damaged"))).expect("nobody needs it");
+        assert_eq!(evicted.read_jobs().count(), 1);
+        evicted.log_was_cut();
+        evicted.arrived(Err(ReadError::store("damaged"))).expect("nobody needs it");
     }
 }

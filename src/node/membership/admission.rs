@@ -11,9 +11,9 @@ use raftmap_storage::types::{NodeId, Position};
 
 use super::legacy;
 use super::peers::{Contact, Peer, Peers};
-use crate::raft::Seat;
+use crate::raft::Incarnation;
 use crate::raft::Version;
-use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Configuration};
 use crate::wire::handshake::{Extension, Handshake, IdSource, Process, Receiver};
 use crate::wire::hello::{DiskMark, Hello};
 
@@ -34,9 +34,9 @@ pub struct Own {
 #[derive(Clone, Debug)]
 pub(super) struct LogView {
     /// The newest configuration, committed or not.
-    pub(super) newest: Arc<Roster>,
+    pub(super) newest: Arc<Configuration>,
     /// The newest configuration that is known to be committed.
-    pub(super) settled: Arc<Roster>,
+    pub(super) settled: Arc<Configuration>,
     /// Where these two stand in the log.
     pub(super) positions: [Position; 2],
     /// The cluster id, once it is known to be committed.
@@ -139,7 +139,7 @@ impl Admission {
             hello.protocol_min = hello.protocol_min.max(Version::NEWEST);
         }
         let named = self.log.newest.disk_of(peer).filter(|disk| *disk != ANY_DISK);
-        hello.knowing(named.or_else(|| Some(self.peers.get(peer)?.incarnation?.disk)))
+        hello.knowing(named.or_else(|| Some(self.peers.get(peer)?.last_start?.disk)))
     }
 
     /// The hello for `peer` with its extension, for a peer at `socket` that can read one.
@@ -231,7 +231,7 @@ impl Admission {
             _ if ours == theirs => true,
             // The new id holds for every data directory that its configuration names.
             (IdSource::Entry, IdSource::Replacement) => extension.receiver.disk == Some(self.own.hello.disk),
-            (IdSource::Replacement, IdSource::Entry) => self.log.newest.names(contact.seat()),
+            (IdSource::Replacement, IdSource::Entry) => self.log.newest.names(contact.incarnation()),
             (IdSource::Entry | IdSource::Configuration | IdSource::Replacement, _) => false,
         })
     }
@@ -271,7 +271,7 @@ impl Admission {
         // The peer may itself be the second process of its data directory, and speak of this node's copy.
         let is_admissible =
             self.connected(contact.id).is_none_or(|standing| self.displaces(standing, contact).is_ok());
-        let counts = is_admissible && self.log.newest.has_vote(contact.seat());
+        let counts = is_admissible && self.log.newest.has_vote(contact.incarnation());
         (is_other && counts && (has_moved || self.log.is_in_startup_check)).then_some(&first.address)
     }
 
@@ -283,8 +283,8 @@ impl Admission {
         let (peer, at, disk) = (standing.id, standing.socket, DiskMark::of(standing.hello().disk));
         // Protocol 1 knows members by their ids alone.
         let by_id_alone = self.own.hello.protocol_max.has_static_membership();
-        if standing.seat() != newer.seat() {
-            let names = |contact: &Contact| self.log.newest.names(contact.seat());
+        if standing.incarnation() != newer.incarnation() {
+            let names = |contact: &Contact| self.log.newest.names(contact.incarnation());
             if by_id_alone || names(newer) && !names(standing) {
                 return Ok(true);
             }
@@ -311,7 +311,7 @@ impl Admission {
     pub(super) fn replaced(&self) -> impl Iterator<Item = NodeId> {
         let newest = &self.log.newest;
         let is_replaced = |peer: &&Contact| {
-            peer.hello().has_begun() && newest.member(peer.id).is_some() && !newest.names(peer.seat())
+            peer.hello().has_begun() && newest.member(peer.id).is_some() && !newest.names(peer.incarnation())
         };
         self.peers.connected().filter(is_replaced).map(|peer| peer.id)
     }
@@ -326,7 +326,7 @@ impl Admission {
 impl Admission {
     /// The addresses of each member, in the order in which they are dialled. Without a log: those of the command line.
     pub fn addresses_to_dial(&self) -> BTreeMap<NodeId, Vec<&Address>> {
-        let (told, roster) = (&self.own.peers, &self.log.newest);
+        let (told, configuration) = (&self.own.peers, &self.log.newest);
         if !self.log.has_begun() {
             return told.iter().map(|(id, address)| (*id, vec![address])).collect();
         }
@@ -337,7 +337,7 @@ impl Admission {
             addresses.dedup();
             addresses
         };
-        roster.named().map(|(id, member)| (*id, of_member(id, member.address.as_ref()))).collect()
+        configuration.named().map(|(id, member)| (*id, of_member(id, member.address.as_ref()))).collect()
     }
 
     /// Whether all addresses after `--join` are dialled although a peer is connected: that one may be unable to lead.
@@ -352,15 +352,19 @@ impl Admission {
 
     /// The address that a member's process advertises, or else `listed`, the one in the configuration. A node that has moved
     /// does not pass `listed` on: it may be a copy, whose clients must not find the originals.
-    pub fn address_for_clients<'a>(&'a self, member: Seat, listed: &'a Address) -> Option<&'a Address> {
+    pub fn address_for_clients<'a>(
+        &'a self,
+        member: Incarnation,
+        listed: &'a Address,
+    ) -> Option<&'a Address> {
         if !self.has_moved() {
             return self.advertised(member).or(Some(listed));
         }
-        if member == self.seat() { Some(&self.own.process.address) } else { self.advertised(member) }
+        if member == self.incarnation() { Some(&self.own.process.address) } else { self.advertised(member) }
     }
 
     /// The address that a connected peer advertises, if that can be dialled.
-    pub(super) fn advertised(&self, peer: Seat) -> Option<&Address> {
+    pub(super) fn advertised(&self, peer: Incarnation) -> Option<&Address> {
         let contact = self
             .connected(peer.id)
             .filter(|contact| [contact.hello().disk, ANY_DISK].contains(&peer.disk))?;
@@ -392,8 +396,8 @@ impl Admission {
     }
 
     /// This node on its data directory.
-    pub fn seat(&self) -> Seat {
-        Seat { id: self.own.hello.node, disk: self.own.hello.disk }
+    pub fn incarnation(&self) -> Incarnation {
+        Incarnation { id: self.own.hello.node, disk: self.own.hello.disk }
     }
 }
 

@@ -31,7 +31,7 @@ use crate::node::stop::{StopReason, chain};
 use crate::raft::Raft;
 use crate::raft::Version;
 use crate::raft::entry::Bootstrap;
-use crate::raft::membership::request::{Joiner, Seeks, Wish};
+use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
 use crate::wire::cluster::{BootstrapState, Init};
 use crate::wire::hello::DiskMark;
 
@@ -65,31 +65,31 @@ pub(super) fn deadline(bootstrap: &Bootstrap, longest_election: u32) -> u64 {
 
 /// The table of the module's description.
 pub(super) fn verdict(admission: &Admission, bootstrap: &Bootstrap, is_late: bool) -> Verdict {
-    let own = admission.seat();
+    let own = admission.incarnation();
     let contacts = || admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
     // A node that only joins does not speak for the initial member whose id it has.
     let bootstraps = |contact: &&Contact| {
         bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min.has_static_membership()
     };
-    let founders = || contacts().filter(bootstraps);
+    let initial_members = || contacts().filter(bootstraps);
     let names_directories = |contact: &Contact| {
         contact.hello().has_begun() && contact.hello().protocol_min.has_dynamic_membership()
     };
     let knows_another =
         |contact: &Contact| contact.hello().knows().is_some_and(|disk| disk != DiskMark::of(own.disk));
-    if contacts().any(names_directories) || founders().any(knows_another) {
+    if contacts().any(names_directories) || initial_members().any(knows_another) {
         return Verdict::Join;
     }
     if admission.peers.connected().any(|contact| contact.extension().is_some_and(|said| said.awaits_leader)) {
         return Verdict::Wait;
     }
-    let is_missing = |id: &NodeId| *id != own.id && founders().all(|contact| contact.id != *id);
+    let is_missing = |id: &NodeId| *id != own.id && initial_members().all(|contact| contact.id != *id);
     let without: Vec<NodeId> = bootstrap.voters.iter().copied().filter(is_missing).collect();
     let is_majority = |others: usize| 2 * (others + 1) > bootstrap.voters.len();
     let have_all_come = without.is_empty() && bootstrap.voters.len() > 1;
-    if !(have_all_come || is_late && is_majority(founders().count())) {
+    if !(have_all_come || is_late && is_majority(initial_members().count())) {
         Verdict::Wait
-    } else if is_majority(founders().filter(|contact| contact.hello().remembers()).count()) {
+    } else if is_majority(initial_members().filter(|contact| contact.hello().remembers()).count()) {
         Verdict::Bootstrap { without }
     } else {
         Verdict::AwaitUpgrade { older: older(admission) }
@@ -114,7 +114,7 @@ impl Membership {
         }
         // Also after a crash between the record and the log.
         if self.init().is_some() {
-            return self.begin([self.admission.seat().id].into(), raft, host);
+            return self.begin([self.admission.incarnation().id].into(), raft, host);
         }
         let Some(deadline) = self.bootstraps_at else {
             // Version 0.1.0 has a log from its first start on, whether or not a cluster has come of that.
@@ -152,7 +152,7 @@ impl Membership {
     fn begin(&mut self, voters: BTreeSet<NodeId>, raft: &mut Raft, host: &mut impl Host) {
         self.bootstraps_at = None;
         self.bootstrapped_alone = voters.len() == 1;
-        if let Err(error) = raft.found(&Bootstrap { voters, ..self.bootstrap.clone() }) {
+        if let Err(error) = raft.bootstrap(&Bootstrap { voters, ..self.bootstrap.clone() }) {
             self.fault = Some(StopReason::Storage(chain(&error)));
         }
         // Peers do not remember an empty directory. Without new handshakes this node could be emptied and bootstrap again.
@@ -180,13 +180,13 @@ impl Membership {
     /// # Errors
     /// Why nothing was done.
     pub fn request_init(&mut self, init: Init, raft: &mut Raft, host: &mut impl Host) -> Result<(), String> {
-        let own = self.admission.seat();
+        let own = self.admission.incarnation();
         if self.state(raft) != BootstrapState::AwaitsInit {
             return Err(format!("node {} does not wait for init", own.id));
         }
-        let ids = || init.members.iter().map(|member| member.seat.id);
+        let ids = || init.members.iter().map(|member| member.incarnation.id);
         if !ids().is_sorted_by(|one, next| one < next)
-            || init.members.first().is_none_or(|first| first.seat != own)
+            || init.members.first().is_none_or(|first| first.incarnation != own)
         {
             return Err(format!(
                 "node {} on disk {} is not the first of the members, by rising ids",
@@ -214,33 +214,36 @@ impl Membership {
 
     /// Whether this node has begun a cluster for `init`, and is still its only voter.
     pub(super) fn awaits_initial_members(&self, raft: &Raft) -> bool {
-        self.init().is_some_and(|init| !init.members.iter().all(|member| raft.roster().has_vote(member.seat)))
+        self.init().is_some_and(|init| {
+            !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
+        })
     }
 
     /// Takes the next step towards a configuration in which all initial members vote.
     pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl Host) {
         let Some(init) = self.init() else { return };
-        let (own, settled) = (self.admission.seat(), raft.settled_roster());
+        let (own, settled) = (self.admission.incarnation(), raft.settled_configuration());
         let has_others = settled.voters().any(|voter| voter.id != own.id);
         if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
             raft.set_initial_voters(Vec::new());
             return self.update_record(host, |record| record.init = None);
         }
-        if raft.roster().voters().count() > 1 {
+        if raft.configuration().voters().count() > 1 {
             return raft.set_initial_voters(Vec::new());
         }
-        raft.set_initial_voters(init.members.iter().map(|member| member.seat).collect());
-        let missing = init.members.iter().find(|member| !raft.roster().names(member.seat)).cloned();
+        raft.set_initial_voters(init.members.iter().map(|member| member.incarnation).collect());
+        let missing =
+            init.members.iter().find(|member| !raft.configuration().names(member.incarnation)).cloned();
         if let Some(member) = missing.filter(|_| self.record_own_address(raft).is_ok()) {
-            let seeks = Seeks::Vote { instead_of: None };
+            let wanted_role = WantedRole::Vote { replacing: None };
             let joiner = Joiner {
-                seat: member.seat,
-                speaks: Version::V2,
+                incarnation: member.incarnation,
+                max_protocol: Version::V2,
                 address: member.address,
-                seeks,
+                wanted_role,
                 origin: None,
             };
-            let _asked_again_at_the_next_tick = raft.wish(&Wish::Join(joiner));
+            let _asked_again_at_the_next_tick = raft.admin_request(&AdminRequest::Join(joiner));
         }
     }
 }

@@ -11,7 +11,7 @@ use super::Membership;
 use super::files::StateFile;
 use crate::node::host::Host;
 use crate::node::stop::{StopReason, chain};
-use crate::raft::{Body, Lookup, Message, OlderEntries, Raft, RoleKind, Seat};
+use crate::raft::{Body, EvictedEntries, Incarnation, Lookup, Message, Raft, RoleKind};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::Note;
 
@@ -24,7 +24,7 @@ pub(super) struct CommitMarks {
     /// The mark that this run started with, until this node knows again that the entry is committed.
     unconfirmed: Option<CommitMark>,
     /// The latest append of a leader that has not confirmed it yet.
-    held: Option<(Seat, Message)>,
+    held: Option<(Incarnation, Message)>,
     /// The latest entry that was applied.
     applied: Option<CommitMark>,
     /// An applied entry that is written once it is durable here. Under load the latest one may never be.
@@ -97,7 +97,7 @@ impl Membership {
     /// The message, unless it is from a leader that has yet to confirm the mark.
     pub(super) fn unless_unconfirmed(
         &mut self,
-        from: Seat,
+        from: Incarnation,
         message: Message,
         host: &mut impl Host,
     ) -> Option<Message> {
@@ -114,10 +114,15 @@ impl Membership {
     }
 
     /// Answers the peers that have asked about an entry, as far as the entries are at hand.
-    pub fn compare_commit_marks(&mut self, raft: &Raft, older: &mut dyn OlderEntries, host: &mut impl Host) {
+    pub fn compare_commit_marks(
+        &mut self,
+        raft: &Raft,
+        evicted: &mut dyn EvictedEntries,
+        host: &mut impl Host,
+    ) {
         let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.asks_about?)));
         for (peer, mark) in asked.collect::<Vec<_>>() {
-            let is_absent = match raft.look_up(mark.position, older) {
+            let is_absent = match raft.look_up(mark.position, evicted) {
                 Ok(Lookup::Reading) => continue,
                 Ok(Lookup::Entry(checksum)) => checksum != mark.checksum,
                 Ok(Lookup::Absent) => true,

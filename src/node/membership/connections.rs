@@ -5,12 +5,12 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use super::admission::{Cause, Refusal};
-use super::files::{Incarnation, StateFile};
+use super::files::{PeerStart, StateFile};
 use super::peers::{Connection, Contact, Peer};
 use super::{Membership, legacy};
 use crate::node::host::Host;
 use crate::node::stop::StopReason;
-use crate::raft::{Message, OlderEntries, Raft, Seat};
+use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::wire::handshake::Note;
 
 /// Ticks for which a refusal counts without another handshake. The longest pause between two dials is 16 s.
@@ -37,7 +37,7 @@ impl Membership {
         &mut self,
         event: PeerEvent,
         raft: &mut Raft,
-        older: &mut dyn OlderEntries,
+        evicted: &mut dyn EvictedEntries,
         host: &mut impl Host,
     ) {
         match event {
@@ -47,14 +47,14 @@ impl Membership {
                 self.row(id).connection = Connection::Down;
             }
             PeerEvent::Disconnected(_) => {}
-            PeerEvent::Note(id, note) => self.on_note(id, note, raft, older, host),
+            PeerEvent::Note(id, note) => self.on_note(id, note, raft, evicted, host),
         }
         self.bootstrap_or_join(raft, host);
         self.look_at_raft(raft, host);
     }
 
     /// The message, if Raft is to hear it.
-    pub fn screen(&mut self, from: Seat, message: Message, host: &mut impl Host) -> Option<Message> {
+    pub fn screen(&mut self, from: Incarnation, message: Message, host: &mut impl Host) -> Option<Message> {
         if self.hears(from.id) { self.unless_unconfirmed(from, message, host) } else { None }
     }
 
@@ -72,13 +72,13 @@ impl Membership {
 
     fn connected(&mut self, contact: Contact, raft: &mut Raft, host: &mut impl Host) {
         let (id, hello) = (contact.id, contact.hello());
-        let speaks = hello.protocol_max;
+        let max_protocol = hello.protocol_max;
         let peer = self.row(id);
         (peer.connection, peer.has_commit_mark, peer.asks_about) = (Connection::Down, false, None);
         if !self.admit(&contact, host) {
             return;
         }
-        raft.met(contact.seat(), speaks, contact.socket);
+        raft.met(contact.incarnation(), max_protocol, contact.socket);
         if contact.extension().is_some() {
             // The handshake that the network sent may be from before this node's latest change.
             self.renew_handshake(&contact, host);
@@ -98,7 +98,7 @@ impl Membership {
         id: NodeId,
         note: Note,
         raft: &mut Raft,
-        older: &mut dyn OlderEntries,
+        evicted: &mut dyn EvictedEntries,
         host: &mut impl Host,
     ) {
         let Some(contact) = self.admission.connected(id) else { return };
@@ -109,7 +109,7 @@ impl Membership {
             Note::Handshake(_) => {}
             Note::Compare(mark) => {
                 self.row(id).asks_about = Some(mark);
-                self.compare_commit_marks(raft, older, host);
+                self.compare_commit_marks(raft, evicted, host);
             }
             Note::Compared { mark, is_absent: false, .. } => self.confirmed(id, mark, raft),
             Note::Compared { mark, leads: Some(term), .. } => self.contradicted(id, term, mark, host),
@@ -147,21 +147,21 @@ impl Membership {
         }
         let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
         let memory = contact.extension().and_then(|extension| extension.memory);
-        let (incarnation, peer) =
-            (Incarnation { disk: theirs.disk, boot: theirs.boot, memory }, self.row(contact.id));
-        let before = peer.incarnation.replace(incarnation);
+        let (last_start, peer) =
+            (PeerStart { disk: theirs.disk, boot: theirs.boot, memory }, self.row(contact.id));
+        let before = peer.last_start.replace(last_start);
         peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
-        if before == Some(incarnation) {
+        if before == Some(last_start) {
             return;
         }
-        let before = before.filter(|before| Incarnation { memory, ..*before } != incarnation);
+        let before = before.filter(|before| PeerStart { memory, ..*before } != last_start);
         if let Some(words) =
             before.and_then(|before| legacy::changed(before, &self.admission.hello(contact.id), theirs))
         {
             self.log_error(contact, words);
         }
-        let incarnations = self.admission.peers.incarnations(&self.admission.log.newest);
-        let _met_anew_if_lost = host.store(StateFile::Peers(incarnations));
+        let last_starts = self.admission.peers.last_starts(&self.admission.log.newest);
+        let _met_anew_if_lost = host.store(StateFile::Peers(last_starts));
     }
 
     fn refused(&mut self, contact: &Contact, Refusal { cause, words }: Refusal, host: &mut impl Host) {

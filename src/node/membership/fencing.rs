@@ -58,12 +58,12 @@ impl Admission {
     /// Whether the peer is an initial member that this cluster began without and has not met since, and its own cluster has
     /// writes and expects this node.
     fn never_had(&self, contact: &Contact) -> bool {
-        let roster = &self.log.newest;
+        let configuration = &self.log.newest;
         let was_met = || {
-            self.peers.get(contact.id).is_some_and(|peer| peer.incarnation.is_some() && !peer.is_unconfirmed)
+            self.peers.get(contact.id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
         };
-        let is_missing = match roster.disk_of(contact.id) {
-            Some(_) if roster.level.has_static_membership() => !was_met(),
+        let is_missing = match configuration.disk_of(contact.id) {
+            Some(_) if configuration.cluster_version.has_static_membership() => !was_met(),
             disk => disk == Some(GONE),
         };
         let expects_this_node = match contact.extension() {
@@ -110,8 +110,9 @@ impl Admission {
     }
 
     fn is_only_voter(&self) -> bool {
-        let (roster, own) = (&self.log.newest, self.seat());
+        let (configuration, own) = (&self.log.newest, self.incarnation());
         // A new data directory is filled from a snapshot, in which an earlier one of its node id may be the only voter.
-        roster.has_vote(own) && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == own.id)
+        configuration.has_vote(own)
+            && configuration.voters().chain(configuration.outgoing()).all(|voter| voter.id == own.id)
     }
 }

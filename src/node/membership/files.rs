@@ -42,7 +42,7 @@ pub enum StateFile {
         sync: bool,
     },
     /// `PEERS`: written in the background.
-    Peers(Incarnations),
+    Peers(PeerStarts),
 }
 
 /// Why a file was not written.
@@ -67,7 +67,7 @@ pub struct ClusterRecord {
 
 /// A peer's data directory at one of its starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Incarnation {
+pub struct PeerStart {
     /// The data directory.
     pub disk: DiskId,
     /// How often the peer had been started from it.
@@ -77,7 +77,7 @@ pub struct Incarnation {
 }
 
 /// The content of `PEERS`: the latest incarnation of each peer that had a log.
-pub type Incarnations = BTreeMap<NodeId, Incarnation>;
+pub type PeerStarts = BTreeMap<NodeId, PeerStart>;
 
 impl CommitMark {
     /// The mark of an entry.
@@ -137,9 +137,9 @@ pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
 }
 
 /// The bytes of `PEERS`.
-pub fn encode_peers(peers: &Incarnations) -> Vec<u8> {
+pub fn encode_peers(peers: &PeerStarts) -> Vec<u8> {
     let mut bytes = PEERS.to_vec();
-    for (node, Incarnation { disk, boot, memory }) in peers {
+    for (node, PeerStart { disk, boot, memory }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
     }
@@ -147,15 +147,15 @@ pub fn encode_peers(peers: &Incarnations) -> Vec<u8> {
 }
 
 /// The content of `PEERS`. `None`: the file is corrupt.
-pub fn decode_peers(bytes: &[u8]) -> Option<Incarnations> {
+pub fn decode_peers(bytes: &[u8]) -> Option<PeerStarts> {
     let (peers, rest) = unsealed(bytes, PEERS)?.as_chunks::<PEER_BYTES>();
     let peer = |peer: &[u8; PEER_BYTES]| {
         let (node, rest) = peer.split_first_chunk()?;
         let (disk, rest) = rest.split_first_chunk()?;
         let (boot, memory) = rest.split_first_chunk()?;
         let (boot, memory) = (u64::from_le_bytes(*boot), u64::from_le_bytes(memory.try_into().ok()?));
-        let incarnation = Incarnation { disk: DiskId(*disk), boot, memory: (memory > 0).then_some(memory) };
-        Some((NodeId(u64::from_le_bytes(*node)), incarnation))
+        let last_start = PeerStart { disk: DiskId(*disk), boot, memory: (memory > 0).then_some(memory) };
+        Some((NodeId(u64::from_le_bytes(*node)), last_start))
     };
     rest.is_empty().then(|| peers.iter().map(peer).collect())?
 }
@@ -176,7 +176,7 @@ fn unsealed<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Seat;
+    use crate::raft::Incarnation;
     use crate::wire::cluster::InitialMember;
 
     const DISK: DiskId = DiskId([0xD1; 16]);
@@ -206,8 +206,10 @@ mod tests {
 
     #[test]
     fn cluster_has_these_bytes() {
-        let member =
-            InitialMember { seat: Seat { id: NodeId(2), disk: DISK }, address: "a:1".parse().unwrap() };
+        let member = InitialMember {
+            incarnation: Incarnation { id: NodeId(2), disk: DISK },
+            address: "a:1".parse().unwrap(),
+        };
         let record = ClusterRecord {
             id: Some(ClusterUuid::from_bytes([7; 16])),
             id_entry: Some(MARK),
@@ -227,9 +229,9 @@ mod tests {
 
     #[test]
     fn peers_has_these_bytes() {
-        let peers = Incarnations::from([
-            (NodeId(1), Incarnation { disk: DISK, boot: 7, memory: Some(1 << 32) }),
-            (NodeId(3), Incarnation { disk: DiskId([0xD3; 16]), boot: 1, memory: None }),
+        let peers = PeerStarts::from([
+            (NodeId(1), PeerStart { disk: DISK, boot: 7, memory: Some(1 << 32) }),
+            (NodeId(3), PeerStart { disk: DiskId([0xD3; 16]), boot: 1, memory: None }),
         ]);
         let golden = "524146545045455201000000\
                       0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d107000000000000000000000001000000\

@@ -17,7 +17,7 @@ use crate::raft::membership::configuration::{GONE, Role};
 use crate::raft::{Raft, RoleKind};
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskMark;
-use crate::wire::members::{Joiner, MemberRole, Members, Seeks, Wish, WishError};
+use crate::wire::members::{AdminError, AdminRequest, Joiner, MemberRole, Members, WantedRole};
 
 /// Ticks between two looks at how this node stands.
 const LOOK_EVERY: u64 = 100;
@@ -48,16 +48,16 @@ pub enum LeaderAnswer {
     /// The members.
     Members(Box<Members>),
     /// Why the request is not granted, or not yet.
-    NotGranted(WishError),
+    NotGranted(AdminError),
 }
 
 /// This node's way into its cluster.
 #[derive(Debug)]
 pub(super) struct Join {
     /// The role that the command line asks for.
-    pub(super) asked: Seeks,
+    pub(super) asked: WantedRole,
     /// The role that this node asks for: without a member to replace, once that replacement is over.
-    seeks: Seeks,
+    wanted_role: WantedRole,
     next_look: u64,
     looks: u32,
     /// Looks in a row without a leader.
@@ -90,10 +90,10 @@ enum Standing {
 }
 
 impl Join {
-    pub(super) fn new(seeks: Seeks, is_in_a_hurry: bool) -> Self {
+    pub(super) fn new(wanted_role: WantedRole, is_in_a_hurry: bool) -> Self {
         Self {
-            asked: seeks,
-            seeks,
+            asked: wanted_role,
+            wanted_role,
             next_look: if is_in_a_hurry { FIRST_LOOK } else { LOOK_EVERY },
             looks: 0,
             leaderless: 0,
@@ -133,7 +133,7 @@ impl Membership {
                 "this node joins a cluster that it finds by --join; a new one begins with raftmap init"
             );
         }
-        let (id, standing, join) = (self.admission.seat().id, self.standing(raft), &mut self.join);
+        let (id, standing, join) = (self.admission.incarnation().id, self.standing(raft), &mut self.join);
         (join.next_look, join.looks) = (self.now + LOOK_EVERY, join.looks.wrapping_add(1));
         join.leaderless =
             if raft.soft_state().leader.is_some() { 0 } else { join.leaderless.saturating_add(1) };
@@ -157,10 +157,11 @@ impl Membership {
             }
             return self.ask_leader(None, host);
         }
-        let is_due = (raft.roster().level.has_static_membership() || standing == Standing::Learner)
+        let is_due = (raft.configuration().cluster_version.has_static_membership()
+            || standing == Standing::Learner)
             && self.join.looks.is_multiple_of(SELDOM);
         // A node in its startup check may yet turn out to be a copy.
-        let has_moved = self.admission.has_moved() && !raft.is_in_roll_call();
+        let has_moved = self.admission.has_moved() && !raft.is_in_startup_check();
         if standing == Standing::Outside || is_leaderless || has_moved || is_due {
             self.ask_leader(Some(self.joiner(raft)), host);
         } else if standing == Standing::Voter && self.join.is_joining {
@@ -170,7 +171,8 @@ impl Membership {
             let words = format!("node {id} is being filled: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
             self.join.log(self.now, Topic::Snapshot, words);
         }
-        let wanted = if self.join.seeks == Seeks::Copy { Standing::Learner } else { Standing::Voter };
+        let wanted =
+            if self.join.wanted_role == WantedRole::Copy { Standing::Learner } else { Standing::Voter };
         if standing >= wanted
             && self.cluster_id().is_some()
             && !std::mem::replace(&mut self.join.has_arrived, true)
@@ -180,7 +182,7 @@ impl Membership {
     }
 
     fn standing(&self, raft: &Raft) -> Standing {
-        match (raft.roster().has_vote(self.admission.seat()), raft.is_named()) {
+        match (raft.configuration().has_vote(self.admission.incarnation()), raft.is_named()) {
             (true, _) => Standing::Voter,
             (false, true) => Standing::Learner,
             (false, false) => Standing::Outside,
@@ -189,17 +191,17 @@ impl Membership {
 
     fn joiner(&self, raft: &Raft) -> Joiner {
         Joiner {
-            seat: self.admission.seat(),
-            speaks: self.admission.own.hello.protocol_max,
+            incarnation: self.admission.incarnation(),
+            max_protocol: self.admission.own.hello.protocol_max,
             address: self.admission.own.process.address.clone(),
-            seeks: self.join.seeks,
-            origin: raft.has_begun().then(|| raft.roster().origin),
+            wanted_role: self.join.wanted_role,
+            origin: raft.has_begun().then(|| raft.configuration().origin),
         }
     }
 
     fn ask_leader(&self, joiner: Option<Joiner>, host: &mut impl Host) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
-        let is_outside = !self.admission.log.newest.names(self.admission.seat());
+        let is_outside = !self.admission.log.newest.names(self.admission.incarnation());
         host.ask_leader(Question { joiner, connected: connected.filter(|_| is_outside).collect() });
     }
 
@@ -212,12 +214,12 @@ impl Membership {
     }
 
     fn heard_members(&mut self, members: &Members, raft: &Raft, host: &mut impl Host) {
-        let (id, standing, join) = (self.admission.seat().id.0, self.standing(raft), &mut self.join);
+        let (id, standing, join) = (self.admission.incarnation().id.0, self.standing(raft), &mut self.join);
         if standing == Standing::Outside && !join.is_joining {
             join.is_joining = true;
             // This id has had its vote, so that replacement is over: whoever has the other id now came later.
-            if has_vote(members, id) && join.seeks != Seeks::Copy {
-                join.seeks = Seeks::Vote { instead_of: None };
+            if has_vote(members, id) && join.wanted_role != WantedRole::Copy {
+                join.wanted_role = WantedRole::Vote { replacing: None };
             }
             join.log(self.now, Topic::Begins, format!("node {id} {}", whose_place(members, id)));
             self.ask_leader(Some(self.joiner(raft)), host);
@@ -225,7 +227,7 @@ impl Membership {
             let tolerates =
                 members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
             join.log(self.now, Topic::Ends, format!("node {id} votes{}", tolerates.unwrap_or_default()));
-            if let Seeks::Vote { instead_of: Some(NodeId(other)) } = join.asked
+            if let WantedRole::Vote { replacing: Some(NodeId(other)) } = join.asked
                 && other != id
                 && has_vote(members, other)
             {
@@ -236,31 +238,33 @@ impl Membership {
         }
     }
 
-    fn not_granted(&mut self, error: &WishError, raft: &Raft) {
-        let (id, dir, now) = (self.admission.seat().id, &self.dir, self.now);
+    fn not_granted(&mut self, error: &AdminError, raft: &Raft) {
+        let (id, dir, now) = (self.admission.incarnation().id, &self.dir, self.now);
         let over = match error {
-            WishError::NotLeader { .. } => return,
-            WishError::Older { ids } if ids.is_empty() => return,
-            WishError::UnderWay { waits_for } => {
+            AdminError::NotLeader { .. } => return,
+            AdminError::Older { ids } if ids.is_empty() => return,
+            AdminError::UnderWay { waits_for } => {
                 let words = format!("node {id} is not let in yet: waiting for {waits_for}");
                 return self.join.log(now, Topic::Waits, words);
             }
             // Such a log does not say whose it is.
-            WishError::Retired { .. } if raft.roster().level.has_static_membership() => format!(
-                "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
+            AdminError::Retired { .. } if raft.configuration().cluster_version.has_static_membership() => {
+                format!(
+                    "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
                  in place of {dir}"
-            ),
-            WishError::Retired { disk } => format!(
+                )
+            }
+            AdminError::Retired { disk } => format!(
                 "disk {} of node {id} was replaced, and what is on it counts no more; to use this machine again, start it with a new \
                  directory in place of {dir}, and with --join",
                 DiskMark::of(*disk)
             ),
-            WishError::Closed { .. } => format!(
+            AdminError::Closed { .. } => format!(
                 "node {id} was removed by hand; if it shall come back: raftmap member allow {id}, then start it with a new \
                  directory in place of {dir}, and with --join"
             ),
             // A leader that tells its cluster id shows in the table of peers.
-            WishError::Foreign
+            AdminError::Foreign
                 if self
                     .admission
                     .peers
@@ -270,18 +274,18 @@ impl Membership {
                 return self.stop_among_strangers();
             }
             // A member that runs is heard several times a second.
-            WishError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
+            AdminError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
                 let words = format!(
                     "node {id} is let in once its old disk has been silent for 20 of the longest election timeouts: 10 s by default"
                 );
                 return self.join.log(now, Topic::Waits, words);
             }
-            WishError::Foreign
-            | WishError::NoMajority { .. }
-            | WishError::LastVoter
-            | WishError::Older { .. }
-            | WishError::Taken { .. }
-            | WishError::Refused(_) => {
+            AdminError::Foreign
+            | AdminError::NoMajority { .. }
+            | AdminError::LastVoter
+            | AdminError::Older { .. }
+            | AdminError::Taken { .. }
+            | AdminError::Refused(_) => {
                 return self.join.log(now, Topic::Trouble, format!("node {id} is not let in yet: {error}"));
             }
         };
@@ -294,7 +298,7 @@ impl Membership {
             Some((Cause::OtherCluster, at)) => self.now < at + REFUSED_LATELY,
             Some(_) | None => false,
         };
-        raft.has_begun() && !raft.roster().agrees(|voter| !is_stranger(voter.id))
+        raft.has_begun() && !raft.configuration().agrees(|voter| !is_stranger(voter.id))
     }
 
     fn stop_among_strangers(&mut self) {
@@ -322,44 +326,47 @@ impl Membership {
     /// Takes the next step towards what a node or an operator asks about the members.
     ///
     /// # Errors
-    /// See [`Raft::wish`].
-    pub fn wish(&self, wish: &Wish, raft: &mut Raft) -> Result<(), WishError> {
+    /// See [`Raft::admin_request`].
+    pub fn admin_request(&self, admin_request: &AdminRequest, raft: &mut Raft) -> Result<(), AdminError> {
         if raft.soft_state().role != RoleKind::Leader {
-            return raft.wish(wish);
+            return raft.admin_request(admin_request);
         }
         if self.awaits_initial_members(raft) {
-            return Err(WishError::UnderWay { waits_for: "the initial members to catch up".into() });
+            return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
-        if matches!(wish, Wish::Quota(Some(_))) && raft.roster().quota.is_none() {
+        if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
             let is_older = |id: &NodeId| {
-                *id != self.admission.seat().id
+                *id != self.admission.incarnation().id
                     && !self.admission.peers.get(*id).is_some_and(Peer::knows_quota)
             };
-            let ids: Vec<NodeId> = raft.roster().named().map(|(id, _)| *id).filter(is_older).collect();
+            let ids: Vec<NodeId> = raft.configuration().named().map(|(id, _)| *id).filter(is_older).collect();
             if !ids.is_empty() {
-                return Err(WishError::Older { ids });
+                return Err(AdminError::Older { ids });
             }
         }
-        if let Wish::Join(joiner) = wish {
-            let advertised =
-                self.admission.advertised(joiner.seat).filter(|_| raft.roster().names(joiner.seat));
-            let own = (joiner.seat == self.admission.seat()).then_some(&self.admission.own.process.address);
+        if let AdminRequest::Join(joiner) = admin_request {
+            let advertised = self
+                .admission
+                .advertised(joiner.incarnation)
+                .filter(|_| raft.configuration().names(joiner.incarnation));
+            let own = (joiner.incarnation == self.admission.incarnation())
+                .then_some(&self.admission.own.process.address);
             if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
-                return Err(WishError::UnderWay {
+                return Err(AdminError::UnderWay {
                     waits_for: format!("its other process, at {first}, to stop"),
                 });
             }
             self.record_own_address(raft)?;
         }
-        raft.wish(wish)
+        raft.admin_request(admin_request)
     }
 
     /// Writes this leader's address into the configuration, before it adds anybody: the members of a copy that has grown would
     /// otherwise call its original, and fence it.
-    pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), WishError> {
-        let own = raft.roster().members.get(&self.admission.seat().id);
+    pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
+        let own = raft.configuration().members.get(&self.admission.incarnation().id);
         let is_recorded = !self.admission.has_moved() || own.is_none_or(|own| own.role != Role::Voter);
-        if is_recorded { Ok(()) } else { raft.wish(&Wish::Join(self.joiner(raft))) }
+        if is_recorded { Ok(()) } else { raft.admin_request(&AdminRequest::Join(self.joiner(raft))) }
     }
 }
 
@@ -407,7 +414,7 @@ mod tests {
 
     #[test]
     fn what_goes_on_is_logged_now_and_then() {
-        let mut join = Join::new(Seeks::Copy, false);
+        let mut join = Join::new(WantedRole::Copy, false);
         let mut log = |now, topic, words: &str| {
             join.log(now, topic, words.into());
             join.logged.as_ref().map(|(_, words, _)| words.clone()).unwrap()

@@ -11,9 +11,9 @@
 use raftmap_storage::types::Index;
 
 use super::admission::{Admission, Cause, Refusal};
-use super::files::{Incarnation, Incarnations};
+use super::files::{PeerStart, PeerStarts};
 use crate::raft::membership::configuration::GONE;
-use crate::raft::{Raft, Seat};
+use crate::raft::{Incarnation, Raft};
 use crate::wire::hello::{DiskMark, Hello};
 
 /// Whether both logs may be of one cluster.
@@ -43,7 +43,7 @@ pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Resu
         )));
     }
     let before =
-        admission.peers.get(peer).and_then(|peer| peer.incarnation).filter(|before| before.disk != GONE);
+        admission.peers.get(peer).and_then(|peer| peer.last_start).filter(|before| before.disk != GONE);
     let has_begun_anew = has_begun_anew(before, ours, theirs);
     if has_begun_anew || began_elsewhere(admission, theirs) {
         // An initial member that was never here may have the other log, and only a cluster id tells it from one that is late.
@@ -59,7 +59,7 @@ pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Resu
 
 /// Whether an initial member has begun a second log in another directory, while no configuration names directories yet. By
 /// protocol 2 a directory in place of another gets such a log in no other way.
-fn has_begun_anew(before: Option<Incarnation>, ours: &Hello, theirs: &Hello) -> bool {
+fn has_begun_anew(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> bool {
     let is_level_1 = |hello: &Hello| {
         hello.protocol_max.has_dynamic_membership() && hello.has_begun() && hello.origin().is_none()
     };
@@ -71,12 +71,12 @@ fn has_begun_anew(before: Option<Incarnation>, ours: &Hello, theirs: &Hello) -> 
 /// know which configuration is committed, so the newest counts.
 fn began_elsewhere(admission: &Admission, theirs: &Hello) -> bool {
     let newest = &admission.log.newest;
-    let is_named = newest.names(Seat { id: theirs.node, disk: theirs.disk });
+    let is_named = newest.names(Incarnation { id: theirs.node, disk: theirs.disk });
     newest.cluster_id().is_some_and(|id| theirs.has_begun() && !is_named && !theirs.is_of(id))
 }
 
 /// Why the two are no members of one cluster, if each knows the other by another directory.
-fn two_histories(before: Option<Incarnation>, ours: &Hello, theirs: &Hello) -> Option<String> {
+fn two_histories(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> Option<String> {
     let (before, knows) = (before?.disk, theirs.knows().filter(|disk| *disk != DiskMark::of(GONE))?);
     let (here, there) = (DiskMark::of(ours.disk), DiskMark::of(theirs.disk));
     // An empty log has no history, whomever its node has met.
@@ -92,7 +92,7 @@ fn two_histories(before: Option<Incarnation>, ours: &Hello, theirs: &Hello) -> O
 }
 
 /// The warning for a peer that is not the incarnation that it was, where that puts data at risk.
-pub(super) fn changed(before: Incarnation, ours: &Hello, theirs: &Hello) -> Option<String> {
+pub(super) fn changed(before: PeerStart, ours: &Hello, theirs: &Hello) -> Option<String> {
     let known = DiskMark::of(before.disk);
     // By its configuration each side knows which directory of a member counts.
     if before.disk == GONE || before.disk != theirs.disk && ours.origin().is_some() {
@@ -121,15 +121,15 @@ pub(super) fn changed(before: Incarnation, ours: &Hello, theirs: &Hello) -> Opti
 
 /// The incarnations to start with. A level 1 log that has had a leader, remembers nobody and has no cluster id was made by
 /// version 0.1.0.
-pub(super) fn inherit(remembered: Incarnations, has_cluster_id: bool, raft: &Raft) -> Incarnations {
-    let (roster, status) = (raft.roster(), raft.status());
+pub(super) fn inherit(remembered: PeerStarts, has_cluster_id: bool, raft: &Raft) -> PeerStarts {
+    let (configuration, status) = (raft.configuration(), raft.status());
     if !remembered.is_empty()
         || has_cluster_id
-        || roster.level.has_dynamic_membership()
+        || configuration.cluster_version.has_dynamic_membership()
         || status.last.index <= Index(1)
     {
         return remembered;
     }
-    let others = roster.members.keys().filter(|id| **id != status.id);
-    others.map(|id| (*id, Incarnation { disk: GONE, boot: 0, memory: None })).collect()
+    let others = configuration.members.keys().filter(|id| **id != status.id);
+    others.map(|id| (*id, PeerStart { disk: GONE, boot: 0, memory: None })).collect()
 }

@@ -28,7 +28,7 @@ use self::admission::LogView;
 pub use self::admission::{Admission, Cause, Own, Refusal};
 use self::commit_mark::CommitMarks;
 pub use self::connections::PeerEvent;
-use self::files::{ClusterRecord, Incarnations, NotStored, StateFile};
+use self::files::{ClusterRecord, NotStored, PeerStarts, StateFile};
 use self::join::Join;
 pub use self::join::{LeaderAnswer, Question};
 pub use self::peers::Contact;
@@ -39,8 +39,8 @@ use super::stop::StopReason;
 use crate::kv::StateMachine;
 use crate::raft::entry::Bootstrap;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
-use crate::raft::membership::request::Seeks;
-use crate::raft::{Raft, Seat};
+use crate::raft::membership::request::WantedRole;
+use crate::raft::{Incarnation, Raft};
 use crate::wire::cluster::{ClusterInfo, CommitMark};
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
@@ -57,7 +57,7 @@ pub struct Settings {
     /// The data directory's path, for messages.
     pub dir: String,
     /// The role that it asks for.
-    pub seeks: Seeks,
+    pub wanted_role: WantedRole,
     /// The first entry of the log that its command line would begin.
     pub bootstrap: Bootstrap,
     /// Ticks of the longest election timeout.
@@ -74,7 +74,7 @@ pub struct Found {
     /// The commit mark, if the log has its entry.
     pub commit_mark: Option<CommitMark>,
     /// The content of `PEERS`.
-    pub incarnations: Incarnations,
+    pub last_starts: PeerStarts,
     /// The files that a repair has quarantined.
     pub quarantine: Option<Quarantine>,
     /// The entries that are not applied yet hold a client's command.
@@ -133,16 +133,16 @@ pub struct Membership {
 impl Membership {
     /// The membership of a node that starts with this log and this map.
     pub fn new(settings: Settings, found: Found, raft: &mut Raft, map: &StateMachine) -> Self {
-        let Settings { own, dir, seeks, bootstrap, longest_election, drawn_id } = settings;
-        let Found { record, commit_mark, incarnations, quarantine, has_writes, bootstrapped_alone } = found;
+        let Settings { own, dir, wanted_role, bootstrap, longest_election, drawn_id } = settings;
+        let Found { record, commit_mark, last_starts, quarantine, has_writes, bootstrapped_alone } = found;
         let (is_empty, joins) = (!raft.has_begun(), !own.join.is_empty());
         let may_bootstrap = is_empty && !joins && record.is_none() && quarantine.is_none();
         let has_id = record.as_ref().is_some_and(|record| record.id.is_some());
-        let peers = Peers::new(legacy::inherit(incarnations, has_id, raft));
+        let peers = Peers::new(legacy::inherit(last_starts, has_id, raft));
         let log = LogView {
-            newest: raft.roster().clone(),
-            settled: raft.settled_roster().clone(),
-            positions: raft.roster_positions(),
+            newest: raft.configuration().clone(),
+            settled: raft.settled_configuration().clone(),
+            positions: raft.configuration_positions(),
             cluster_id: None,
             has_writes: false,
             awaits_leader: false,
@@ -166,7 +166,7 @@ impl Membership {
             proposed_id: (admission.speaks_extension() && id_entry::is_pristine(map)).then_some(drawn_id),
             has_writes: has_writes || id_entry::has_writes(map),
             has_advised_join: false,
-            join: Join::new(seeks, is_empty && joins),
+            join: Join::new(wanted_role, is_empty && joins),
             marks: CommitMarks::new(commit_mark),
             fault: None,
             admission: Arc::new(admission),
@@ -193,7 +193,7 @@ impl Membership {
 
     /// Whether this node stays in its startup check, whatever time passes.
     pub fn is_held(&self, raft: &Raft) -> bool {
-        self.stands_back && raft.is_in_roll_call()
+        self.stands_back && raft.is_in_startup_check()
     }
 
     /// Whether the next tick may do something.
@@ -226,7 +226,7 @@ impl Membership {
     /// The smallest memory of a voter, as each has last told it: one that is down must fit when it returns.
     pub fn smallest_memory(&self) -> Option<u64> {
         let admission = &self.admission;
-        let of = |voter: Seat| match voter.id == admission.own.hello.node {
+        let of = |voter: Incarnation| match voter.id == admission.own.hello.node {
             true => admission.memory,
             false => admission.peers.get(voter.id)?.memory(),
         };
@@ -242,10 +242,17 @@ impl Membership {
 
     /// Which cluster this node belongs to.
     pub fn info(&self, raft: &Raft) -> ClusterInfo {
-        let seat = self.admission.seat();
+        let incarnation = self.admission.incarnation();
         let (cluster_id, state) = (self.cluster_id(), self.state(raft));
-        let (advises_join, is_learner) = (self.advises_join(), self.join.asked == Seeks::Copy);
-        ClusterInfo { node: seat.id.0, disk: seat.disk, cluster_id, state, advises_join, is_learner }
+        let (advises_join, is_learner) = (self.advises_join(), self.join.asked == WantedRole::Copy);
+        ClusterInfo {
+            node: incarnation.id.0,
+            disk: incarnation.disk,
+            cluster_id,
+            state,
+            advises_join,
+            is_learner,
+        }
     }
 
     /// One tick has passed.
@@ -303,7 +310,8 @@ impl Membership {
         let theirs = self.admission.connected(leader).and_then(|contact| contact.handshake.cluster_id());
         if !id_entry::is_pristine(map) {
             self.proposed_id = None;
-            if self.cluster_id().is_none() && raft.roster().cluster_id().is_none() && theirs.is_some() {
+            if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
+            {
                 self.update_record(host, |record| record.id = theirs);
             }
         }
@@ -358,20 +366,21 @@ impl Membership {
     }
 
     fn view(&self, raft: &Raft) -> LogView {
-        let (newest, settled, has_begun) = (raft.roster(), raft.settled_roster(), raft.has_begun());
+        let (newest, settled, has_begun) =
+            (raft.configuration(), raft.settled_configuration(), raft.has_begun());
         let before = &self.admission.log;
         let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.settled, settled);
         let recorded = self.record.as_ref().and_then(|record| record.id);
         LogView {
             newest: newest.clone(),
             settled: settled.clone(),
-            positions: if is_same { before.positions } else { raft.roster_positions() },
+            positions: if is_same { before.positions } else { raft.configuration_positions() },
             cluster_id: settled.cluster_id().or(recorded).filter(|_| has_begun),
             has_writes: self.has_writes,
             awaits_leader: !has_begun && self.has_heard_of_cluster(),
             bootstrapped_alone: self.bootstrapped_alone,
             has_leader: raft.soft_state().leader.is_some(),
-            is_in_startup_check: raft.is_in_roll_call(),
+            is_in_startup_check: raft.is_in_startup_check(),
         }
     }
 

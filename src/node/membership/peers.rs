@@ -7,15 +7,15 @@ use std::sync::Arc;
 use raftmap_storage::types::NodeId;
 
 use super::admission::Cause;
-use super::files::{Incarnation, Incarnations};
-use crate::raft::Seat;
-use crate::raft::membership::configuration::{Address, Roster, SEATS_MAX};
+use super::files::{PeerStart, PeerStarts};
+use crate::raft::Incarnation;
+use crate::raft::membership::configuration::{Address, Configuration, MEMBERS_MAX};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::{Extension, Handshake};
 use crate::wire::hello::Hello;
 
 /// Peers in the table. At the limit those go that are neither members nor connected.
-const PEERS_MAX: usize = 4 * SEATS_MAX;
+const PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// One handshake of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,8 +42,8 @@ impl Contact {
     }
 
     /// The peer on its data directory.
-    pub fn seat(&self) -> Seat {
-        Seat { id: self.id, disk: self.hello().disk }
+    pub fn incarnation(&self) -> Incarnation {
+        Incarnation { id: self.id, disk: self.hello().disk }
     }
 }
 
@@ -51,7 +51,7 @@ impl Contact {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     /// Its latest incarnation that had a log. `PEERS` keeps this across restarts.
-    pub(super) incarnation: Option<Incarnation>,
+    pub(super) last_start: Option<PeerStart>,
     /// That incarnation was met before both sides had a cluster id, and may yet turn out to be of another cluster.
     pub(super) is_unconfirmed: bool,
     /// The latest handshake that was admitted in this run.
@@ -89,7 +89,7 @@ impl Peer {
     pub(super) fn memory(&self) -> Option<u64> {
         match &self.contact {
             Some(contact) => contact.extension()?.memory,
-            None => self.incarnation?.memory,
+            None => self.last_start?.memory,
         }
     }
 
@@ -108,9 +108,9 @@ impl Peer {
 pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
 impl Peers {
-    pub(super) fn new(incarnations: Incarnations) -> Self {
-        let peer = |(id, incarnation)| (id, Peer { incarnation: Some(incarnation), ..Peer::default() });
-        Self(incarnations.into_iter().map(peer).collect())
+    pub(super) fn new(last_starts: PeerStarts) -> Self {
+        let peer = |(id, last_start)| (id, Peer { last_start: Some(last_start), ..Peer::default() });
+        Self(last_starts.into_iter().map(peer).collect())
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<&Peer> {
@@ -127,16 +127,18 @@ impl Peers {
     }
 
     /// The row of a peer, which is added if there is none. The transport bounds how many are connected.
-    pub(super) fn row(&mut self, id: NodeId, roster: &Roster) -> &mut Peer {
+    pub(super) fn row(&mut self, id: NodeId, configuration: &Configuration) -> &mut Peer {
         if self.0.len() >= PEERS_MAX && !self.0.contains_key(&id) {
-            self.0.retain(|id, peer| roster.member(*id).is_some() || peer.connected().is_some());
+            self.0.retain(|id, peer| configuration.member(*id).is_some() || peer.connected().is_some());
         }
         self.0.entry(id).or_default()
     }
 
     /// The content of `PEERS`: the incarnations of the members, or of anybody while the log is empty.
-    pub(super) fn incarnations(&self, roster: &Roster) -> Incarnations {
-        let members = self.iter().filter(|(id, _)| roster.members.is_empty() || roster.member(*id).is_some());
-        members.filter_map(|(id, peer)| Some((id, peer.incarnation?))).take(SEATS_MAX).collect()
+    pub(super) fn last_starts(&self, configuration: &Configuration) -> PeerStarts {
+        let members = self
+            .iter()
+            .filter(|(id, _)| configuration.members.is_empty() || configuration.member(*id).is_some());
+        members.filter_map(|(id, peer)| Some((id, peer.last_start?))).take(MEMBERS_MAX).collect()
     }
 }

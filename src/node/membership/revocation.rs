@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raftmap_net::Fingerprint;
 
-use crate::raft::membership::configuration::Roster;
+use crate::raft::membership::configuration::Configuration;
 
 /// Whether the members go on without this key. `own` is the leader's, `keys` are those by which the members are
 /// connected, the leader's among them.
@@ -13,11 +13,11 @@ use crate::raft::membership::configuration::Roster;
 /// Why not, in words.
 pub(in crate::node) fn check(
     key: [u8; 32],
-    roster: &Roster,
+    configuration: &Configuration,
     own: Fingerprint,
     keys: &BTreeMap<u64, Fingerprint>,
 ) -> Result<(), String> {
-    if roster.revoked.contains(&key) {
+    if configuration.revoked.contains(&key) {
         return Ok(());
     }
     if own.0 == key {
@@ -25,8 +25,8 @@ pub(in crate::node) fn check(
             "the node that leads has this key: give it a new identity first, or let another one lead".into(),
         );
     }
-    let is_believed = |other: &Fingerprint| other.0 != key && !roster.revoked.contains(&other.0);
-    if !roster.agrees(|voter| keys.get(&voter.id.0).is_some_and(is_believed)) {
+    let is_believed = |other: &Fingerprint| other.0 != key && !configuration.revoked.contains(&other.0);
+    if !configuration.agrees(|voter| keys.get(&voter.id.0).is_some_and(is_believed)) {
         return Err(
             "no majority of the voters is connected by other keys: give them new identities first".into()
         );
@@ -43,22 +43,24 @@ mod tests {
     #[test]
     fn a_majority_keeps_keys_that_are_believed() {
         let ids = [1, 2, 3];
-        let mut roster = Roster::first(&ids.map(NodeId).into());
+        let mut configuration = Configuration::first(&ids.map(NodeId).into());
         let mut keys: BTreeMap<u64, Fingerprint> =
             ids.into_iter().map(|id| (id, Fingerprint([id as u8; 32]))).collect();
-        let may = |key, roster: &Roster, keys: &_| check([key; 32], roster, Fingerprint([1; 32]), keys);
-        assert!(may(1, &roster, &keys).unwrap_err().contains("the node that leads"));
-        assert_eq!(may(3, &roster, &keys), Ok(()));
-        assert_eq!(may(9, &roster, &keys), Ok(()), "a client's");
-        roster.revoked.insert([3; 32]);
-        assert!(may(2, &roster, &keys).unwrap_err().contains("no majority"));
-        assert_eq!(may(3, &roster, &keys), Ok(()), "it is true already");
-        assert_eq!(may(9, &roster, &keys), Ok(()));
+        let may = |key, configuration: &Configuration, keys: &_| {
+            check([key; 32], configuration, Fingerprint([1; 32]), keys)
+        };
+        assert!(may(1, &configuration, &keys).unwrap_err().contains("the node that leads"));
+        assert_eq!(may(3, &configuration, &keys), Ok(()));
+        assert_eq!(may(9, &configuration, &keys), Ok(()), "a client's");
+        configuration.revoked.insert([3; 32]);
+        assert!(may(2, &configuration, &keys).unwrap_err().contains("no majority"));
+        assert_eq!(may(3, &configuration, &keys), Ok(()), "it is true already");
+        assert_eq!(may(9, &configuration, &keys), Ok(()));
         // It has a new one.
         keys.insert(3, Fingerprint([4; 32]));
-        assert_eq!(may(2, &roster, &keys), Ok(()));
+        assert_eq!(may(2, &configuration, &keys), Ok(()));
         // Nobody knows what it would come back with.
         keys.remove(&3);
-        assert!(may(2, &roster, &keys).is_err());
+        assert!(may(2, &configuration, &keys).is_err());
     }
 }

@@ -8,15 +8,17 @@ use raftmap_storage::types::{
     Batch, ClusterId, DiskId, EntryMeta, HardState, Index, Position, SnapshotId, Term,
 };
 
-use super::files::Incarnation;
+use super::files::PeerStart;
 use super::*;
 use crate::kv::Limits;
 use crate::node::host::{ClientId, Job};
-use crate::node::log::evicted::Older;
+use crate::node::log::evicted::Evicted;
 use crate::raft::Version;
 use crate::raft::entry::no_op;
-use crate::raft::membership::configuration::{GONE, Member, Role, Roster};
-use crate::raft::{BatchNumber, Body, Config, Greeting, Message, Outbound, Restored, Seat, SoftState, Start};
+use crate::raft::membership::configuration::{Configuration, GONE, Member, Role};
+use crate::raft::{
+    BatchNumber, Body, Config, Greeting, Incarnation, Message, Outbound, Restored, SoftState, Start,
+};
 use crate::wire::client::Response;
 use crate::wire::handshake::{Handshake, Note, Process};
 use crate::wire::hello::{DiskMark, Hello};
@@ -49,12 +51,17 @@ fn elsewhere(id: u64) -> Address {
 }
 
 /// A configuration of level 2 with these voters on these data directories.
-fn named(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Roster {
+fn named(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Configuration {
     let member = |&(id, on): &(u64, u8)| {
         (NodeId(id), Member { disk: disk(on), role: Role::Voter, address: Some(address(id)) })
     };
     let members = voters.iter().map(member).collect();
-    Roster { level: Version::V2, origin: cluster.origin(None), members, ..Roster::first(&[].into()) }
+    Configuration {
+        cluster_version: Version::V2,
+        origin: cluster.origin(None),
+        members,
+        ..Configuration::first(&[].into())
+    }
 }
 
 /// A node's command line and data directory.
@@ -65,16 +72,16 @@ pub(in crate::node) struct Plan {
     boot: u64,
     process: u64,
     address: Address,
-    speaks: Version,
+    max_protocol: Version,
     peers: BTreeMap<NodeId, Address>,
     joins: bool,
     /// Stands for the hash of its bootstrap entry.
     terms: u8,
     /// Without members the log is empty. At level 1 this is the bootstrap entry, otherwise a snapshot at `snapshot`.
-    committed: Roster,
+    committed: Configuration,
     snapshot: Position,
     /// The entry after that.
-    uncommitted: Option<Roster>,
+    uncommitted: Option<Configuration>,
     /// Entries at the log's end.
     no_ops: u64,
     is_in_startup_check: bool,
@@ -90,11 +97,11 @@ impl Plan {
             boot: 1,
             process: id,
             address: address(id),
-            speaks: Version::V2,
+            max_protocol: Version::V2,
             peers: BTreeMap::new(),
             joins: false,
             terms: 0,
-            committed: Roster::first(&[].into()),
+            committed: Configuration::first(&[].into()),
             snapshot: Position::new(5, 1),
             uncommitted: None,
             no_ops: 0,
@@ -111,11 +118,11 @@ impl Plan {
 
     /// A node with the bootstrap entry of nodes 1 to 3 and itself.
     pub(in crate::node) fn level_1(id: u64) -> Self {
-        Self { committed: Roster::first(&[1, 2, 3, id].map(NodeId).into()), ..Self::empty(id) }
+        Self { committed: Configuration::first(&[1, 2, 3, id].map(NodeId).into()), ..Self::empty(id) }
     }
 
     /// A node whose snapshot has this configuration.
-    fn level_2(id: u64, committed: Roster) -> Self {
+    fn level_2(id: u64, committed: Configuration) -> Self {
         Self { committed, ..Self::empty(id) }
     }
 
@@ -127,8 +134,8 @@ impl Plan {
         Self { disk: disk(byte), process: byte.into(), ..self }
     }
 
-    pub(in crate::node) fn speaking(self, speaks: u32) -> Self {
-        Self { speaks: Version(speaks), ..self }
+    pub(in crate::node) fn speaking(self, max_protocol: u32) -> Self {
+        Self { max_protocol: Version(max_protocol), ..self }
     }
 
     fn at_boot(self, boot: u64) -> Self {
@@ -142,7 +149,7 @@ impl Plan {
 
     /// `PEERS` has this peer on this data directory, at its fourth start.
     fn knowing(mut self, peer: u64, on: u8) -> Self {
-        self.found.incarnations.insert(NodeId(peer), Incarnation { disk: disk(on), boot: 4, memory: None });
+        self.found.last_starts.insert(NodeId(peer), PeerStart { disk: disk(on), boot: 4, memory: None });
         self
     }
 
@@ -166,7 +173,7 @@ impl Plan {
     pub(in crate::node) fn membership(&self, raft: &mut Raft, map: &StateMachine) -> Membership {
         let hello = Hello {
             protocol_min: if self.joins { Version::V2 } else { Version::V1 },
-            protocol_max: self.speaks,
+            protocol_max: self.max_protocol,
             features: 0,
             cluster: ClusterId([9; 16]),
             node: NodeId(self.id),
@@ -181,7 +188,7 @@ impl Plan {
         let settings = Settings {
             own: Own { hello, process, peers: self.peers.clone(), join },
             dir: "/data".into(),
-            seeks: Seeks::Vote { instead_of: None },
+            wanted_role: WantedRole::Vote { replacing: None },
             bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
             longest_election: ELECTION,
             drawn_id: ClusterUuid::from_bytes([self.id as u8; 16]),
@@ -193,17 +200,19 @@ impl Plan {
         if self.committed.members.is_empty() {
             return Restored::default();
         }
-        let (membership, mut rosters, mut tail) = (self.committed.membership(), Vec::new(), Vec::new());
+        let (membership, mut configurations, mut tail) =
+            (self.committed.membership(), Vec::new(), Vec::new());
         let snapshot = SnapshotId { position: self.snapshot, length: 1, digest: [0; 32] };
-        let snapshot = (self.committed.level.has_dynamic_membership()).then_some(snapshot);
+        let snapshot = (self.committed.cluster_version.has_dynamic_membership()).then_some(snapshot);
         match snapshot {
-            Some(_) => rosters.push((self.snapshot.index, Arc::new(self.committed.clone()))),
+            Some(_) => configurations.push((self.snapshot.index, Arc::new(self.committed.clone()))),
             None => tail.push(self.bootstrap(membership.voters.clone()).entry().unwrap()),
         }
         let Position { mut index, term } = snapshot.map_or(Position::new(1, 1), |_| self.snapshot);
-        rosters.extend(self.uncommitted.clone().map(|roster| (index.next(), Arc::new(roster))));
-        let roster = self.uncommitted.iter().map(|roster| roster.encode().unwrap());
-        for payload in roster.chain((0..self.no_ops).map(|_| no_op())) {
+        configurations
+            .extend(self.uncommitted.clone().map(|configuration| (index.next(), Arc::new(configuration))));
+        let configuration = self.uncommitted.iter().map(|configuration| configuration.encode().unwrap());
+        for payload in configuration.chain((0..self.no_ops).map(|_| no_op())) {
             index = index.next();
             tail.push(Entry::new(Position { index, term }, payload));
         }
@@ -212,7 +221,7 @@ impl Plan {
             hard_state: HardState { term, vote: None },
             snapshot,
             membership,
-            rosters,
+            configurations,
             log: tail.iter().map(meta).collect(),
             sealed_through: Index(index.0 - tail.len() as u64),
             tail,
@@ -224,12 +233,12 @@ impl Plan {
             id: NodeId(self.id),
             disk: self.disk,
             start: Start::default(),
-            speaks: self.speaks,
+            max_protocol: self.max_protocol,
             addresses: self.peers.clone(),
             ..crate::node::tests::raft_config(self.id, None)
         };
         let mut raft = Raft::new(config, self.restored()).unwrap();
-        while raft.is_in_roll_call() && !self.is_in_startup_check {
+        while raft.is_in_startup_check() && !self.is_in_startup_check {
             raft.tick();
         }
         let membership = self.membership(&mut raft, &StateMachine::new(Limits::default()));
@@ -303,7 +312,7 @@ impl Node {
     }
 
     fn event(&mut self, event: PeerEvent) {
-        self.membership.on_event(event, &mut self.raft, &mut Older::new(Vec::new()), &mut self.host);
+        self.membership.on_event(event, &mut self.raft, &mut Evicted::new(Vec::new()), &mut self.host);
     }
 
     /// Judges a handshake as the network does, and reports it.
@@ -324,7 +333,7 @@ impl Node {
 
     /// The same, where the peer sees this node at `seen_at`.
     fn meet_from(&mut self, seen_at: Address, peer: &Node) -> Option<Cause> {
-        let said = peer.admission().handshake(self.admission().seat().id, seen_at.socket().unwrap());
+        let said = peer.admission().handshake(self.admission().incarnation().id, seen_at.socket().unwrap());
         let contact = self.contact(said);
         self.judge(contact).err().map(|refusal| refusal.cause)
     }
@@ -338,13 +347,14 @@ impl Node {
     fn greeted_by(&mut self, peer: u64) {
         let greeting =
             Greeting { to: Start::default(), last: Position::ZERO, voters: Vec::new(), known: None };
-        self.raft.step(seat(peer), Message { term: Term(1), body: Body::Greeting(Box::new(greeting)) });
+        self.raft
+            .step(incarnation(peer), Message { term: Term(1), body: Body::Greeting(Box::new(greeting)) });
     }
 
     fn follow(&mut self, leader: u64) {
         let message = heartbeat(self.raft.soft_state().term);
         self.greeted_by(leader);
-        self.raft.step(seat(leader), message);
+        self.raft.step(incarnation(leader), message);
         self.membership.look_at_raft(&self.raft, &mut self.host);
         assert!(self.admission().log.has_leader);
     }
@@ -369,8 +379,8 @@ impl Node {
     }
 }
 
-fn seat(id: u64) -> Seat {
-    Seat { id: NodeId(id), disk: disk(id as u8) }
+fn incarnation(id: u64) -> Incarnation {
+    Incarnation { id: NodeId(id), disk: disk(id as u8) }
 }
 
 fn heartbeat(term: Term) -> Message {

@@ -67,7 +67,7 @@ impl Expiry {
 
     /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
     pub(super) fn is_entry_due(&mut self, now: Duration, map: &StateMachine) -> bool {
-        let (now, key_expiry, logged) = (self.stamp(now), map.next_end(), map.log_time().0);
+        let (now, key_expiry, logged) = (self.stamp(now), map.next_key_expiry(), map.log_time().0);
         let unwritten = logged.saturating_sub(self.base.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
         let checkpoint = key_expiry.map(|_| LogTime(logged.saturating_add(unwritten)));
         let due = [key_expiry, checkpoint, map.next_expiry()].into_iter().flatten().min();

@@ -10,7 +10,7 @@ use raftmap_storage::types::{Index, NodeId};
 
 use super::{Asker, Host, Replica};
 use crate::raft::membership::configuration::{ANY_DISK, Member, Role};
-use crate::raft::{RoleKind, Seat, Status, Tolerance, VoterCheck};
+use crate::raft::{Incarnation, RoleKind, Status, Tolerance, VoterCheck};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
@@ -86,11 +86,11 @@ impl Replica {
         }
     }
 
-    /// The members by the newest roster. A leader knows how they do.
+    /// The members by the newest configuration. A leader knows how they do.
     fn members(&self, tolerates: Option<u32>) -> Members {
-        let (status, roster) = (self.raft.status(), self.raft.roster());
-        let listed = roster.members.iter().map(|(id, member)| self.member(&status, *id, member));
-        let leaving = roster.leaving().map(|(id, member)| MemberStatus {
+        let (status, configuration) = (self.raft.status(), self.raft.configuration());
+        let listed = configuration.members.iter().map(|(id, member)| self.member(&status, *id, member));
+        let leaving = configuration.leaving().map(|(id, member)| MemberStatus {
             role: MemberRole::Leaving,
             ..self.member(&status, *id, member)
         });
@@ -99,10 +99,10 @@ impl Replica {
         Members {
             node: status.id.0,
             leader: status.leader.map(|leader| leader.0),
-            level: roster.level.short(),
-            era: roster.era,
-            origin: roster.origin,
-            index: status.roster.0,
+            level: configuration.cluster_version.short(),
+            era: configuration.era,
+            origin: configuration.origin,
+            index: status.configuration.0,
             tolerates,
             waits_for: self.raft.waits_for(),
             members,
@@ -114,7 +114,7 @@ impl Replica {
         // At level 1 the configuration has no addresses, and the command line says where a member is reached.
         self.membership
             .admission()
-            .address_for_clients(Seat { id, disk: member.disk }, member.address.as_ref()?)
+            .address_for_clients(Incarnation { id, disk: member.disk }, member.address.as_ref()?)
     }
 
     fn member(&self, status: &Status, id: NodeId, member: &Member) -> MemberStatus {

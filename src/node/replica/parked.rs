@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{Asker, ClientId};
-use crate::kv::Follow;
+use crate::kv::WatchRequest;
 
 /// Prefixes are cut here, so that a write looks up no more than so many.
 const PREFIX_BYTES: usize = 64;
@@ -24,14 +24,14 @@ type Ticket = (u64, u64);
 #[derive(Debug)]
 pub(super) struct Parked {
     pub(super) asker: Asker,
-    pub(super) follow: Box<Follow>,
+    pub(super) watch: Box<WatchRequest>,
     /// Its keys have not changed up to here. History may have let go of that stretch meanwhile.
     pub(super) quiet_until: u64,
 }
 
 /// See the module's description.
 #[derive(Debug, Default)]
-pub(super) struct Followers {
+pub(super) struct ParkedRequests {
     parked: BTreeMap<Ticket, Parked>,
     /// By the length of a prefix, and by the prefix.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<Ticket>>>,
@@ -44,23 +44,23 @@ pub(super) struct Followers {
     numbered: u64,
 }
 
-impl Followers {
+impl ParkedRequests {
     pub(super) fn len(&self) -> usize {
         self.parked.len() + self.woken.len()
     }
 
     /// Lets a question wait for `ticks` at most. `false`: there is no room for it.
-    pub(super) fn park(&mut self, asker: Asker, follow: Box<Follow>, ticks: u32) -> bool {
+    pub(super) fn park(&mut self, asker: Asker, watch: Box<WatchRequest>, ticks: u32) -> bool {
         let is_greedy = self.of_each.get(&asker.client).is_some_and(|count| *count >= OF_ONE_MAX);
-        if is_greedy || self.bytes + bytes(&follow) > BYTES_MAX {
+        if is_greedy || self.bytes + bytes(&watch) > BYTES_MAX {
             return false;
         }
         *self.of_each.entry(asker.client).or_default() += 1;
-        self.bytes += bytes(&follow);
+        self.bytes += bytes(&watch);
         self.numbered += 1;
-        let (ticket, prefix) = ((self.ticks + u64::from(ticks), self.numbered), prefix(&follow));
+        let (ticket, prefix) = ((self.ticks + u64::from(ticks), self.numbered), prefix(&watch));
         self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(ticket);
-        self.parked.insert(ticket, Parked { asker, quiet_until: follow.after, follow });
+        self.parked.insert(ticket, Parked { asker, quiet_until: watch.after, watch });
         true
     }
 
@@ -70,7 +70,7 @@ impl Followers {
             return;
         }
         let near = self.prefixes.iter().filter_map(|(length, prefixes)| prefixes.get(key.get(..*length)?));
-        let is_news = |parked: &Parked| parked.follow.after < index && parked.follow.keys.contains(key);
+        let is_news = |parked: &Parked| parked.watch.after < index && parked.watch.keys.contains(key);
         let concerned = near.flatten().filter(|ticket| self.parked.get(ticket).is_some_and(is_news));
         for ticket in concerned.copied().collect::<Vec<_>>() {
             self.wake(ticket, index - 1);
@@ -94,7 +94,7 @@ impl Followers {
 
     fn wake(&mut self, ticket: Ticket, quiet_until: u64) {
         let Some(mut parked) = self.parked.remove(&ticket) else { return };
-        let prefix = prefix(&parked.follow);
+        let prefix = prefix(&parked.watch);
         if let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) {
             if prefixes.get_mut(prefix).is_some_and(|tickets| tickets.remove(&ticket) && tickets.is_empty()) {
                 prefixes.remove(prefix);
@@ -114,7 +114,7 @@ impl Followers {
     /// The next one that is to be answered.
     pub(super) fn next_woken(&mut self) -> Option<Parked> {
         let parked = self.woken.pop_front()?;
-        self.bytes -= bytes(&parked.follow);
+        self.bytes -= bytes(&parked.watch);
         match self.of_each.get_mut(&parked.asker.client) {
             Some(count @ 2..) => *count -= 1,
             Some(_) | None => _ = self.of_each.remove(&parked.asker.client),
@@ -123,11 +123,11 @@ impl Followers {
     }
 }
 
-fn prefix(follow: &Follow) -> &[u8] {
-    let shared = follow.keys.shared();
+fn prefix(watch: &WatchRequest) -> &[u8] {
+    let shared = watch.keys.shared();
     shared.get(..PREFIX_BYTES).unwrap_or(shared)
 }
 
-fn bytes(follow: &Follow) -> usize {
-    QUESTION_BYTES + 3 * follow.longest_key()
+fn bytes(watch: &WatchRequest) -> usize {
+    QUESTION_BYTES + 3 * watch.longest_key()
 }

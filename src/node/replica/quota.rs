@@ -59,7 +59,7 @@ impl Accounting {
 impl Replica {
     /// The quota and its use, as this node sees them.
     pub fn quota(&self) -> Quota {
-        let (set, automatic) = (self.raft.roster().quota, self.accounting.automatic);
+        let (set, automatic) = (self.raft.configuration().quota, self.accounting.automatic);
         Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic }
     }
 
@@ -67,7 +67,7 @@ impl Replica {
     pub(super) fn tend_quota(&mut self) {
         let (used, automatic) =
             (self.map.footprint(), self.membership.smallest_memory().map(automatic_quota));
-        let (accounting, is_set) = (&mut self.accounting, self.raft.roster().quota.is_some());
+        let (accounting, is_set) = (&mut self.accounting, self.raft.configuration().quota.is_some());
         if let Some(quota) =
             automatic.filter(|quota| !is_set && !accounting.was_found_larger && used > quota + quota / 8)
         {

@@ -35,16 +35,16 @@ impl Replica {
         let is_follower = self.soft.role == RoleKind::Follower;
         match read.query {
             // Silence from a member that is cut off, or takes no entries, would pass for "nothing has changed".
-            Query::Follow(_) if !is_led || is_follower && !self.raft.has_room() => {
+            Query::WatchRequest(_) if !is_led || is_follower && !self.raft.has_room() => {
                 self.queue_read(read, host)
             }
-            Query::Follow(follow)
+            Query::WatchRequest(watch)
                 if is_follower
-                    && applied.0 < follow.after
-                    && follow.through == Through::All
-                    && follow.wait_ms > 0 =>
+                    && applied.0 < watch.after
+                    && watch.through == Through::All
+                    && watch.wait_ms > 0 =>
             {
-                self.watches.answer_later(asker, follow, host);
+                self.watches.answer_later(asker, watch, host);
             }
             _ if applied < at_least.max(self.found) || !self.has_cluster() => self.queue_read(read, host),
             _ if self.waiting.is_full_of_reads() => {
@@ -111,14 +111,14 @@ impl Replica {
                 let pages = selected.bytes() * PAGE_COST / PAGE_BYTES as usize;
                 (1 + select.cost() + pages, Answer::Selected { index, selected })
             }
-            Query::Follow(follow) => {
+            Query::WatchRequest(watch) => {
                 let is_leader = self.soft.role == RoleKind::Leader;
                 let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };
-                return self.watches.answer(Asker { client, id }, follow, source, host);
+                return self.watches.answer(Asker { client, id }, watch, source, host);
             }
-            Query::Entry { follow, skip } => (
+            Query::Entry { watch, skip } => (
                 2 * PAGE_COST,
-                Answer::Followed(Box::new(self.map.follow_entry(self.watches.history(), &follow, skip))),
+                Answer::WatchResponse(Box::new(self.map.watch_entry(self.watches.history(), &watch, skip))),
             ),
         };
         host.reply(client, Response { id, body: Ok(answer) });

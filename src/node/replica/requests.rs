@@ -6,7 +6,7 @@ use super::pending::ReadWaiter;
 use super::{Asker, ClientId, Host, Job, Replica};
 use crate::kv::{self, KEY_BYTES_MAX, Owner};
 use crate::raft::RoleKind;
-use crate::raft::membership::request::{Wish, WishError};
+use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
 
 impl Replica {
@@ -65,24 +65,24 @@ impl Replica {
                 let body = Ok(Answer::Status(Box::new(self.status())));
                 return host.reply(client, Response { id, body });
             }
-            Ask::Figures => {
-                let body = Ok(Answer::Figures(self.figures(host)));
+            Ask::Metrics => {
+                let body = Ok(Answer::Metrics(self.metrics(host)));
                 return host.reply(client, Response { id, body });
             }
             Ask::Image { at_least } if self.map.applied_index() < at_least => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
             Ask::Image { .. } => {
-                let (image, roster) = self.image();
-                return host.start(Job::HoldImage { asker: Asker { client, id }, image, roster });
+                let (image, configuration) = self.image();
+                return host.start(Job::HoldImage { asker: Asker { client, id }, image, configuration });
             }
             Ask::Part { image, offset } => {
                 return host.start(Job::GivePart { asker: Asker { client, id }, image, offset });
             }
             Ask::Digest => return host.start(Job::Digest { client, id, image: self.map.image() }),
             Ask::Members => return self.ask_members(Asker { client, id }, host),
-            Ask::About => {
-                let body = Ok(Answer::About(Box::new(self.about(host))));
+            Ask::NodeInfo => {
+                let body = Ok(Answer::NodeInfo(Box::new(self.node_info(host))));
                 return host.reply(client, Response { id, body });
             }
             Ask::ClusterInfo => {
@@ -92,15 +92,16 @@ impl Replica {
             Ask::Quota => return host.reply(client, Response { id, body: Ok(Answer::Quota(self.quota())) }),
             Ask::Init(init) => {
                 let begun = self.membership.request_init(init, &mut self.raft, host);
-                let body =
-                    begun.map(|()| Answer::Granted).map_err(|why| Refusal::Wish(WishError::Refused(why)));
+                let body = begun
+                    .map(|()| Answer::Granted)
+                    .map_err(|why| Refusal::AdminRequest(AdminError::Refused(why)));
                 return host.reply(client, Response { id, body });
             }
-            Ask::Wish(wish) => {
-                if matches!(wish, Wish::Lead(to) if to != self.soft.leader) {
+            Ask::AdminRequest(admin_request) => {
+                if matches!(admin_request, AdminRequest::Lead(to) if to != self.soft.leader) {
                     self.write_log_time(now);
                 }
-                let body = self.wish(&wish, host);
+                let body = self.admin_request(&admin_request, host);
                 return host.reply(client, Response { id, body });
             }
         };
@@ -110,24 +111,26 @@ impl Replica {
     }
 
     /// Does the next step towards a wish about the members.
-    fn wish(&mut self, wish: &Wish, host: &impl Host) -> Result<Answer, Refusal> {
-        if let Wish::Revoke(key) = wish
+    fn admin_request(&mut self, admin_request: &AdminRequest, host: &impl Host) -> Result<Answer, Refusal> {
+        if let AdminRequest::Revoke(key) = admin_request
             && self.soft.role == RoleKind::Leader
         {
-            let refused = |why| Refusal::Wish(WishError::Refused(why));
-            host.may_revoke(*key, self.raft.roster()).map_err(refused)?;
+            let refused = |why| Refusal::AdminRequest(AdminError::Refused(why));
+            host.may_revoke(*key, self.raft.configuration()).map_err(refused)?;
         }
-        self.membership.wish(wish, &mut self.raft).map(|()| Answer::Granted).map_err(|error| match error {
-            WishError::NotLeader { .. } => self.not_leader(),
-            error => Refusal::Wish(error),
-        })
+        self.membership.admin_request(admin_request, &mut self.raft).map(|()| Answer::Granted).map_err(
+            |error| match error {
+                AdminError::NotLeader { .. } => self.not_leader(),
+                error => Refusal::AdminRequest(error),
+            },
+        )
     }
 
     /// Members of 0.1.0 stop at an entry that holds one.
     fn knows_transactions(&self) -> Result<(), Refusal> {
         self.raft.is_raised().map_err(|error| match error {
-            WishError::NotLeader { .. } => self.not_leader(),
-            error => Refusal::Wish(error),
+            AdminError::NotLeader { .. } => self.not_leader(),
+            error => Refusal::AdminRequest(error),
         })
     }
 }

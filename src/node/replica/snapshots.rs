@@ -8,8 +8,8 @@ use raftmap_storage::types::{Index, Position, SnapshotId};
 use super::{Arrived, Host, Job, Replica};
 use crate::kv::Image;
 use crate::node::stop::{StopReason, chain};
-use crate::raft::membership::configuration::{ANY_DISK, Roster};
-use crate::raft::{Body, Message, RoleKind, Seat, SoftState};
+use crate::raft::membership::configuration::{ANY_DISK, Configuration};
+use crate::raft::{Body, Incarnation, Message, RoleKind, SoftState};
 
 /// Where our own snapshots stand.
 #[derive(Debug, Default)]
@@ -18,8 +18,8 @@ pub(super) struct SnapshotState {
     latest: Option<SnapshotId>,
     /// One whose file cannot be sent: who needs it waits for the next.
     spoiled: Option<SnapshotId>,
-    /// The map as it shall be written, once this disk holds everything that is in it, and the roster there.
-    taken: Option<(Image, Arc<Roster>)>,
+    /// The map as it shall be written, once this disk holds everything that is in it, and the configuration there.
+    taken: Option<(Image, Arc<Configuration>)>,
     /// A snapshot is being written.
     writing: bool,
     /// Ticks to wait before another try, after a snapshot failed.
@@ -27,7 +27,7 @@ pub(super) struct SnapshotState {
     /// The last snapshot found no room on the disk, so the log cannot let anything go.
     no_space: bool,
     /// Members that wait for one that can fill an empty log.
-    awaited_by: Vec<Seat>,
+    awaited_by: Vec<Incarnation>,
 }
 
 /// How far the log's bound follows the map: some 20 bytes of memory go with each entry, and a file with each 16 MiB.
@@ -103,20 +103,20 @@ impl Replica {
         }
         let durable = self.raft.durable();
         let taken = self.snapshot.taken.take_if(|(image, _)| image.applied().index <= durable);
-        if let Some((image, roster)) = taken {
+        if let Some((image, configuration)) = taken {
             self.snapshot.writing = true;
-            host.start(Job::WriteSnapshot { image, roster });
+            host.start(Job::WriteSnapshot { image, configuration });
         }
     }
 
-    /// The map as it is, and the roster there: of a later roster nobody knows whether it stays.
-    pub(super) fn image(&self) -> (Image, Arc<Roster>) {
-        (self.map.image(), self.roster_at(self.map.applied().index))
+    /// The map as it is, and the configuration there: of a later configuration nobody knows whether it stays.
+    pub(super) fn image(&self) -> (Image, Arc<Configuration>) {
+        (self.map.image(), self.configuration_at(self.map.applied().index))
     }
 
-    /// The roster at an index that this log covers.
-    fn roster_at(&self, index: Index) -> Arc<Roster> {
-        self.raft.roster_at(index).unwrap_or_else(|| self.raft.roster()).clone()
+    /// The configuration at an index that this log covers.
+    fn configuration_at(&self, index: Index) -> Arc<Configuration> {
+        self.raft.configuration_at(index).unwrap_or_else(|| self.raft.configuration()).clone()
     }
 
     fn snapshot_due(&self) -> bool {
@@ -194,7 +194,7 @@ impl Replica {
     /// Lets go of the entries that the snapshot stands for: followers that need them get the snapshot.
     pub(super) fn forget_trailing(&mut self) {
         self.raft.make_room();
-        self.older.forget_through(self.raft.forget_older());
+        self.evicted.forget_through(self.raft.forget_evicted());
     }
 
     pub(super) fn snapshot_arrived(&mut self, arrived: Arrived, host: &mut impl Host) {
@@ -213,7 +213,7 @@ impl Replica {
     /// Tells the core which snapshots have arrived. Everything in a snapshot is committed, so a later term's
     /// leader has it too: an election makes no snapshot wrong.
     pub(super) fn offer_arrived(&mut self) {
-        for Arrived { from, term, snapshot, roster, .. } in &self.arrived {
+        for Arrived { from, term, snapshot, configuration, .. } in &self.arrived {
             let (mut from, mut term) = (*from, *term);
             if let SoftState { term: now, leader: Some(leader), role: RoleKind::Follower } =
                 self.raft.soft_state()
@@ -222,8 +222,8 @@ impl Replica {
                 sometimes!("a snapshot arrived under a later leader");
                 (from, term) = (leader, now);
             }
-            let body = Body::InstallSnapshot { snapshot: *snapshot, roster: roster.clone() };
-            self.raft.step(Seat { id: from, disk: ANY_DISK }, Message { term, body });
+            let body = Body::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
+            self.raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term, body });
         }
     }
 
@@ -238,15 +238,15 @@ impl Replica {
         self.arrived.extend(kept);
     }
 
-    /// Whether a snapshot of everything up to `index` could fill an empty log: where rosters name disks, its
-    /// roster must, or the log could mean another disk by its own node.
+    /// Whether a snapshot of everything up to `index` could fill an empty log: where configurations name disks, its
+    /// configuration must, or the log could mean another disk by its own node.
     fn fills(&self, index: Index) -> bool {
-        self.roster_at(index).level.has_dynamic_membership()
-            || self.raft.roster().level.has_static_membership()
+        self.configuration_at(index).cluster_version.has_dynamic_membership()
+            || self.raft.configuration().cluster_version.has_static_membership()
     }
 
     /// Sends the latest snapshot, or one that is taken for this member.
-    pub(super) fn send_snapshot(&mut self, peer: Seat, host: &mut impl Host) {
+    pub(super) fn send_snapshot(&mut self, peer: Incarnation, host: &mut impl Host) {
         // An empty disk in the place of a lost one waits for a seat of its own. Filled before, it would be taken for one
         // that had a seat, and be told that it is out.
         if self.raft.is_displaced(peer) {
@@ -256,8 +256,8 @@ impl Replica {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.snapshot.awaited_by.push(peer);
         };
-        let roster = self.roster_at(snapshot.position.index);
-        host.start(Job::SendSnapshot { peer, term: self.soft.term, snapshot, roster });
+        let configuration = self.configuration_at(snapshot.position.index);
+        host.start(Job::SendSnapshot { peer, term: self.soft.term, snapshot, configuration });
     }
 
     pub(super) fn restore(&mut self, snapshot: SnapshotId, host: &mut impl Host) -> Result<(), StopReason> {

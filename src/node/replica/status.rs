@@ -2,8 +2,8 @@
 
 use super::{Host, Replica};
 use crate::raft::RoleKind;
-use crate::wire::client::{Figures, NodeStatus};
-use crate::wire::members::About;
+use crate::wire::client::{Metrics, NodeStatus};
+use crate::wire::members::NodeInfo;
 
 impl Replica {
     /// How this node is.
@@ -32,34 +32,34 @@ impl Replica {
         }
     }
 
-    pub(super) fn about(&self, host: &impl Host) -> About {
-        let (roster, told) = (self.raft.roster(), host.about());
-        let roll_call = || {
+    pub(super) fn node_info(&self, host: &impl Host) -> NodeInfo {
+        let (configuration, told) = (self.raft.configuration(), host.node_info());
+        let startup_wait = || {
             format!(
                 "node {} takes no part before all voters have greeted it, or --roll-call is over",
                 self.raft.status().id
             )
         };
-        About {
+        NodeInfo {
             waits_for: self
                 .membership
                 .waits_for(&self.raft)
-                .or_else(|| self.raft.is_in_roll_call().then(roll_call)),
-            removed: roster.closed.iter().map(|id| id.0).collect(),
-            revoked: roster.revoked.iter().copied().collect(),
+                .or_else(|| self.raft.is_in_startup_check().then(startup_wait)),
+            removed: configuration.closed.iter().map(|id| id.0).collect(),
+            revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.has_begun().then(|| *self.map.limits()),
             ..told
         }
     }
 
     /// What this node has counted. A new counter of the replica's is a line here; others have their lists.
-    pub(super) fn figures(&self, host: &impl Host) -> Figures {
+    pub(super) fn metrics(&self, host: &impl Host) -> Metrics {
         let quota = self.quota();
         let own = [
             ("map_used_bytes_now", quota.used),
             ("raft_regressions", self.regressions.0),
             ("map_followers_now", self.watches.len() as u64),
-            ("map_lives_now", self.map.lives_len() as u64),
+            ("map_lives_now", self.map.ttls_len() as u64),
             ("map_history_since", self.watches.history().since()),
         ];
         let own = own

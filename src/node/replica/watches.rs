@@ -1,10 +1,10 @@
 //! What a member tells those who follow its map: the changes at once where there are some, else when they come.
 
-use super::parked::{Followers, Parked};
+use super::parked::{Parked, ParkedRequests};
 use super::reads::PAGE_COST;
 use super::{Asker, Host};
 use crate::config::TICK;
-use crate::kv::{Effect, Follow, Followed, History, PAGE_BYTES, StateMachine, Through};
+use crate::kv::{Effect, History, PAGE_BYTES, StateMachine, Through, WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Refusal, Response};
 
 /// The longest that a question waits for a change.
@@ -20,7 +20,7 @@ pub(super) struct Watches {
     history: History,
     /// The bound of `history` from the first request on. Before that it has a quarter.
     history_bytes: usize,
-    parked: Followers,
+    parked: ParkedRequests,
 }
 
 /// What a replica lends to its watches for one call.
@@ -35,7 +35,7 @@ impl Watches {
     pub(super) fn new(history_bytes: usize, applied: u64) -> Self {
         let mut history = History::new(history_bytes / 4);
         history.begin_at(applied);
-        Self { history, history_bytes, parked: Followers::default() }
+        Self { history, history_bytes, parked: ParkedRequests::default() }
     }
 
     pub(super) fn history(&self) -> &History {
@@ -67,20 +67,20 @@ impl Watches {
     pub(super) fn answer(
         &mut self,
         asker: Asker,
-        follow: Box<Follow>,
+        watch: Box<WatchRequest>,
         source: Source<'_>,
         host: &mut impl Host,
     ) -> usize {
         self.history.allow(self.history_bytes);
-        if follow.through != Through::Nothing && self.leader_may_know_more(&source, follow.after) {
+        if watch.through != Through::Nothing && self.leader_may_know_more(&source, watch.after) {
             tell(asker, Err(source.redirect), host);
             return 1;
         }
-        let followed = source.map.follow(&self.history, &follow);
-        let cost = cost(&followed);
-        match follow.wait_ms > 0 && followed == Followed::nothing(follow.after..followed.index) {
-            true => self.park(asker, follow, WAIT_MS_MAX, host),
-            false => tell(asker, Ok(followed), host),
+        let response = source.map.watch(&self.history, &watch);
+        let cost = cost(&response);
+        match watch.wait_ms > 0 && response == WatchResponse::nothing(watch.after..response.index) {
+            true => self.park(asker, watch, WAIT_MS_MAX, host),
+            false => tell(asker, Ok(response), host),
         }
         cost
     }
@@ -91,13 +91,13 @@ impl Watches {
     }
 
     /// Parks the request of a client that has seen a later index than this member has applied.
-    pub(super) fn answer_later(&mut self, asker: Asker, follow: Box<Follow>, host: &mut impl Host) {
-        self.park(asker, follow, CATCH_UP_MS, host);
+    pub(super) fn answer_later(&mut self, asker: Asker, watch: Box<WatchRequest>, host: &mut impl Host) {
+        self.park(asker, watch, CATCH_UP_MS, host);
     }
 
-    fn park(&mut self, asker: Asker, follow: Box<Follow>, wait_ms_max: u32, host: &mut impl Host) {
-        let ticks = follow.wait_ms.min(wait_ms_max) / TICK.as_millis() as u32;
-        if !self.parked.park(asker, follow, ticks) {
+    fn park(&mut self, asker: Asker, watch: Box<WatchRequest>, wait_ms_max: u32, host: &mut impl Host) {
+        let ticks = watch.wait_ms.min(wait_ms_max) / TICK.as_millis() as u32;
+        if !self.parked.park(asker, watch, ticks) {
             tell(asker, Err(Refusal::Busy), host);
         }
     }
@@ -108,18 +108,18 @@ impl Watches {
 
     /// Answers the next request that was woken, if there is one. Returns the cost.
     pub(super) fn answer_woken(&mut self, source: &Source<'_>, host: &mut impl Host) -> Option<usize> {
-        let Parked { asker, mut follow, quiet_until } = self.parked.next_woken()?;
-        if source.map.applied().index.0 < follow.after || self.leader_may_know_more(source, quiet_until) {
+        let Parked { asker, mut watch, quiet_until } = self.parked.next_woken()?;
+        if source.map.applied().index.0 < watch.after || self.leader_may_know_more(source, quiet_until) {
             tell(asker, Err(source.redirect.clone()), host);
             return Some(1);
         }
-        let asked_after = std::mem::replace(&mut follow.after, quiet_until);
-        let mut followed = source.map.follow(&self.history, &follow);
-        let cost = cost(&followed);
-        if followed.after == quiet_until {
-            followed.after = asked_after;
+        let asked_after = std::mem::replace(&mut watch.after, quiet_until);
+        let mut response = source.map.watch(&self.history, &watch);
+        let cost = cost(&response);
+        if response.after == quiet_until {
+            response.after = asked_after;
         }
-        tell(asker, Ok(followed), host);
+        tell(asker, Ok(response), host);
         Some(cost)
     }
 
@@ -132,15 +132,18 @@ impl Watches {
     }
 }
 
-fn tell(Asker { client, id }: Asker, followed: Result<Followed, Refusal>, host: &mut impl Host) {
-    host.reply(client, Response { id, body: followed.map(|followed| Answer::Followed(Box::new(followed))) });
+fn tell(Asker { client, id }: Asker, response: Result<WatchResponse, Refusal>, host: &mut impl Host) {
+    host.reply(
+        client,
+        Response { id, body: response.map(|response| Answer::WatchResponse(Box::new(response))) },
+    );
 }
 
 /// In reads of a value.
-fn cost(followed: &Followed) -> usize {
-    let looked = (followed.index - followed.after) / LOOKED_THROUGH;
+fn cost(response: &WatchResponse) -> usize {
+    let looked = (response.index - response.after) / LOOKED_THROUGH;
     let bytes: usize =
-        followed.changes.iter().flat_map(|change| &change.value).map(|value| value.len()).sum();
-    let page = if followed.page.is_some() { PAGE_COST } else { 0 };
-    1 + looked as usize + followed.changes.len() + bytes * PAGE_COST / PAGE_BYTES as usize + page
+        response.changes.iter().flat_map(|change| &change.value).map(|value| value.len()).sum();
+    let page = if response.page.is_some() { PAGE_COST } else { 0 };
+    1 + looked as usize + response.changes.len() + bytes * PAGE_COST / PAGE_BYTES as usize + page
 }

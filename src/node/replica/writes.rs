@@ -65,7 +65,7 @@ impl Replica {
         };
         let is_due = self.map.applied().term == self.soft.term && self.proposed_id_in < self.soft.term;
         if is_due
-            && self.raft.roster().level.has_static_membership()
+            && self.raft.configuration().cluster_version.has_static_membership()
             && self.append_proposal(id_entry::proposal(id)).is_ok()
         {
             sometimes!("a cluster id was proposed at level 1");
@@ -98,9 +98,9 @@ impl Replica {
                 sometimes!("a write was refused for a snapshot that had no room");
                 Refusal::NoSpace
             }
-            ProposeError::Busy { .. } | ProposeError::HandingOver | ProposeError::LogFull { .. } => {
-                Refusal::Busy
-            }
+            ProposeError::Busy { .. }
+            | ProposeError::TransferringLeadership
+            | ProposeError::LogFull { .. } => Refusal::Busy,
             ProposeError::OwnKind | ProposeError::Kind(_) => Refusal::BadRequest { what: error.to_string() },
         })
     }
@@ -119,7 +119,8 @@ impl Replica {
 
     /// A leader that is about to stop or hand over writes its log time, from which the next one goes on.
     pub(super) fn write_log_time(&mut self, now: Duration) {
-        if self.soft.role == RoleKind::Leader && self.map.next_end().is_some() && !self.is_disk_full() {
+        if self.soft.role == RoleKind::Leader && self.map.next_key_expiry().is_some() && !self.is_disk_full()
+        {
             let _refused_while_it_hands_over = self.append(now, kv::Request::Tick);
         }
     }
@@ -163,7 +164,7 @@ impl Replica {
                     self.expiry.lead_from(now, self.map.log_time());
                 }
             }
-            Kind::Bootstrap | Kind::Roster => self.map.skip(position),
+            Kind::Bootstrap | Kind::Configuration => self.map.skip(position),
             Kind::Command => {
                 self.membership.before_command(entry, &self.map, &mut self.raft, host);
                 let body = entry.payload.get(1..).unwrap_or_default();

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftmap_storage::types::ClusterId;
 
-use super::jobs::roster_bytes;
+use super::jobs::configuration_bytes;
 use crate::kv::{Chunks, Image};
 use crate::node::host::Asker;
 use crate::node::replica::ClientId;
 use crate::node::shared::Shared;
-use crate::raft::membership::configuration::{Roster, RosterError};
+use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, PART_BYTES, Refusal, Response};
 
 /// Images held at once: each keeps in memory what the map replaces meanwhile.
@@ -49,19 +49,25 @@ impl Images {
     }
 
     /// Holds one more, and tells its number.
-    pub fn hold(&mut self, asker: Asker, image: Image, roster: &Roster) {
+    pub fn hold(&mut self, asker: Asker, image: Image, configuration: &Configuration) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.has(held.client));
         let body = match self.held.len() < IMAGES_MAX {
-            true => self.start(asker.client, image, roster),
+            true => self.start(asker.client, image, configuration),
             false => Err(Refusal::Busy),
         };
         self.reply(asker, body);
     }
 
-    fn start(&mut self, client: ClientId, image: Image, roster: &Roster) -> Result<Answer, Refusal> {
-        let unfit = |error: RosterError| Refusal::BadRequest { what: error.to_string() };
-        let (membership, roster) = (roster.membership(), roster_bytes(roster).map_err(unfit)?);
+    fn start(
+        &mut self,
+        client: ClientId,
+        image: Image,
+        configuration: &Configuration,
+    ) -> Result<Answer, Refusal> {
+        let unfit = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
+        let (membership, configuration) =
+            (configuration.membership(), configuration_bytes(configuration).map_err(unfit)?);
         let (number, position, shared) = (self.next, image.applied(), self.shared.clone());
         let (parts, wanted) = channel();
         let thread = std::thread::Builder::new().name("raftmap-image".into());
@@ -69,7 +75,7 @@ impl Images {
             thread.spawn(move || give_out(client, &image, &wanted, &shared)).map_err(|_| Refusal::Busy)?;
         self.next += 1;
         self.held.insert(number, Held { client, parts, thread });
-        Ok(Answer::Image { image: number, position, cluster: self.cluster, membership, roster })
+        Ok(Answer::Image { image: number, position, cluster: self.cluster, membership, configuration })
     }
 
     /// Answers with the part at `offset`.
@@ -205,7 +211,7 @@ mod tests {
         let mut images = Images::new(shared.clone(), ClusterId([1; 16]));
         let hold = |images: &mut Images| {
             let client = shared.clients.add(Arc::new(Answers(sender.clone())));
-            images.hold(Asker { client, id: 1 }, image.clone(), &Roster::first(&BTreeSet::new()));
+            images.hold(Asker { client, id: 1 }, image.clone(), &Configuration::first(&BTreeSet::new()));
             (client, answers.recv().unwrap().body)
         };
         let held: Vec<_> = (0..IMAGES_MAX).map(|_| hold(&mut images)).collect();

@@ -22,12 +22,12 @@ use crate::kv::{Image, RestoreError, StateMachine};
 use crate::node::io::inbox::{Inbox, Lane};
 use crate::node::io::peers;
 use crate::node::io::state_files::StateFiles;
-use crate::node::log::evicted::Errand;
+use crate::node::log::evicted::ReadJob;
 use crate::node::membership::files::StateFile;
 use crate::node::replica::{Input, Job};
 use crate::node::shared::{CloseOnDrop, Shared, lock};
 use crate::node::stop::{StopReason, chain};
-use crate::raft::membership::configuration::{Roster, RosterError};
+use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::peer::Announcement;
 
@@ -54,7 +54,7 @@ pub struct Jobs<F: Fs> {
 
 /// What waits for the second thread.
 enum Short {
-    Errand(Errand),
+    ReadJob(ReadJob),
     /// [`Unwritten`] has a file.
     Store,
 }
@@ -65,7 +65,7 @@ type Unwritten = Arc<Mutex<Vec<StateFile>>>;
 /// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
 pub struct JobSender {
     jobs: Sender<Job>,
-    errands: Sender<Short>,
+    read_jobs: Sender<Short>,
     unwritten: Unwritten,
     shared: Arc<Shared>,
     /// How many digests wait.
@@ -77,10 +77,12 @@ impl JobSender {
     /// Starts a job, or answers that too many of its kind wait.
     pub fn start(&mut self, job: Job) {
         match job {
-            Job::HoldImage { asker, image, roster } => return self.images.hold(asker, image, &roster),
+            Job::HoldImage { asker, image, configuration } => {
+                return self.images.hold(asker, image, &configuration);
+            }
             Job::GivePart { asker, image, offset } => return self.images.part(asker, image, offset),
-            Job::Older(errand) => {
-                let _stopping = self.errands.send(Short::Errand(errand));
+            Job::ReadEvicted(read_job) => {
+                let _stopping = self.read_jobs.send(Short::ReadJob(read_job));
                 return;
             }
             Job::Digest { client, id, .. } if self.digests.load(Ordering::Relaxed) >= DIGESTS_MAX => {
@@ -98,7 +100,7 @@ impl JobSender {
     pub fn store(&self, file: StateFile) {
         let mut unwritten = lock(&self.unwritten);
         if unwritten.is_empty() {
-            let _stopping = self.errands.send(Short::Store);
+            let _stopping = self.read_jobs.send(Short::Store);
         }
         unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
         unwritten.push(file);
@@ -109,11 +111,11 @@ impl<F: Fs> Jobs<F> {
     /// Starts the threads. They end when the sender is dropped.
     pub fn start(self) -> std::io::Result<(JobSender, JoinHandle<()>)> {
         let unwritten = Unwritten::default();
-        let (errands, older) = start_errands(self.shared.clone(), self.files.clone(), unwritten.clone())?;
+        let (read_jobs, older) = start_errands(self.shared.clone(), self.files.clone(), unwritten.clone())?;
         let (jobs, received) = channel();
         let (shared, digests) = (self.shared.clone(), Arc::<AtomicUsize>::default());
         let images = Images::new(shared.clone(), self.cluster);
-        let sender = JobSender { jobs, errands, unwritten, shared, digests: digests.clone(), images };
+        let sender = JobSender { jobs, read_jobs, unwritten, shared, digests: digests.clone(), images };
         let thread = std::thread::Builder::new().name("raftmap-jobs".into()).spawn(move || {
             let _close = CloseOnDrop(self.shared.clone());
             for job in received {
@@ -131,16 +133,17 @@ impl<F: Fs> Jobs<F> {
 
     fn run(&self, job: Job) {
         match job {
-            Job::WriteSnapshot { image, roster } => {
-                let result = write(&self.fs, &self.dir, self.cluster, &image, &roster, Some(&self.guard));
+            Job::WriteSnapshot { image, configuration } => {
+                let result =
+                    write(&self.fs, &self.dir, self.cluster, &image, &configuration, Some(&self.guard));
                 let _stopping = self.shared.inbox.push(Lane::Own, written(result));
             }
-            Job::SendSnapshot { peer, term, snapshot, roster } => {
-                let announcement = Announcement { term, snapshot, membership: roster.membership() };
+            Job::SendSnapshot { peer, term, snapshot, configuration } => {
+                let announcement = Announcement { term, snapshot, membership: configuration.membership() };
                 peers::send_snapshot(&self.fs, &self.dir, &self.peers, &self.shared, peer, announcement);
             }
             Job::Discard { map } => drop(map),
-            Job::Older(errand) => run_errand(errand, &self.shared.inbox),
+            Job::ReadEvicted(read_job) => run_errand(read_job, &self.shared.inbox),
             // Each image has a thread of its own.
             Job::HoldImage { .. } | Job::GivePart { .. } => {}
             Job::Digest { client, id, image } => {
@@ -156,12 +159,12 @@ fn start_errands<F: Fs>(
     files: StateFiles<F>,
     unwritten: Unwritten,
 ) -> std::io::Result<(Sender<Short>, JoinHandle<()>)> {
-    let (sender, errands) = channel();
+    let (sender, read_jobs) = channel();
     let thread = std::thread::Builder::new().name("raftmap-older".into()).spawn(move || {
         let _close = CloseOnDrop(shared.clone());
-        for short in errands {
+        for short in read_jobs {
             match short {
-                Short::Errand(errand) => run_errand(errand, &shared.inbox),
+                Short::ReadJob(read_job) => run_errand(read_job, &shared.inbox),
                 Short::Store => {
                     let waiting = std::mem::take(&mut *lock(&unwritten));
                     waiting.iter().for_each(|file| drop(files.store(file)));
@@ -172,8 +175,8 @@ fn start_errands<F: Fs>(
     Ok((sender, thread))
 }
 
-fn run_errand(errand: Errand, inbox: &Inbox) {
-    if let Some(input) = errand.run() {
+fn run_errand(read_job: ReadJob, inbox: &Inbox) {
+    if let Some(input) = read_job.run() {
         let _stopping = inbox.push(Lane::Own, input);
     }
 }
@@ -187,14 +190,14 @@ pub fn write<F: Fs>(
     dir: &Path,
     cluster: ClusterId,
     image: &Image,
-    roster: &Roster,
+    configuration: &Configuration,
     guard: Option<&DirGuard<F>>,
 ) -> Result<SnapshotId, SnapshotError> {
     let position = image.applied();
-    let header = Header { position, cluster, membership: roster.membership() };
-    let bytes = roster_bytes(roster).map_err(|_| SnapshotError::Unsupported {
+    let header = Header { position, cluster, membership: configuration.membership() };
+    let bytes = configuration_bytes(configuration).map_err(|_| SnapshotError::Unsupported {
         path: dir.join(file_name(position)),
-        what: "a roster that cannot be written",
+        what: "a configuration that cannot be written",
     })?;
     let mut writer = Writer::with_roster(fs.clone(), dir, header, &bytes)?;
     if let Some(guard) = guard {
@@ -206,22 +209,26 @@ pub fn write<F: Fs>(
     writer.publish()
 }
 
-/// A roster as a snapshot has it beside its voters: at the first level nothing, so that programs of that level read it.
+/// A configuration as a snapshot has it beside its voters: at the first level nothing, so that programs of that level read it.
 ///
 /// # Errors
-/// No such roster may be written.
-pub fn roster_bytes(roster: &Roster) -> Result<Bytes, RosterError> {
-    if roster.level.has_static_membership() { Ok(Bytes::new()) } else { roster.encode() }
+/// No such configuration may be written.
+pub fn configuration_bytes(configuration: &Configuration) -> Result<Bytes, ConfigurationError> {
+    if configuration.cluster_version.has_static_membership() {
+        Ok(Bytes::new())
+    } else {
+        configuration.encode()
+    }
 }
 
-/// The roster at a snapshot's position.
+/// The configuration at a snapshot's position.
 ///
 /// # Errors
-/// The file is sound, and what stands there is no roster of this version.
-pub fn roster_of(reader: &Reader) -> Result<Roster, RosterError> {
+/// The file is sound, and what stands there is no configuration of this version.
+pub fn configuration_of(reader: &Reader) -> Result<Configuration, ConfigurationError> {
     match reader.roster() {
-        bytes if bytes.is_empty() => Ok(Roster::first(&reader.header().membership.voters)),
-        bytes => Roster::decode(bytes),
+        bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
+        bytes => Configuration::decode(bytes),
     }
 }
 
@@ -243,9 +250,9 @@ pub enum LoadError {
     /// Its content is damaged, or another version wrote it.
     #[error(transparent)]
     Content(#[from] RestoreError),
-    /// Its roster cannot be read.
+    /// Its configuration cannot be read.
     #[error(transparent)]
-    Roster(#[from] RosterError),
+    Configuration(#[from] ConfigurationError),
     /// It belongs to another cluster.
     #[error("it is of cluster {found}, this node is of {ours}")]
     OtherCluster {
@@ -285,7 +292,7 @@ pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<St
     }
 }
 
-/// Reads a snapshot that was found whole when its directory was opened, or when it was published: the roster there,
+/// Reads a snapshot that was found whole when its directory was opened, or when it was published: the configuration there,
 /// and the map.
 ///
 /// # Errors
@@ -295,18 +302,21 @@ pub fn load<F: Fs>(
     dir: &Path,
     snapshot: &SnapshotId,
     cluster: ClusterId,
-) -> Result<(Arc<Roster>, StateMachine), LoadError> {
+) -> Result<(Arc<Configuration>, StateMachine), LoadError> {
     let reader = Reader::open_verified(fs, dir, snapshot)?;
-    Ok((own_roster(&reader, cluster)?, map_of(&reader)?))
+    Ok((own_configuration(&reader, cluster)?, map_of(&reader)?))
 }
 
-/// As [`roster_of`], if the snapshot is of this cluster.
-pub(in crate::node) fn own_roster(reader: &Reader, cluster: ClusterId) -> Result<Arc<Roster>, LoadError> {
+/// As [`configuration_of`], if the snapshot is of this cluster.
+pub(in crate::node) fn own_configuration(
+    reader: &Reader,
+    cluster: ClusterId,
+) -> Result<Arc<Configuration>, LoadError> {
     let found = reader.header().cluster;
     if found != cluster {
         return Err(LoadError::OtherCluster { found, ours: cluster });
     }
-    Ok(Arc::new(roster_of(reader)?))
+    Ok(Arc::new(configuration_of(reader)?))
 }
 
 #[cfg(test)]
@@ -321,10 +331,10 @@ mod tests {
 
     #[test]
     fn only_the_latest_content_of_each_file_waits_for_a_slow_disk() {
-        let (shared, (errands, woken)) = (Arc::<Shared>::default(), channel());
+        let (shared, (read_jobs, woken)) = (Arc::<Shared>::default(), channel());
         let (jobs, images) = (channel().0, Images::new(shared.clone(), ClusterId([1; 16])));
         let sender =
-            JobSender { jobs, errands, unwritten: Arc::default(), shared, digests: Arc::default(), images };
+            JobSender { jobs, read_jobs, unwritten: Arc::default(), shared, digests: Arc::default(), images };
         let commit = |checksum| StateFile::Commit {
             mark: CommitMark { position: Position::ZERO, checksum },
             sync: false,
@@ -341,18 +351,18 @@ mod tests {
     fn a_snapshot_says_who_counted() {
         let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
         fs.create_dir_all(dir).unwrap();
-        let first = Roster::first(&[NodeId(1), NodeId(2)].into());
-        let mut named = Roster { level: crate::raft::Version::V2, ..first.clone() };
+        let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
+        let mut named = Configuration { cluster_version: crate::raft::Version::V2, ..first.clone() };
         for Member { disk, address, .. } in named.members.values_mut() {
             (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
         }
         named.members.insert(NodeId(3), Member { role: Role::Learner, ..named.members[&NodeId(1)].clone() });
         let mut map = StateMachine::new(Limits::default());
-        for (index, roster) in [(1, first), (2, named)] {
+        for (index, configuration) in [(1, first), (2, named)] {
             map.skip(Position::new(index, 1));
-            let snapshot = write(&fs, dir, cluster, &map.image(), &roster, None).unwrap();
+            let snapshot = write(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
             let (found, restored) = load(&fs, dir, &snapshot, cluster).unwrap();
-            assert_eq!((&*found, restored.digest()), (&roster, map.digest()));
+            assert_eq!((&*found, restored.digest()), (&configuration, map.digest()));
         }
     }
 }

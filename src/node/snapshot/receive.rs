@@ -78,7 +78,7 @@ impl From<LoadError> for Refused {
         match error {
             LoadError::File(error) => error.into(),
             error @ (LoadError::Content(_)
-            | LoadError::Roster(_)
+            | LoadError::Configuration(_)
             | LoadError::OtherCluster { .. }
             | LoadError::OtherPosition { .. }) => chain(&error).into(),
         }
@@ -208,11 +208,11 @@ impl<F: Fs> Arriving<F> {
         let Announcement { term, snapshot, membership } = self.announcement.clone();
         let reader = Reader::open_verified(fs, dir, &snapshot)?;
         let map = jobs::as_named(building.finish().map_err(LoadError::from)?, &reader)?;
-        let roster = jobs::own_roster(&reader, *cluster)?;
-        if roster.membership() != membership {
+        let configuration = jobs::own_configuration(&reader, *cluster)?;
+        if configuration.membership() != membership {
             return Err("the snapshot and its announcement name other members".to_owned().into());
         }
-        Ok(Arrived { from: self.from, term, snapshot, roster, map })
+        Ok(Arrived { from: self.from, term, snapshot, configuration, map })
     }
 
     fn take_work(&mut self) -> Result<(Receiver<F>, Building), Refused> {

@@ -64,7 +64,7 @@ fn assemble<F: Fs>(
     shared: &Arc<Shared>,
 ) -> Result<Node, StartError> {
     let Opened { wal, replica, hello, files } = opened;
-    let options = options.speak(hello.protocol_max.0);
+    let options = options.max_protocol(hello.protocol_max.0);
     let config = &options.config;
     let Network { port, identity } = network;
     let (cluster, guard) = (hello.cluster, wal.guard());
@@ -92,8 +92,8 @@ fn assemble<F: Fs>(
     let service =
         Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
     let peers = start_network(port, &options, identity, input, service, runtime.handle())?;
-    // By the newest roster: which one is committed, a node does not know after its start.
-    peers.revoke(&replica.raft().roster().revoked);
+    // By the newest configuration: which one is committed, a node does not know after its start.
+    peers.revoke(&replica.raft().configuration().revoked);
 
     let (writer, writer_threads) = threads::start(wal, shared.clone()).map_err(no_thread)?;
     let jobs = Jobs {

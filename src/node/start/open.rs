@@ -25,8 +25,8 @@ use crate::node::replica::{BOOTSTRAP_HARD_STATE, Replica, ReplicaConfig};
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
 use crate::raft::Version;
-use crate::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, ROSTER, VOTERS_MAX};
-use crate::raft::membership::configuration::{ClusterUuid, ROSTER_BYTES_MAX, Roster};
+use crate::raft::entry::{Bootstrap, CONFIGURATION, LIMITS_BYTES_MAX, VOTERS_MAX};
+use crate::raft::membership::configuration::{CONFIGURATION_BYTES_MAX, ClusterUuid, Configuration};
 use crate::raft::{Config, Raft, Restored, Start};
 use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::Process;
@@ -155,15 +155,15 @@ pub fn open_sized<F: Fs>(
     let asked = bootstrap(options, cluster)?;
     let identity = Identity { cluster, node: NodeId(config.id) };
     let (mut wal, mut recovered, kept) =
-        raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, ROSTER)?;
-    let mut rosters = rosters(&kept)?;
+        raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, CONFIGURATION)?;
+    let mut configurations = configurations(&kept)?;
     if recovered.fresh {
         tell_of_new_log(options);
     }
     let unknown = if recovered.fresh { 1 } else { boots::LOST };
     let boot = boots::count_from(fs, &config.dir, unknown).map_err(io)?;
     let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
-    let mut found = found(fs, &config.dir, &files, &recovered, rosters.len()).map_err(io)?;
+    let mut found = found(fs, &config.dir, &files, &recovered, configurations.len()).map_err(io)?;
     let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();
     let awaits_leader = is_empty && (found.record.is_some() || found.quarantine.is_some());
     let waits = awaits_leader || is_empty && asks_others(options);
@@ -171,28 +171,30 @@ pub fn open_sized<F: Fs>(
         write_bootstrap(&mut wal, &mut recovered, asked.entry().map_err(no_bootstrap)?)?;
         found.bootstrapped_alone = asked.voters.len() == 1;
     }
-    let (first_roster, map) = match waits {
-        true => (Arc::new(Roster::first(&BTreeSet::new())), StateMachine::new(config.limits)),
+    let (first_configuration, map) = match waits {
+        true => (Arc::new(Configuration::first(&BTreeSet::new())), StateMachine::new(config.limits)),
         false => restore(fs, config, cluster, &recovered)?,
     };
-    let membership = first_roster.membership();
-    if let Some(snapshot) = recovered.snapshot.filter(|_| first_roster.level.has_dynamic_membership()) {
-        rosters.insert(0, (snapshot.position.index, first_roster));
+    let membership = first_configuration.membership();
+    if let Some(snapshot) =
+        recovered.snapshot.filter(|_| first_configuration.cluster_version.has_dynamic_membership())
+    {
+        configurations.insert(0, (snapshot.position.index, first_configuration));
     }
     // The handshake says how the log began, whatever the command line has become since.
     let mut begun = asked.clone();
     if !waits {
-        // Once rosters name disks, the log alone says who is a member.
-        let founders = rosters.is_empty().then_some(&membership.voters);
-        belongs(options, founders, map.limits())?;
+        // Once configurations name disks, the log alone says who is a member.
+        let initial_members = configurations.is_empty().then_some(&membership.voters);
+        belongs(options, initial_members, map.limits())?;
         (begun.voters, begun.limits) =
             (membership.voters.clone(), map.limits().encode().map_err(no_bootstrap)?.into());
     }
-    let options = &at_level(options, &rosters, awaits_leader);
+    let options = &at_level(options, &configurations, awaits_leader);
     let Drawn { seed, process, cluster_id } = Drawn::new(fs.entropy().map_err(io)?, config.id);
     let start = Start { count: boot, mark: seed as u16 }; // any part of it will do
     let mut hello = hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark);
-    if waits && options.founders().is_none() {
+    if waits && options.initial_members().is_none() {
         // Nobody can take it in by protocol 1, and no founder may take it for one of them.
         hello.protocol_min = Version::V2;
     }
@@ -200,7 +202,7 @@ pub fn open_sized<F: Fs>(
     let settings = Settings {
         own: Own { hello: hello.clone(), process, peers: options.members(), join: options.join.clone() },
         dir: config.dir.display().to_string(),
-        seeks: options.seeks,
+        wanted_role: options.wanted_role,
         bootstrap: asked,
         longest_election: config.timing.ticks().2,
         drawn_id: cluster_id,
@@ -209,7 +211,7 @@ pub fn open_sized<F: Fs>(
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
     let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
     let (sealed, snapshot) = (std::mem::take(&mut recovered.sealed), recovered.snapshot);
-    let mut raft = raft(raft_config, recovered, membership, rosters)?;
+    let mut raft = raft(raft_config, recovered, membership, configurations)?;
     let membership = Membership::new(settings, found, &mut raft, &map);
     let replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
     Ok(Opened { wal, replica, hello, files })
@@ -221,7 +223,7 @@ fn found<F: Fs>(
     dir: &Path,
     files: &StateFiles<F>,
     log: &Recovered,
-    rosters: usize,
+    configurations: usize,
 ) -> io::Result<Found> {
     let record = files.cluster()?;
     let marks = [files.commit()?, record.as_ref().and_then(|record| record.id_entry)];
@@ -229,13 +231,13 @@ fn found<F: Fs>(
         entry_at(log, mark.position.index).is_ok_and(|entry| CommitMark::of(&entry) == *mark)
     };
     // No-ops are one byte. A write needs a session, so it takes two commands; the id entry is one.
-    let others = rosters + usize::from(log.snapshot.is_none());
+    let others = configurations + usize::from(log.snapshot.is_none());
     let commands =
         log.log.iter().filter(|entry| entry.payload_len > 1).take(others + 2).count().saturating_sub(others);
     Ok(Found {
         record,
         commit_mark: marks.into_iter().flatten().find(is_in_log),
-        incarnations: files.peers()?,
+        last_starts: files.peers()?,
         quarantine: repair::quarantine(fs, dir)?,
         has_writes: commands > 1,
         bootstrapped_alone: false,
@@ -255,18 +257,24 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
     }
 }
 
-/// A log whose rosters name disks is shared only with members that understand them, whatever this one was
+/// A log whose configurations name disks is shared only with members that understand them, whatever this one was
 /// told to speak; and only those can fill a log that `awaits_leader`.
-fn at_level(options: &NodeOptions, rosters: &[(Index, Arc<Roster>)], awaits_leader: bool) -> NodeOptions {
+fn at_level(
+    options: &NodeOptions,
+    configurations: &[(Index, Arc<Configuration>)],
+    awaits_leader: bool,
+) -> NodeOptions {
     let least = if awaits_leader { Version::V2 } else { Version::V1 };
-    let level = rosters.last().map_or(least, |(_, roster)| roster.level);
-    options.clone().speak(options.speaks.max(level).0)
+    let cluster_version =
+        configurations.last().map_or(least, |(_, configuration)| configuration.cluster_version);
+    options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
 }
 
 /// Whether an empty log waits for what others say of it. Before protocol 2 founders do not ask.
 fn asks_others(options: &NodeOptions) -> bool {
-    options.founders().is_none_or(|founders| {
-        options.speaks.has_dynamic_membership() && (founders.len() > 1 || options.is_open_to_others())
+    options.initial_members().is_none_or(|initial_members| {
+        options.max_protocol.has_dynamic_membership()
+            && (initial_members.len() > 1 || options.is_open_to_others())
     })
 }
 
@@ -297,9 +305,9 @@ fn tell_of_new_log(options: &NodeOptions) {
     }
 }
 
-/// Bytes of the largest entry: its kind and a proposal, the bootstrap entry, or a roster.
+/// Bytes of the largest entry: its kind and a proposal, the bootstrap entry, or a configuration.
 pub fn payload_max(limits: &Limits) -> usize {
-    limits.proposal_bytes().max(BOOTSTRAP_BYTES).max(ROSTER_BYTES_MAX) + 1
+    limits.proposal_bytes().max(BOOTSTRAP_BYTES).max(CONFIGURATION_BYTES_MAX) + 1
 }
 
 /// The first entry of the log, equal on every member.
@@ -347,13 +355,13 @@ pub fn settle<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The map at the log's beginning, and the roster there: from the snapshot, or from the bootstrap entry.
+/// The map at the log's beginning, and the configuration there: from the snapshot, or from the bootstrap entry.
 fn restore<F: Fs>(
     fs: &F,
     config: &NodeConfig,
     cluster: ClusterId,
     recovered: &Recovered,
-) -> Result<(Arc<Roster>, StateMachine), StartError> {
+) -> Result<(Arc<Configuration>, StateMachine), StartError> {
     if let Some(snapshot) = &recovered.snapshot {
         return jobs::load(fs, &config.dir, snapshot, cluster)
             .map_err(|error| StartError::Snapshot(chain(&error)));
@@ -361,14 +369,15 @@ fn restore<F: Fs>(
     let bootstrap = Bootstrap::decode(&entry_at(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
         .map_err(no_bootstrap)?;
     let limits = Limits::decode(&bootstrap.limits).map_err(no_bootstrap)?;
-    Ok((Arc::new(Roster::first(&bootstrap.voters)), StateMachine::new(limits)))
+    Ok((Arc::new(Configuration::first(&bootstrap.voters)), StateMachine::new(limits)))
 }
 
-/// What the entries of rosters say, with their places.
-fn rosters(entries: &[Entry]) -> Result<Vec<(Index, Arc<Roster>)>, StartError> {
+/// What the entries of configurations say, with their places.
+fn configurations(entries: &[Entry]) -> Result<Vec<(Index, Arc<Configuration>)>, StartError> {
     let read = |entry: &Entry| {
-        let broken = |error| StartError::Core(format!("the roster in entry {}: {error}", entry.position));
-        Ok((entry.position.index, Arc::new(Roster::decode(&entry.payload).map_err(broken)?)))
+        let broken =
+            |error| StartError::Core(format!("the configuration in entry {}: {error}", entry.position));
+        Ok((entry.position.index, Arc::new(Configuration::decode(&entry.payload).map_err(broken)?)))
     };
     entries.iter().map(read).collect()
 }
@@ -395,16 +404,16 @@ fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
 /// nor has one to repeat limits where members come and go.
 fn belongs(
     options: &NodeOptions,
-    founders: Option<&BTreeSet<NodeId>>,
+    initial_members: Option<&BTreeSet<NodeId>>,
     limits: &Limits,
 ) -> Result<(), StartError> {
-    let Some(asked) = options.founders() else { return Ok(()) };
+    let Some(asked) = options.initial_members() else { return Ok(()) };
     let asked_limits = &options.config.limits;
-    let unsaid = founders.is_none() && *asked_limits == Limits::default();
-    let founders = founders.unwrap_or(&asked);
-    if asked != *founders || asked_limits != limits && !unsaid {
+    let unsaid = initial_members.is_none() && *asked_limits == Limits::default();
+    let initial_members = initial_members.unwrap_or(&asked);
+    if asked != *initial_members || asked_limits != limits && !unsaid {
         return Err(StartError::OtherTerms {
-            ours: terms(founders, limits),
+            ours: terms(initial_members, limits),
             asked: terms(&asked, asked_limits),
         });
     }
@@ -433,7 +442,7 @@ fn hello<F: Fs>(
 ) -> Result<Hello, StartError> {
     Ok(Hello {
         protocol_min: Version::V1,
-        protocol_max: options.speaks,
+        protocol_max: options.max_protocol,
         features: 0,
         cluster: begun.cluster,
         node: NodeId(options.config.id),
@@ -458,11 +467,11 @@ fn raft_config(
         id: NodeId(config.id),
         disk,
         start,
-        speaks: options.speaks, // at most the newest
+        max_protocol: options.max_protocol, // at most the newest
         addresses: options.members(),
         tick_ms: TICK.as_millis() as u64,
         election_ticks: (election_min, election_max),
-        roll_call_ticks: ticks(options.roll_call),
+        startup_wait_ticks: ticks(options.startup_wait),
         heartbeat_ticks,
         append_bytes_max: sizes.append_bytes,
         append_entries_max: sizes.append_entries,
@@ -480,14 +489,14 @@ fn raft(
     config: Config,
     recovered: Recovered,
     membership: Voters,
-    rosters: Vec<(Index, Arc<Roster>)>,
+    configurations: Vec<(Index, Arc<Configuration>)>,
 ) -> Result<Raft, StartError> {
     let sealed_through = sealed_through(&recovered);
     let restored = Restored {
         hard_state: recovered.hard_state,
         snapshot: recovered.snapshot,
         membership,
-        rosters,
+        configurations,
         log: recovered.log,
         tail: recovered.tail,
         sealed_through,

@@ -24,8 +24,8 @@ use crate::node::io::state_files::cluster_id_of;
 use crate::node::membership::{Quarantine, Whereabouts, check_repair};
 use crate::node::options::{NodeOptions, Repair};
 use crate::node::snapshot::jobs;
-use crate::raft::entry::ROSTER;
-use crate::raft::membership::configuration::{Address, ClusterUuid, Roster};
+use crate::raft::entry::CONFIGURATION;
+use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration};
 use crate::wire::members::Members;
 
 /// How long the others have to answer. A start that fails for their silence is tried again by whoever
@@ -46,7 +46,7 @@ pub(in crate::node) async fn who_fills<F: Fs>(
 ) -> Option<Vec<Address>> {
     let damage = damage(error)?;
     let (node, dir) = (options.config.id, options.config.dir.display());
-    if options.repair == Repair::Never || options.speaks.has_static_membership() {
+    if options.repair == Repair::Never || options.max_protocol.has_static_membership() {
         return None;
     }
     let others = whom_to_ask(fs, options).await;
@@ -84,20 +84,21 @@ pub(in crate::node) async fn who_fills<F: Fs>(
 /// Those whom the start line names, and then those whom the log does: the first may all have left.
 async fn whom_to_ask<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
     let (fs, dir, id) = (fs.clone(), options.config.dir.clone(), NodeId(options.config.id));
-    let rosters = tokio::task::spawn_blocking(move || rosters_left(&fs, &dir)).await.unwrap_or_default();
-    let logged = rosters.iter().flat_map(Roster::named);
+    let configurations =
+        tokio::task::spawn_blocking(move || configurations_left(&fs, &dir)).await.unwrap_or_default();
+    let logged = configurations.iter().flat_map(Configuration::named);
     let logged = logged.filter_map(|(id, member)| Some((*id, member.address.clone()?)));
     let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
     once_each(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
 }
 
-/// The last roster that can be read in a damaged log, and that of its newest sound snapshot.
-fn rosters_left<F: Fs>(fs: &F, dir: &Path) -> Vec<Roster> {
-    let Ok(log) = salvage(fs.clone(), dir, ROSTER) else { return Vec::new() };
-    let of_entry = log.kept().last().and_then(|entry| Roster::decode(&entry.payload).ok());
+/// The last configuration that can be read in a damaged log, and that of its newest sound snapshot.
+fn configurations_left<F: Fs>(fs: &F, dir: &Path) -> Vec<Configuration> {
+    let Ok(log) = salvage(fs.clone(), dir, CONFIGURATION) else { return Vec::new() };
+    let of_entry = log.kept().last().and_then(|entry| Configuration::decode(&entry.payload).ok());
     let snapshots = log.snapshots().unwrap_or_default();
     let of_snapshot =
-        snapshots.iter().find_map(|file| jobs::roster_of(&Reader::open_file(fs, file).ok()?).ok());
+        snapshots.iter().find_map(|file| jobs::configuration_of(&Reader::open_file(fs, file).ok()?).ok());
     of_entry.into_iter().chain(of_snapshot).collect()
 }
 
@@ -131,7 +132,7 @@ pub(in crate::node) fn quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Optio
         names => names?,
     };
     // Version 0.2.0 wrote no `CLUSTER`.
-    let logged = || rosters_left(fs, &damaged).iter().find_map(Roster::cluster_id);
+    let logged = || configurations_left(fs, &damaged).iter().find_map(Configuration::cluster_id);
     let cluster_id = || disk_of(fs, &damaged).and_then(|_| cluster_id_of(fs, &damaged).or_else(logged));
     Ok((!names.is_empty()).then(|| Quarantine { cluster_id: cluster_id() }))
 }

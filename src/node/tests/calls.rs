@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::{KEY_BYTES_MAX, Keys, Reply, Scan, Transact, Transaction};
-use crate::raft::membership::request::WishError;
+use crate::raft::membership::request::AdminError;
 
 #[test]
 fn a_write_is_answered_when_a_majority_has_it_and_not_before() {
@@ -61,7 +61,7 @@ fn a_transaction_is_refused_as_long_as_a_member_does_not_know_it() {
         leader,
         Ask::Transact(Transact { id: RequestId { session, sequence: 1, acked_below: 1 }, transaction }),
     );
-    assert!(matches!(refused, Err(Refusal::Wish(WishError::Older { .. }))), "{refused:?}");
+    assert!(matches!(refused, Err(Refusal::AdminRequest(AdminError::Older { .. }))), "{refused:?}");
     assert_eq!(world.nodes[leader].0.raft().status().last, before, "nothing is written");
 }
 

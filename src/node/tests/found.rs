@@ -3,7 +3,7 @@
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::node::log::evicted::Errand;
+use crate::node::log::evicted::ReadJob;
 use crate::raft::{Append, ReadError};
 
 fn read_stale(id: u64) -> Input {
@@ -87,9 +87,9 @@ fn leader_of_a_sealed_log() -> World {
 #[track_caller]
 fn answer_read(world: &mut World, entries: Result<std::ops::RangeInclusive<u64>, ReadError>) {
     let jobs = std::mem::take(&mut world.nodes[0].1.jobs);
-    assert!(matches!(jobs.as_slice(), [Job::Older(Errand::Read(_))]), "{jobs:?}");
+    assert!(matches!(jobs.as_slice(), [Job::ReadEvicted(ReadJob::Read(_))]), "{jobs:?}");
     let entry = |index| Entry::new(Position::new(index, 1), no_op());
-    world.step(0, Input::OlderRead(entries.map(|indexes| indexes.map(entry).collect())));
+    world.step(0, Input::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
     world.settle();
 }
 
@@ -107,14 +107,14 @@ fn who_needs_an_old_entry_that_cannot_be_read_gets_the_snapshot() {
     world.run(10);
     answer_read(&mut world, Err(ReadError::store("a bad sector")));
     let jobs = world.nodes[0].1.jobs.as_slice();
-    assert!(matches!(jobs, [Job::SendSnapshot { peer: Seat { id: NodeId(3), .. }, .. }]), "{jobs:?}");
+    assert!(matches!(jobs, [Job::SendSnapshot { peer: Incarnation { id: NodeId(3), .. }, .. }]), "{jobs:?}");
 }
 
 #[test]
 fn an_entry_that_no_snapshot_holds_must_be_readable() {
     let mut world = leader_of_a_sealed_log();
     let (replica, tray) = &mut world.nodes[0];
-    replica.step(world.now, Input::OlderRead(Err(ReadError::store("a bad sector"))), tray);
+    replica.step(world.now, Input::EvictedRead(Err(ReadError::store("a bad sector"))), tray);
     let fault = replica.advance(world.now, tray).expect_err("it has no other copy");
     assert!(fault.to_string().contains("a bad sector"), "{fault}");
 }

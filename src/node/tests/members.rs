@@ -5,22 +5,22 @@ use raftmap_storage::types::SnapshotId;
 use super::*;
 use crate::kv::{Image, Restore, Select, Selected, Transact, Transacted, Transaction, Wanted, WantedKey};
 use crate::node::replica::Arrived;
-use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
+use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 
 /// A node whose log is empty, and which may begin a cluster of three.
 fn empty(id: u64, disk: u8) -> (Replica, Tray) {
     let (plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
-    let raft = Config { disk, speaks: Version::V2, addresses, ..raft_config(id, None) };
+    let raft = Config { disk, max_protocol: Version::V2, addresses, ..raft_config(id, None) };
     let raft = Raft::new(raft, Restored::default()).expect("valid");
     let replica = replica_of(&plan, raft, Limits::default(), replica_config(&membership, None));
     (replica, Tray { disk, ..Tray::default() })
 }
 
 impl World {
-    fn seat(&self, at: usize) -> Seat {
-        Seat { disk: self.nodes[at].1.disk, ..member(at) }
+    fn incarnation(&self, at: usize) -> Incarnation {
+        Incarnation { disk: self.nodes[at].1.disk, ..member(at) }
     }
 
     /// One node connects to all others.
@@ -36,16 +36,16 @@ impl World {
     fn carry_snapshots(&mut self, at: usize) {
         for job in std::mem::take(&mut self.nodes[at].1.jobs) {
             match job {
-                Job::WriteSnapshot { image, roster } => {
-                    assert_eq!(roster.level, Version::V2, "no other fills an empty log");
+                Job::WriteSnapshot { image, configuration } => {
+                    assert_eq!(configuration.cluster_version, Version::V2, "no other fills an empty log");
                     let snapshot = SnapshotId { position: image.applied(), length: 1, digest: [0; 32] };
-                    self.nodes[at].1.written = Some((image, roster));
+                    self.nodes[at].1.written = Some((image, configuration));
                     self.step(at, Input::SnapshotWritten(Ok(snapshot)));
                 }
                 Job::SendSnapshot { peer, term, snapshot, .. } => {
-                    let (image, roster) = self.nodes[at].1.written.as_ref().expect("it was written");
-                    let (map, roster) = (map_of(image), roster.clone());
-                    let arrived = Arrived { from: member(at).id, term, snapshot, roster, map };
+                    let (image, configuration) = self.nodes[at].1.written.as_ref().expect("it was written");
+                    let (map, configuration) = (map_of(image), configuration.clone());
+                    let arrived = Arrived { from: member(at).id, term, snapshot, configuration, map };
                     self.step(at, Input::SnapshotSent { peer, result: Ok(snapshot) });
                     self.step(peer.id.0 as usize - 1, Input::SnapshotArrived(Box::new(arrived)));
                 }
@@ -74,9 +74,9 @@ pub(super) fn founded() -> World {
 #[test]
 fn founders_that_have_met_begin_and_name_their_disks() {
     let world = founded();
-    let seats: Vec<Seat> = (0..3).map(|at| world.seat(at)).collect();
+    let incarnations: Vec<Incarnation> = (0..3).map(|at| world.incarnation(at)).collect();
     for (replica, tray) in &world.nodes {
-        assert!(replica.raft().roster().voters().eq(seats.iter().copied()));
+        assert!(replica.raft().configuration().voters().eq(incarnations.iter().copied()));
         assert_eq!(tray.reconnects, 1, "others met an empty disk, which nobody remembers");
     }
 }
@@ -133,20 +133,20 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
     world.nodes[lost] = empty(lost as u64 + 1, 77);
     world.connect(lost);
     let joiner = Joiner {
-        seat: world.seat(lost),
-        speaks: Version::V2,
+        incarnation: world.incarnation(lost),
+        max_protocol: Version::V2,
         address: address(member(lost).id).into(),
-        seeks: Seeks::Vote { instead_of: None },
+        wanted_role: WantedRole::Vote { replacing: None },
         origin: None,
     };
-    let join = Ask::Wish(Wish::Join(joiner));
+    let join = Ask::AdminRequest(AdminRequest::Join(joiner));
     let refusal = world.call(leader, join.clone());
-    assert!(matches!(refusal, Err(Refusal::Wish(WishError::Taken { .. }))), "{refusal:?}");
+    assert!(matches!(refusal, Err(Refusal::AdminRequest(AdminError::Taken { .. }))), "{refusal:?}");
     world.run(1_000);
     let refusal = world.call(lost, Ask::Stale(get()));
     assert!(matches!(refusal, Err(Refusal::NotLeader { .. })), "it knows of nothing yet: {refusal:?}");
     let mut rounds = 0;
-    while !world.nodes[leader].0.raft().roster().has_vote(world.seat(lost)) {
+    while !world.nodes[leader].0.raft().configuration().has_vote(world.incarnation(lost)) {
         let _under_way = world.call(leader, join.clone());
         world.run(10);
         world.carry_snapshots(leader);
@@ -155,7 +155,7 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
     }
     world.run(10);
     assert_eq!(value(world.call(lost, Ask::Stale(get()))), "a");
-    let watch = world.ask(lost, super::following::follow("k", session.0));
+    let watch = world.ask(lost, super::following::watch("k", session.0));
     let answer = world.answer(lost, watch);
     assert!(
         matches!(answer, Some(Err(Refusal::NotLeader { .. }))),
@@ -169,15 +169,15 @@ fn a_node_on_another_disk_is_filled_and_votes_again() {
 }
 
 #[test]
-fn an_image_has_no_roster_that_may_still_be_cut() {
+fn an_image_has_no_configuration_that_may_still_be_cut() {
     let mut world = founded();
     let leader = world.leader();
     world.stuck = vec![0, 1, 2];
-    world.ask(leader, Ask::Wish(Wish::Revoke([1; 32])));
+    world.ask(leader, Ask::AdminRequest(AdminRequest::Revoke([1; 32])));
     world.ask(leader, Ask::Image { at_least: Index(0) });
     let (replica, tray) = &world.nodes[leader];
-    let Some(Job::HoldImage { roster, .. }) = tray.jobs.last() else { panic!("{:?}", tray.jobs) };
-    assert_eq!((replica.raft().roster().revoked.len(), roster.revoked.len()), (1, 0));
+    let Some(Job::HoldImage { configuration, .. }) = tray.jobs.last() else { panic!("{:?}", tray.jobs) };
+    assert_eq!((replica.raft().configuration().revoked.len(), configuration.revoked.len()), (1, 0));
 }
 
 /// etcd#15247, etcd#12528: renewals that a leader keeps to itself. redis#187: replicas that expire by themselves.

@@ -4,7 +4,7 @@ use super::members::founded;
 use super::*;
 use crate::kv::{Transact, Transaction};
 use crate::node::replica::automatic_quota;
-use crate::raft::membership::request::Wish;
+use crate::raft::membership::request::AdminRequest;
 
 /// A leader at level 2 with a session, and the numbers of its writes.
 struct Writer {
@@ -68,9 +68,12 @@ impl Writer {
     }
 
     fn set(&mut self, bytes: Option<u64>) {
-        let _under_way = self.world.call(self.leader, Ask::Wish(Wish::Quota(bytes)));
+        let _under_way = self.world.call(self.leader, Ask::AdminRequest(AdminRequest::Quota(bytes)));
         self.world.run(20);
-        assert_eq!(self.world.call(self.leader, Ask::Wish(Wish::Quota(bytes))), Ok(Answer::Granted));
+        assert_eq!(
+            self.world.call(self.leader, Ask::AdminRequest(AdminRequest::Quota(bytes))),
+            Ok(Answer::Granted)
+        );
     }
 
     fn limit(&self) -> Option<u64> {

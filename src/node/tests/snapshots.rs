@@ -6,7 +6,7 @@ use raftmap_storage::types::SnapshotId;
 
 use super::*;
 use crate::node::replica::Arrived;
-use crate::raft::membership::configuration::Roster;
+use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, Status};
 
 #[test]
@@ -202,7 +202,7 @@ fn arrived(from: usize, term: Term, index: u64, limits: Limits) -> Input {
         from: NodeId(from as u64 + 1),
         term,
         snapshot: SnapshotId { position: map.applied(), length: 1, digest: [0; 32] },
-        roster: Arc::new(Roster::first(&(1..=3).map(NodeId).collect())),
+        configuration: Arc::new(Configuration::first(&(1..=3).map(NodeId).collect())),
         map,
     }))
 }

@@ -77,11 +77,11 @@ fn a_voter_that_reconnects_is_counted_only_with_its_log() {
     for is_emptied in [false, true] {
         let (mut world, leader, follower) = cluster();
         world.open(leader);
-        let seat = member(follower);
+        let incarnation = member(follower);
         if is_emptied {
             let membership = Membership { voters: (1..=3).map(NodeId).collect() };
             world.nodes[follower] =
-                (replica(seat.id.0, &membership, Limits::default(), None), Tray::default());
+                (replica(incarnation.id.0, &membership, Limits::default(), None), Tray::default());
             world.run(5); // its term is durable now
             world.stuck = vec![follower];
         }

@@ -1,13 +1,13 @@
-//! How a leader grants wishes about its members: by one roster after another, until what was wished for is
+//! How a leader grants wishes about its members: by one configuration after another, until what was wished for is
 //! true.
 //!
 //! No wish is remembered. Whoever asks again is told how far it is, by this leader or the next one, and the
-//! answer follows from the newest roster and from who was heard.
+//! answer follows from the newest configuration and from who was heard.
 
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::configuration::{ANY_DISK, Address, BARRED_MAX, GONE, Member, Role, Roster, SEATS_MAX};
-use super::request::{Joiner, Seeks, Wish, WishError};
+use super::configuration::{ANY_DISK, Address, BARRED_MAX, Configuration, GONE, MEMBERS_MAX, Member, Role};
+use super::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::Core;
@@ -19,47 +19,51 @@ const ANSWERS_LAST_MS: u64 = 30_000;
 
 impl Leader {
     /// Does the next step towards a wish. `Ok`: it is true, and committed.
-    pub(in crate::raft) fn wish(&mut self, core: &mut Core, wish: &Wish) -> Result<(), WishError> {
-        let wanted = match wish {
-            Wish::Join(joiner) => match self.with_joiner(core, joiner) {
+    pub(in crate::raft) fn admin_request(
+        &mut self,
+        core: &mut Core,
+        admin_request: &AdminRequest,
+    ) -> Result<(), AdminError> {
+        let wanted = match admin_request {
+            AdminRequest::Join(joiner) => match self.with_joiner(core, joiner) {
                 Err(error) if error.is_final() => return Err(self.once_sure(core, error)),
                 wanted => wanted?,
             },
             // Its vote is needed until it has left.
-            Wish::Remove(id) if core.roster().leaving().any(|(leaves, _)| leaves == id) => {
+            AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaves, _)| leaves == id) => {
                 return Err(self.under_way(core));
             }
-            Wish::Remove(id) => self.without(core, *id)?,
-            Wish::Allow(id) => differing(core.roster(), |next| _ = next.closed.remove(id)),
-            Wish::Lead(to) => return self.let_lead(core, *to),
-            Wish::Revoke(key) => self.with_revoked(core, *key)?,
-            Wish::Quota(Some(_)) if core.roster().level.has_static_membership() => {
+            AdminRequest::Remove(id) => self.without(core, *id)?,
+            AdminRequest::Allow(id) => differing(core.configuration(), |next| _ = next.closed.remove(id)),
+            AdminRequest::Lead(to) => return self.let_lead(core, *to),
+            AdminRequest::Revoke(key) => self.with_revoked(core, *key)?,
+            AdminRequest::Quota(Some(_)) if core.configuration().cluster_version.has_static_membership() => {
                 Some(self.with_disks(core, &[])?)
             }
-            Wish::Quota(bytes) => differing(core.roster(), |next| next.quota = *bytes),
+            AdminRequest::Quota(bytes) => differing(core.configuration(), |next| next.quota = *bytes),
         };
         match wanted {
             Some(next) => self.grant(core, next),
-            None if core.committed >= core.rosters.newest().0 => Ok(()),
+            None if core.committed >= core.configurations.newest().0 => Ok(()),
             None => Err(self.under_way(core)),
         }
     }
 
-    /// Whoever hears this stops for good. So it is said of a roster that stays, by a leader that still is one.
-    fn once_sure(&mut self, core: &mut Core, error: WishError) -> WishError {
+    /// Whoever hears this stops for good. So it is said of a configuration that stays, by a leader that still is one.
+    fn once_sure(&mut self, core: &mut Core, error: AdminError) -> AdminError {
         if !self.may_change(core) {
             return self.under_way(core);
         }
-        let roster = core.rosters.newest().1.clone();
-        self.ask_around(core, &roster).err().unwrap_or(error)
+        let configuration = core.configurations.newest().1.clone();
+        self.ask_around(core, &configuration).err().unwrap_or(error)
     }
 
-    fn grant(&mut self, core: &mut Core, mut next: Roster) -> Result<(), WishError> {
-        let before = core.roster();
+    fn grant(&mut self, core: &mut Core, mut next: Configuration) -> Result<(), AdminError> {
+        let before = core.configuration();
         if !self.may_change(core) || before.is_joint() {
             return Err(self.under_way(core));
         }
-        if next.level == before.level && !next.voters().eq(before.voters()) {
+        if next.cluster_version == before.cluster_version && !next.voters().eq(before.voters()) {
             next.outgoing = before.voting();
         }
         if next.is_joint() {
@@ -68,111 +72,111 @@ impl Leader {
         match self.change(core, &next) {
             Ok(_) | Err(ChangeError::UnderWay | ChangeError::NotLeader { .. }) => Err(self.under_way(core)),
             Err(ChangeError::LeaderLeaves) => {
-                self.hand_over(core, None);
+                self.transfer_leadership(core, None);
                 Err(self.under_way(core))
             }
             Err(ChangeError::NoMajority) => Err(self.no_majority(core, Progress::heard_lately)),
-            Err(error @ (ChangeError::Refused(_) | ChangeError::Roster(_))) => {
-                Err(WishError::Refused(error.to_string()))
+            Err(error @ (ChangeError::Refused(_) | ChangeError::Configuration(_))) => {
+                Err(AdminError::Refused(error.to_string()))
             }
         }
     }
 
-    fn let_lead(&mut self, core: &mut Core, to: Option<NodeId>) -> Result<(), WishError> {
+    fn let_lead(&mut self, core: &mut Core, to: Option<NodeId>) -> Result<(), AdminError> {
         match to {
-            Some(id) if id == core.id() && !self.hands_over() => Ok(()),
-            Some(id) if !core.is_voter(id) => Err(WishError::Refused(format!("node {id} has no vote"))),
+            Some(id) if id == core.id() && !self.is_transferring_leadership() => Ok(()),
+            Some(id) if !core.is_voter(id) => Err(AdminError::Refused(format!("node {id} has no vote"))),
             // Each try would keep all writes waiting.
             Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.heard_lately()) => {
-                Err(WishError::UnderWay { waits_for: format!("node {id} to answer") })
+                Err(AdminError::UnderWay { waits_for: format!("node {id} to answer") })
             }
-            to if self.hand_over(core, to) => Err(self.under_way(core)),
-            _ => Err(WishError::Refused("there is no other node to lead".into())),
+            to if self.transfer_leadership(core, to) => Err(self.under_way(core)),
+            _ => Err(AdminError::Refused("there is no other node to lead".into())),
         }
     }
 
-    fn with_revoked(&self, core: &Core, key: [u8; 32]) -> Result<Option<Roster>, WishError> {
-        let roster = core.roster();
-        if roster.level.has_static_membership() {
+    fn with_revoked(&self, core: &Core, key: [u8; 32]) -> Result<Option<Configuration>, AdminError> {
+        let configuration = core.configuration();
+        if configuration.cluster_version.has_static_membership() {
             return self.with_disks(core, &[]).map(Some);
         }
-        if roster.revoked.len() == BARRED_MAX && !roster.revoked.contains(&key) {
-            return Err(WishError::Refused(format!(
+        if configuration.revoked.len() == BARRED_MAX && !configuration.revoked.contains(&key) {
+            return Err(AdminError::Refused(format!(
                 "{BARRED_MAX} keys are revoked, and no more can be: make a new authority"
             )));
         }
-        Ok(differing(roster, |next| _ = next.revoked.insert(key)))
+        Ok(differing(configuration, |next| _ = next.revoked.insert(key)))
     }
 
-    /// The newest roster without a node, which stays out.
-    fn without(&self, core: &Core, id: NodeId) -> Result<Option<Roster>, WishError> {
-        let roster = core.roster();
-        if roster.voters().all(|voter| voter.id == id) {
-            return Err(WishError::LastVoter);
+    /// The newest configuration without a node, which stays out.
+    fn without(&self, core: &Core, id: NodeId) -> Result<Option<Configuration>, AdminError> {
+        let configuration = core.configuration();
+        if configuration.voters().all(|voter| voter.id == id) {
+            return Err(AdminError::LastVoter);
         }
-        if roster.level.has_static_membership() {
-            return roster.members.contains_key(&id).then(|| self.with_disks(core, &[id])).transpose();
+        if configuration.cluster_version.has_static_membership() {
+            return configuration.members.contains_key(&id).then(|| self.with_disks(core, &[id])).transpose();
         }
-        if roster.closed.len() == BARRED_MAX && !roster.closed.contains(&id) {
-            return Err(WishError::Refused(format!(
+        if configuration.closed.len() == BARRED_MAX && !configuration.closed.contains(&id) {
+            return Err(AdminError::Refused(format!(
                 "{BARRED_MAX} nodes were removed, and no more can be remembered: allow some that will not come"
             )));
         }
-        Ok(differing(roster, |next| {
+        Ok(differing(configuration, |next| {
             next.remove(id);
             next.closed.insert(id);
         }))
     }
 
-    /// The newest roster with a seat for who asks for one.
-    fn with_joiner(&self, core: &Core, joiner: &Joiner) -> Result<Option<Roster>, WishError> {
-        let (roster, seat) = (core.roster(), joiner.seat);
-        if joiner.speaks.has_static_membership() {
-            return Err(WishError::Older { ids: vec![seat.id] });
+    /// The newest configuration with a seat for who asks for one.
+    fn with_joiner(&self, core: &Core, joiner: &Joiner) -> Result<Option<Configuration>, AdminError> {
+        let (configuration, incarnation) = (core.configuration(), joiner.incarnation);
+        if joiner.max_protocol.has_static_membership() {
+            return Err(AdminError::Older { ids: vec![incarnation.id] });
         }
-        if roster.level.has_static_membership() {
+        if configuration.cluster_version.has_static_membership() {
             if joiner.origin.is_some() {
-                return if roster.names(seat) { Ok(None) } else { Err(WishError::Foreign) };
+                return if configuration.names(incarnation) { Ok(None) } else { Err(AdminError::Foreign) };
             }
             // It asked while it was empty, and has founded the cluster with the others since.
             // One that stays empty answers nothing that counts, and is silent in the end.
-            let answered = self.peers.get(&seat.id).and_then(Progress::disk) == Some(seat.disk);
-            if answered && !self.is_silent(core, seat.id) {
+            let answered = self.peers.get(&incarnation.id).and_then(Progress::disk) == Some(incarnation.disk);
+            if answered && !self.is_silent(core, incarnation.id) {
                 return Ok(None);
             }
-            self.is_free(core, seat.id)?;
-            let instead_of = joiner.seeks.instead_of();
-            let lost: Vec<NodeId> = instead_of.into_iter().chain([seat.id]).collect();
+            self.is_free(core, incarnation.id)?;
+            let replacing = joiner.wanted_role.replacing();
+            let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
             return self.with_disks(core, &lost).map(Some);
         }
-        match roster.disk_of(seat.id) {
-            Some(disk) if disk == seat.disk => {
-                let joiner = Joiner { seeks: self.still_seeks(core, joiner), ..joiner.clone() };
-                Ok(differing(roster, |next| next.keep_up(&joiner)))
+        match configuration.disk_of(incarnation.id) {
+            Some(disk) if disk == incarnation.disk => {
+                let joiner = Joiner { wanted_role: self.still_seeks(core, joiner), ..joiner.clone() };
+                Ok(differing(configuration, |next| next.keep_up(&joiner)))
             }
             Some(_) if joiner.origin.is_none() => {
-                self.is_free(core, seat.id)?;
-                Ok(differing(roster, |next| next.remove(seat.id)))
+                self.is_free(core, incarnation.id)?;
+                Ok(differing(configuration, |next| next.remove(incarnation.id)))
             }
             // With a log it had the seat before the disk that has it now.
-            Some(_) | None => with_newcomer(roster, joiner).map(Some),
+            Some(_) | None => with_newcomer(configuration, joiner).map(Some),
         }
     }
 
     /// A node that joins repeats whom it replaces, also once that one has left and another disk has its id. So one
     /// that is to replace nobody may name somebody only where that one is silent.
-    fn still_seeks(&self, core: &Core, joiner: &Joiner) -> Seeks {
+    fn still_seeks(&self, core: &Core, joiner: &Joiner) -> WantedRole {
         let lives = |other| other == core.id() || !self.is_silent(core, other);
-        match core.roster().members.get(&joiner.seat.id).map(|member| member.role) {
-            Some(Role::Joining { instead_of: None }) if joiner.seeks.instead_of().is_some_and(lives) => {
-                Seeks::Vote { instead_of: None }
+        match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
+            Some(Role::Joining { replacing: None }) if joiner.wanted_role.replacing().is_some_and(lives) => {
+                WantedRole::Vote { replacing: None }
             }
-            Some(_) | None => joiner.seeks,
+            Some(_) | None => joiner.wanted_role,
         }
     }
 
     /// Whether a node may have another disk: the one that it is known by was silent for long.
-    fn is_free(&self, core: &Core, id: NodeId) -> Result<(), WishError> {
+    fn is_free(&self, core: &Core, id: NodeId) -> Result<(), AdminError> {
         let heard = match self.peers.get(&id) {
             _ if id == core.id() => Some(core.now),
             None => return Ok(()),
@@ -181,34 +185,39 @@ impl Leader {
         };
         let Some(heard) = heard else {
             let waits_for = format!("node {id}'s other disk to be heard, or to stay silent for long enough");
-            return Err(WishError::UnderWay { waits_for });
+            return Err(AdminError::UnderWay { waits_for });
         };
-        let named = core.roster().members.get(&id).and_then(|member| member.address.as_ref());
+        let named = core.configuration().members.get(&id).and_then(|member| member.address.as_ref());
         let address = named.or_else(|| core.config.addresses.get(&id));
         let heard_ms = core.now.saturating_sub(heard).saturating_mul(core.config.tick_ms);
-        Err(WishError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
+        Err(AdminError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
     }
 
-    /// The first roster that names disks. Those who are `lost` do not hold it up: if nobody knows their disks,
+    /// The first configuration that names disks. Those who are `lost` do not hold it up: if nobody knows their disks,
     /// nobody else will have them.
-    pub(in crate::raft) fn with_disks(&self, core: &Core, lost: &[NodeId]) -> Result<Roster, WishError> {
-        let voters = core.roster().members.keys().copied();
+    pub(in crate::raft) fn with_disks(
+        &self,
+        core: &Core,
+        lost: &[NodeId],
+    ) -> Result<Configuration, AdminError> {
+        let voters = core.configuration().members.keys().copied();
         let is_older = |id: &NodeId| match core.met.get(id) {
-            _ if *id == core.id() => core.config.speaks.has_static_membership(),
-            known => known.is_some_and(|known| known.speaks.has_static_membership()),
+            _ if *id == core.id() => core.config.max_protocol.has_static_membership(),
+            known => known.is_some_and(|known| known.max_protocol.has_static_membership()),
         };
         let is_lost = |id: &NodeId| lost.contains(id) && self.is_silent(core, *id);
         let older: Vec<NodeId> = voters.filter(|id| is_older(id) && !is_lost(id)).collect();
         if !older.is_empty() {
-            return Err(WishError::Older { ids: older });
+            return Err(AdminError::Older { ids: older });
         }
-        let mut next = core.roster().clone();
-        next.level = Version::V2;
+        let mut next = core.configuration().clone();
+        next.cluster_version = Version::V2;
         for (id, member) in &mut next.members {
             let disk = self.first_disk(core, *id);
             let gone = || is_lost(id).then_some(GONE);
             let waits_for = || format!("node {id} to be connected");
-            member.disk = disk.or_else(gone).ok_or_else(|| WishError::UnderWay { waits_for: waits_for() })?;
+            member.disk =
+                disk.or_else(gone).ok_or_else(|| AdminError::UnderWay { waits_for: waits_for() })?;
             // A leader that was only told where to join was told of nobody.
             let connected = || core.met.get(id).map(|known| known.address.into());
             member.address = core.config.addresses.get(id).cloned().or_else(connected);
@@ -216,7 +225,7 @@ impl Leader {
         Ok(next)
     }
 
-    /// On which disk a voter of the first roster is: the one that answers, or else the one that said hello.
+    /// On which disk a voter of the first configuration is: the one that answers, or else the one that said hello.
     fn first_disk(&self, core: &Core, id: NodeId) -> Option<DiskId> {
         if id == core.id() {
             return Some(core.config.disk);
@@ -234,7 +243,11 @@ impl Leader {
 
     /// Whether every majority that `next` needs answers now. Who was heard lately may have died since, and a
     /// change of voters without a majority could be neither ended nor taken back.
-    pub(in crate::raft) fn ask_around(&mut self, core: &mut Core, next: &Roster) -> Result<(), WishError> {
+    pub(in crate::raft) fn ask_around(
+        &mut self,
+        core: &mut Core,
+        next: &Configuration,
+    ) -> Result<(), AdminError> {
         let overdue = |since| core.now.saturating_sub(since).saturating_sub(core.config.patience().into());
         let is_fresh = |since| overdue(since).saturating_mul(core.config.tick_ms) < ANSWERS_LAST_MS;
         let (round, since) = match self.asked.filter(|(_, since)| is_fresh(*since)) {
@@ -250,39 +263,39 @@ impl Leader {
             return Ok(());
         }
         if core.now.saturating_sub(since) < u64::from(core.config.patience()) {
-            return Err(WishError::UnderWay { waits_for: "a majority to answer".into() });
+            return Err(AdminError::UnderWay { waits_for: "a majority to answer".into() });
         }
         self.asked = None;
         Err(self.no_majority(core, answers))
     }
 
-    fn no_majority(&self, core: &Core, answers: impl Fn(&Progress) -> bool) -> WishError {
+    fn no_majority(&self, core: &Core, answers: impl Fn(&Progress) -> bool) -> AdminError {
         let answers = self.of_each(core, true, answers);
-        let heard = core.roster().voters().filter(|seat| answers(*seat));
-        WishError::NoMajority { heard: heard.map(|seat| seat.id).collect() }
+        let heard = core.configuration().voters().filter(|incarnation| answers(*incarnation));
+        AdminError::NoMajority { heard: heard.map(|incarnation| incarnation.id).collect() }
     }
 
-    fn under_way(&self, core: &Core) -> WishError {
+    fn under_way(&self, core: &Core) -> AdminError {
         let waits_for = self.waits_for(core).unwrap_or_else(|| "the next heartbeat".into());
-        WishError::UnderWay { waits_for }
+        AdminError::UnderWay { waits_for }
     }
 
     /// What has to happen before the members are as they shall be, if something has.
     pub(in crate::raft) fn waits_for(&self, core: &Core) -> Option<String> {
-        let (index, roster) = core.rosters.newest();
-        if self.hands_over() {
+        let (index, configuration) = core.configurations.newest();
+        if self.is_transferring_leadership() {
             Some("another node to lead".into())
         } else if core.committed < index {
             Some(format!("a majority to hold entry {index}"))
         } else if core.committed < self.first {
             Some(format!("a majority to hold entry {}", self.first))
-        } else if roster.is_joint() {
+        } else if configuration.is_joint() {
             Some("the voters before to leave".into())
         } else {
             let joins = |(id, member): (&NodeId, &Member)| {
                 matches!(member.role, Role::Joining { .. }).then(|| self.joiner_waits_for(core, *id))
             };
-            roster.members.iter().find_map(joins)
+            configuration.members.iter().find_map(joins)
         }
     }
 
@@ -306,67 +319,70 @@ impl Leader {
     }
 }
 
-/// The newest roster with a seat for a node that has none.
-fn with_newcomer(roster: &Roster, joiner: &Joiner) -> Result<Roster, WishError> {
-    let seat = joiner.seat;
-    // Only who had a seat was ever given a log of this cluster (the first roster's voters among them).
-    if joiner.origin.is_some_and(|origin| origin != roster.origin && origin != [0; 32]) {
-        return Err(WishError::Foreign);
+/// The newest configuration with a seat for a node that has none.
+fn with_newcomer(configuration: &Configuration, joiner: &Joiner) -> Result<Configuration, AdminError> {
+    let incarnation = joiner.incarnation;
+    // Only who had a seat was ever given a log of this cluster (the first configuration's voters among them).
+    if joiner.origin.is_some_and(|origin| origin != configuration.origin && origin != [0; 32]) {
+        return Err(AdminError::Foreign);
     }
-    if roster.closed.contains(&seat.id) {
-        return Err(WishError::Closed { id: seat.id });
+    if configuration.closed.contains(&incarnation.id) {
+        return Err(AdminError::Closed { id: incarnation.id });
     }
     if joiner.origin.is_some() {
-        return Err(WishError::Retired { disk: seat.disk });
+        return Err(AdminError::Retired { disk: incarnation.disk });
     }
-    if roster.members.len() + roster.outgoing.len() >= SEATS_MAX {
-        return Err(WishError::Refused(format!("{SEATS_MAX} members are the most: remove one first")));
+    if configuration.members.len() + configuration.outgoing.len() >= MEMBERS_MAX {
+        return Err(AdminError::Refused(format!("{MEMBERS_MAX} members are the most: remove one first")));
     }
-    let mut next = roster.clone();
-    let (disk, address) = (seat.disk, Some(joiner.address.clone()));
-    next.members.insert(seat.id, Member { disk, role: Role::Learner, address });
+    let mut next = configuration.clone();
+    let (disk, address) = (incarnation.disk, Some(joiner.address.clone()));
+    next.members.insert(incarnation.id, Member { disk, role: Role::Learner, address });
     next.keep_up(joiner);
     Ok(next)
 }
 
-/// The roster after a change, if that changes it.
-fn differing(roster: &Roster, change: impl FnOnce(&mut Roster)) -> Option<Roster> {
-    let mut next = roster.clone();
+/// The configuration after a change, if that changes it.
+fn differing(
+    configuration: &Configuration,
+    change: impl FnOnce(&mut Configuration),
+) -> Option<Configuration> {
+    let mut next = configuration.clone();
     change(&mut next);
-    (next != *roster).then_some(next)
+    (next != *configuration).then_some(next)
 }
 
-impl Seeks {
-    fn instead_of(self) -> Option<NodeId> {
+impl WantedRole {
+    fn replacing(self) -> Option<NodeId> {
         match self {
-            Self::Vote { instead_of } => instead_of,
+            Self::Vote { replacing } => replacing,
             Self::Copy => None,
         }
     }
 }
 
-impl Roster {
+impl Configuration {
     /// Takes a node out, and out of all that others wait for.
     pub(in crate::raft) fn remove(&mut self, id: NodeId) {
         self.members.remove(&id);
         for member in self.members.values_mut() {
-            if member.role == (Role::Joining { instead_of: Some(id) }) {
-                member.role = Role::Joining { instead_of: None };
+            if member.role == (Role::Joining { replacing: Some(id) }) {
+                member.role = Role::Joining { replacing: None };
             }
         }
     }
 
     /// Writes what a member says of itself: where it is, and what it wants to be. A vote stays.
     fn keep_up(&mut self, joiner: &Joiner) {
-        let id = joiner.seat.id;
+        let id = joiner.incarnation.id;
         let other =
-            joiner.seeks.instead_of().filter(|other| *other != id && self.members.contains_key(other));
+            joiner.wanted_role.replacing().filter(|other| *other != id && self.members.contains_key(other));
         let Some(member) = self.members.get_mut(&id) else { return };
         member.address = Some(joiner.address.clone());
-        member.role = match (member.role, joiner.seeks) {
+        member.role = match (member.role, joiner.wanted_role) {
             (Role::Voter, _) => Role::Voter,
-            (_, Seeks::Vote { .. }) => Role::Joining { instead_of: other },
-            (_, Seeks::Copy) => Role::Learner,
+            (_, WantedRole::Vote { .. }) => Role::Joining { replacing: other },
+            (_, WantedRole::Copy) => Role::Learner,
         };
     }
 }

@@ -1,15 +1,15 @@
-//! What a leader does about its members (thesis 4): appends rosters, ends each change of voters, gives a vote
+//! What a leader does about its members (thesis 4): appends configurations, ends each change of voters, gives a vote
 //! to who has caught up, and hands over before it leaves.
 //!
 //! One change is under way at a time, and none before the leader has committed an entry of its own term:
-//! until then it may lack a roster that counts, or take one for committed that is not. Whatever it does by
+//! until then it may lack a configuration that counts, or take one for committed that is not. Whatever it does by
 //! itself follows from its log and its followers' answers alone, so the next leader goes on where this one
 //! stopped.
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
-use super::configuration::{Role, Roster, Seat};
-use super::request::WishError;
+use super::configuration::{Configuration, Incarnation, Role};
+use super::request::AdminError;
 use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::Core;
@@ -17,56 +17,60 @@ use crate::raft::quorum;
 use crate::raft::role::leader::{Leader, window};
 use crate::raft::role::progress::Progress;
 
-/// Rosters.
+/// Configurations.
 impl Leader {
-    /// Appends a roster that a person or a new member asks for.
+    /// Appends a configuration that a person or a new member asks for.
     pub(in crate::raft) fn change(
         &mut self,
         core: &mut Core,
-        next: &Roster,
+        next: &Configuration,
     ) -> Result<Position, ChangeError> {
-        if !self.may_change(core) || core.roster().is_joint() {
+        if !self.may_change(core) || core.configuration().is_joint() {
             return Err(ChangeError::UnderWay);
         }
-        next.may_follow(core.roster()).map_err(ChangeError::Refused)?;
+        next.may_follow(core.configuration()).map_err(ChangeError::Refused)?;
         if next.is_joint() && !self.hears_majority(core, next) {
             return Err(ChangeError::NoMajority);
         }
-        self.append_roster(core, next)
+        self.append_configuration(core, next)
     }
 
-    fn append_roster(&mut self, core: &mut Core, next: &Roster) -> Result<Position, ChangeError> {
+    fn append_configuration(
+        &mut self,
+        core: &mut Core,
+        next: &Configuration,
+    ) -> Result<Position, ChangeError> {
         // Otherwise it would count copies for a cluster that it is not in. The only voter has nobody to hand over to
         // before the change, in which it still votes.
         let enters = next.is_joint() && core.other_voters().is_empty();
-        if !enters && !next.voters().any(|voter| voter == core.seat()) {
+        if !enters && !next.voters().any(|voter| voter == core.incarnation()) {
             return Err(ChangeError::LeaderLeaves);
         }
-        let position = if core.roster().level.has_static_membership() {
+        let position = if core.configuration().cluster_version.has_static_membership() {
             // An entry of an earlier leader may carry the cluster id: the host knows it once that entry is applied.
             if core.applied < self.first {
                 return Err(ChangeError::UnderWay);
             }
             let origin = core.cluster_id.map_or_else(|| core.random.origin(), |id| id.origin(None));
-            self.append(core, Roster { origin, ..next.clone() }.encode()?)
+            self.append(core, Configuration { origin, ..next.clone() }.encode()?)
         } else {
             self.append(core, next.encode()?)
         };
-        self.keep_to_roster(core);
+        self.keep_to_configuration(core);
         // Whoever was to answer may have left: nobody else would end the round.
         self.confirm_reads(core);
         Ok(position)
     }
 
-    /// Whether nothing is under way that a roster would have to wait for.
+    /// Whether nothing is under way that a configuration would have to wait for.
     pub(in crate::raft) fn may_change(&self, core: &Core) -> bool {
-        let settled = core.committed >= self.first && core.committed >= core.rosters.newest().0;
-        settled && !self.hands_over()
+        let settled = core.committed >= self.first && core.committed >= core.configurations.newest().0;
+        settled && !self.is_transferring_leadership()
     }
 
-    /// Knows of everybody whom the newest roster names, and of nobody else: under the id of a disk that has
+    /// Knows of everybody whom the newest configuration names, and of nobody else: under the id of a disk that has
     /// left, another one begins anew.
-    pub(in crate::raft) fn keep_to_roster(&mut self, core: &Core) {
+    pub(in crate::raft) fn keep_to_configuration(&mut self, core: &Core) {
         let (others, voters) = (core.others(), core.other_voters());
         self.peers.retain(|id, _| others.contains(id));
         for id in others {
@@ -82,24 +86,24 @@ impl Leader {
         if !self.may_change(core) {
             return;
         }
-        let next = match core.roster().level {
+        let next = match core.configuration().cluster_version {
             Version::V1 if !self.is_upgraded(core) => None,
             Version::V1 => self.with_disks(core, &self.never_came(core)).ok(),
-            _ => self.next_roster(core),
+            _ => self.next_configuration(core),
         };
         let Some(next) = next else { return };
         // Also where this leader has to go first: the next one could not do it either.
         if next.is_joint() && self.ask_around(core, &next).is_err() {
             return;
         }
-        if matches!(self.append_roster(core, &next), Err(ChangeError::LeaderLeaves)) {
-            self.hand_over(core, None);
+        if matches!(self.append_configuration(core, &next), Err(ChangeError::LeaderLeaves)) {
+            self.transfer_leadership(core, None);
         }
     }
 
-    /// Whether the newest roster is of this version's level; otherwise why not.
-    pub(in crate::raft) fn is_raised(&self, core: &Core) -> Result<(), WishError> {
-        if core.roster().level.has_transactions() {
+    /// Whether the newest configuration is of this version's level; otherwise why not.
+    pub(in crate::raft) fn is_raised(&self, core: &Core) -> Result<(), AdminError> {
+        if core.configuration().cluster_version.has_transactions() {
             return Ok(());
         }
         self.with_disks(core, &[])?;
@@ -107,7 +111,7 @@ impl Leader {
             true => "the next heartbeat",
             false => "the upgrade to be final, a minute after the last member's",
         };
-        Err(WishError::UnderWay { waits_for: waits_for.into() })
+        Err(AdminError::UnderWay { waits_for: waits_for.into() })
     }
 
     /// Whether nobody is going to take the upgrade of this cluster back, as it was new with it, or all voters
@@ -115,13 +119,16 @@ impl Leader {
     fn is_upgraded(&self, core: &Core) -> bool {
         let (is_new, absent) = (self.is_first() || core.is_new, self.never_came(core));
         let is_long = |since: u64| is_new || core.now.saturating_sub(since) >= core.config.probation();
-        let speaks = |id| core.met.get(&id).is_some_and(|met| is_long(met.since));
+        let max_protocol = |id| core.met.get(&id).is_some_and(|met| is_long(met.since));
         let heard = |id| self.peers.get(&id).and_then(Progress::heard_at);
         let patience = u64::from(core.config.patience());
         let is_here = |id| heard(id).is_some_and(|at| core.now.saturating_sub(at) <= patience);
-        core.config.speaks.has_dynamic_membership()
+        core.config.max_protocol.has_dynamic_membership()
             && is_long(0)
-            && core.other_voters().into_iter().all(|id| speaks(id) && is_here(id) || absent.contains(&id))
+            && core
+                .other_voters()
+                .into_iter()
+                .all(|id| max_protocol(id) && is_here(id) || absent.contains(&id))
     }
 
     /// Founders that a new cluster waits for no longer. One that comes sooner votes at once, also where it runs
@@ -136,41 +143,43 @@ impl Leader {
         self.first == Index(2)
     }
 
-    /// The roster that is due: voters that are on their way out leave, or those who have caught up enter.
-    fn next_roster(&self, core: &Core) -> Option<Roster> {
-        let roster = core.roster();
-        if roster.is_joint() {
-            return Some(roster.left());
+    /// The configuration that is due: voters that are on their way out leave, or those who have caught up enter.
+    fn next_configuration(&self, core: &Core) -> Option<Configuration> {
+        let configuration = core.configuration();
+        if configuration.is_joint() {
+            return Some(configuration.left());
         }
         // Whoever takes this leader's own place comes last: where all are exchanged, each would leave that to the next
         // leader, for ever.
-        let mut next = self.with_those_abreast(core, |instead_of| instead_of != Some(core.id()));
-        if next == *roster {
+        let mut next = self.with_those_abreast(core, |replacing| replacing != Some(core.id()));
+        if next == *configuration {
             next = self.with_those_abreast(core, |_| true);
         }
-        if next == *roster || !core.initial_voters.iter().all(|seat| next.has_vote(*seat)) {
+        if next == *configuration
+            || !core.initial_voters.iter().all(|incarnation| next.has_vote(*incarnation))
+        {
             return None;
         }
-        next.outgoing = roster.voting();
+        next.outgoing = configuration.voting();
         // A fourth voter beside a dead third makes the next failure fatal.
-        let is_safer = self.can_spare(core, &next) > self.can_spare(core, roster);
+        let is_safer = self.can_spare(core, &next) > self.can_spare(core, configuration);
         let all_heard =
             core.other_voters().iter().all(|id| self.peers.get(id).is_some_and(Progress::heard_lately));
         ((all_heard || is_safer) && self.hears_majority(core, &next)).then_some(next)
     }
 
-    /// The newest roster in which those who have caught up vote, of the joiners that `may` enter by whom they replace.
-    fn with_those_abreast(&self, core: &Core, may: impl Fn(Option<NodeId>) -> bool) -> Roster {
-        let roster = core.roster();
-        let mut next = roster.clone();
-        for (id, member) in &roster.members {
-            let Role::Joining { instead_of } = member.role else { continue };
+    /// The newest configuration in which those who have caught up vote, of the joiners that `may` enter by whom they replace.
+    fn with_those_abreast(&self, core: &Core, may: impl Fn(Option<NodeId>) -> bool) -> Configuration {
+        let configuration = core.configuration();
+        let mut next = configuration.clone();
+        for (id, member) in &configuration.members {
+            let Role::Joining { replacing } = member.role else { continue };
             // One that another joiner has just replaced replaces nobody: two could take each other out.
-            if !next.members.contains_key(id) || !may(instead_of) || !self.is_abreast(core, *id) {
+            if !next.members.contains_key(id) || !may(replacing) || !self.is_abreast(core, *id) {
                 continue;
             }
             next.members.entry(*id).and_modify(|member| member.role = Role::Voter);
-            if let Some(gone) = instead_of {
+            if let Some(gone) = replacing {
                 next.remove(gone);
             }
         }
@@ -178,35 +187,35 @@ impl Leader {
     }
 
     /// Whether a member holds so much that its vote would not be missed for long: what was committed at the
-    /// last look at the quorum, and the newest roster.
+    /// last look at the quorum, and the newest configuration.
     pub(in crate::raft) fn is_abreast(&self, core: &Core, id: NodeId) -> bool {
-        let enough = self.looked_at.max(core.rosters.newest().0);
+        let enough = self.looked_at.max(core.configurations.newest().0);
         self.peers.get(&id).is_some_and(|peer| peer.heard_lately() && peer.counted() >= enough)
     }
 
-    /// Whether all majorities that this roster needs were heard lately: without them it could neither be left
+    /// Whether all majorities that this configuration needs were heard lately: without them it could neither be left
     /// nor taken back.
-    fn hears_majority(&self, core: &Core, roster: &Roster) -> bool {
-        roster.agrees(self.of_each(core, true, Progress::heard_lately))
+    fn hears_majority(&self, core: &Core, configuration: &Configuration) -> bool {
+        configuration.agrees(self.of_each(core, true, Progress::heard_lately))
     }
 
-    /// How many more voters may fail, of those that a roster has from then on.
-    fn can_spare(&self, core: &Core, roster: &Roster) -> usize {
-        let voters: Vec<Seat> = roster.voters().collect();
+    /// How many more voters may fail, of those that a configuration has from then on.
+    fn can_spare(&self, core: &Core, configuration: &Configuration) -> usize {
+        let voters: Vec<Incarnation> = configuration.voters().collect();
         let heard = self.of_each(core, true, Progress::heard_lately);
-        let living = voters.iter().filter(|seat| heard(**seat)).count();
+        let living = voters.iter().filter(|incarnation| heard(**incarnation)).count();
         living.saturating_sub(quorum::majority(voters.len()))
     }
 }
 
-/// Rosters above `committed`.
+/// Configurations above `committed`.
 pub(in crate::raft) fn check_invariants(core: &Core, first: Index) {
-    let mut uncommitted = core.rosters.iter().filter(|(index, _)| *index > core.committed);
+    let mut uncommitted = core.configurations.iter().filter(|(index, _)| *index > core.committed);
     let newest = uncommitted.next_back();
     assert!(
         newest.is_none_or(|(index, _)| *index > first) || core.committed < first,
-        "10: a roster from before our no-op"
+        "10: a configuration from before our no-op"
     );
-    assert!(uncommitted.next().is_none() || core.committed < first, "10: two rosters are under way");
+    assert!(uncommitted.next().is_none() || core.committed < first, "10: two configurations are under way");
     assert!(core.has_vote(), "12: a leader without a vote");
 }

@@ -6,15 +6,15 @@
 use raftmap_storage::types::{DiskId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::configuration::{Address, Seat};
+use super::configuration::{Address, Incarnation};
 use crate::raft::Version;
 
 /// What shall be true of the members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wish {
-    /// A disk that the roster does not name wants a seat.
+pub enum AdminRequest {
+    /// A disk that the configuration does not name wants a seat.
     Join(Joiner),
-    /// The node is out, and comes back only after [`Wish::Allow`].
+    /// The node is out, and comes back only after [`AdminRequest::Allow`].
     Remove(NodeId),
     /// The node may join again after it was removed.
     Allow(NodeId),
@@ -30,24 +30,24 @@ pub enum Wish {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joiner {
     /// The node on its disk.
-    pub seat: Seat,
+    pub incarnation: Incarnation,
     /// The newest level that it understands.
-    pub speaks: Version,
+    pub max_protocol: Version,
     /// Where others reach it.
     pub address: Address,
     /// What it wants to be.
-    pub seeks: Seeks,
-    /// The origin of the log on its disk: of the newest roster there. `None`: the log is empty.
+    pub wanted_role: WantedRole,
+    /// The origin of the log on its disk: of the newest configuration there. `None`: the log is empty.
     pub origin: Option<[u8; 32]>,
 }
 
 /// What a joiner wants to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Seeks {
+pub enum WantedRole {
     /// A voter, once it holds enough.
     Vote {
         /// The voter that leaves when this one enters.
-        instead_of: Option<NodeId>,
+        replacing: Option<NodeId>,
     },
     /// A copy of the log without a vote.
     Copy,
@@ -55,7 +55,7 @@ pub enum Seeks {
 
 /// Why a wish is not granted, or not yet. Each variant is what to do next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum WishError {
+pub enum AdminError {
     /// Ask the leader.
     #[error("not the leader")]
     NotLeader {
@@ -118,7 +118,7 @@ pub enum WishError {
     Refused(#[serde(deserialize_with = "text")] String),
 }
 
-impl WishError {
+impl AdminError {
     /// Whether a node that asked for a seat need not ask again: a person has to do something.
     pub fn is_final(&self) -> bool {
         match self {

@@ -52,7 +52,7 @@ impl Campaign {
             return Next::Stay;
         }
         if core.is_unfit_to_lead() || core.term() >= TERM_MAX {
-            return Next::Follow { term: core.term(), leader: None };
+            return Next::WatchRequest { term: core.term(), leader: None };
         }
         Next::PreCampaign
     }
@@ -65,9 +65,9 @@ impl Campaign {
 
     /// `won` where a majority agrees; back to waiting where it can no longer come about.
     pub(in crate::raft) fn outcome(&self, core: &Core, won: Next) -> Next {
-        match core.roster().tally(|seat| self.votes.get(&seat.id).copied()) {
+        match core.configuration().tally(|incarnation| self.votes.get(&incarnation.id).copied()) {
             Tally::Won => won,
-            Tally::Lost => Next::Follow { term: core.term(), leader: None },
+            Tally::Lost => Next::WatchRequest { term: core.term(), leader: None },
             Tally::Open => Next::Stay,
         }
     }

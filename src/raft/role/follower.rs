@@ -6,7 +6,7 @@ use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
 use crate::raft::Next;
 use crate::raft::core::Core;
-use crate::raft::membership::configuration::Roster;
+use crate::raft::membership::configuration::Configuration;
 use crate::raft::message::{Append, AppendOutcome, Body};
 use crate::raft::ready::Contradiction;
 use crate::raft::timer::Timer;
@@ -130,7 +130,7 @@ impl Follower {
         core: &mut Core,
         from: NodeId,
         snapshot: SnapshotId,
-        roster: Arc<Roster>,
+        configuration: Arc<Configuration>,
     ) {
         self.restart_timer(core);
         // A snapshot is committed, and terms never go back within one history.
@@ -141,7 +141,7 @@ impl Follower {
             return;
         }
         if snapshot.position.index > core.committed {
-            core.install(snapshot, roster);
+            core.install(snapshot, configuration);
             self.verified = self.verified.max(snapshot.position.index);
         }
         // Committed is equal everywhere, so this is true also of a snapshot that came too late to be of use.

@@ -7,19 +7,19 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId};
 
 use super::progress::{Progress, Rejection};
 use super::read_index::{READS_MAX, Reads};
-use super::transfer::HandOver;
+use super::transfer::LeadershipTransfer;
 use crate::raft::core::Core;
 use crate::raft::entry::{self, Kind};
 use crate::raft::log::Limits;
 use crate::raft::membership::change;
-use crate::raft::membership::configuration::{ANY_DISK, Seat};
+use crate::raft::membership::configuration::{ANY_DISK, Incarnation};
 use crate::raft::message::{Append, AppendOutcome, Body};
 use crate::raft::ready::{ReadId, Regression};
-use crate::raft::{Next, OlderEntries, ProposeError, ReadError, ReadIndexError};
+use crate::raft::{EvictedEntries, Next, ProposeError, ReadError, ReadIndexError};
 
 #[derive(Debug)]
 pub(in crate::raft) struct Leader {
-    /// Everybody else whom the newest roster names.
+    /// Everybody else whom the newest configuration names.
     pub(in crate::raft) peers: BTreeMap<NodeId, Progress>,
     reads: Reads,
     /// The no-op that began this reign: what counts as "committed in this term".
@@ -37,7 +37,7 @@ pub(in crate::raft) struct Leader {
     /// The round that voters are to answer before a change of voters begins, and its tick.
     pub(in crate::raft) asked: Option<(u64, u64)>,
     /// Set while this leader hands over to another member.
-    hand_over: Option<HandOver>,
+    transfer_leadership: Option<LeadershipTransfer>,
 }
 
 impl Leader {
@@ -57,9 +57,9 @@ impl Leader {
             looked_at: core.committed,
             began: core.now,
             asked: None,
-            hand_over: None,
+            transfer_leadership: None,
         };
-        leader.keep_to_roster(core);
+        leader.keep_to_configuration(core);
         // Where the others are, their first answers say.
         core.log.await_from(Some(Index(0)));
         leader.append(core, entry::no_op());
@@ -80,10 +80,10 @@ impl Leader {
     ) -> Result<Position, ProposeError> {
         match entry::kind(&payload)? {
             Kind::Command => {}
-            Kind::NoOp | Kind::Bootstrap | Kind::Roster => return Err(ProposeError::OwnKind),
+            Kind::NoOp | Kind::Bootstrap | Kind::Configuration => return Err(ProposeError::OwnKind),
         }
-        if self.hands_over() {
-            return Err(ProposeError::HandingOver);
+        if self.is_transferring_leadership() {
+            return Err(ProposeError::TransferringLeadership);
         }
         if let Some(max) = core.log_bound_reached() {
             sometimes!("a proposal was refused for a full log");
@@ -122,14 +122,14 @@ impl Leader {
         // would lead better.
         if core.is_unfit_to_lead() {
             sometimes!("a leader with a stuck disk made way");
-            return Next::Follow { term: core.term(), leader: None };
+            return Next::WatchRequest { term: core.term(), leader: None };
         }
         self.quorum_elapsed = self.quorum_elapsed.saturating_add(1);
         if self.quorum_elapsed >= core.config.patience() {
             self.quorum_elapsed = 0;
             if !self.check_quorum(core) {
                 sometimes!("a leader without its majority made way");
-                return Next::Follow { term: core.term(), leader: None };
+                return Next::WatchRequest { term: core.term(), leader: None };
             }
             self.looked_at = core.committed;
             self.keep_what_is_awaited(core);
@@ -139,7 +139,8 @@ impl Leader {
                 core.ask_disk();
             }
         }
-        self.hand_over.take_if(|hand_over| hand_over.is_in_vain(core.now, &core.config));
+        self.transfer_leadership
+            .take_if(|transfer_leadership| transfer_leadership.is_in_vain(core.now, &core.config));
         self.retry_snapshots(core);
         self.tend_members(core);
         // Most commits are told by the next entries: a word of its own is for those that a whole tick has
@@ -160,7 +161,7 @@ impl Leader {
     pub(in crate::raft) fn acts_in(&self, core: &Core) -> u32 {
         let last = core.log.last().index;
         let is_told = |peer: &Progress| peer.counted() == last && !peer.untold(last);
-        if self.hands_over() || core.committed != last || !self.peers.values().all(is_told) {
+        if self.is_transferring_leadership() || core.committed != last || !self.peers.values().all(is_told) {
             return 1;
         }
         core.config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed)
@@ -172,17 +173,21 @@ impl Leader {
         core: &Core,
         own: T,
         value_of: impl Fn(&Progress) -> T,
-    ) -> impl Fn(Seat) -> T {
+    ) -> impl Fn(Incarnation) -> T {
         let us = core.id();
-        move |seat| {
-            if seat.id == us { own } else { self.peers.get(&seat.id).map(&value_of).unwrap_or_default() }
+        move |incarnation| {
+            if incarnation.id == us {
+                own
+            } else {
+                self.peers.get(&incarnation.id).map(&value_of).unwrap_or_default()
+            }
         }
     }
 
     /// Whether a majority, ourselves included, was heard since the last look (thesis 6.2). Followers with a
     /// stuck disk do not count as heard: with them alone nothing commits.
     fn check_quorum(&mut self, core: &Core) -> bool {
-        let heard = core.roster().agrees(self.of_each(core, true, |peer| peer.recent_active));
+        let heard = core.configuration().agrees(self.of_each(core, true, |peer| peer.recent_active));
         self.peers.values_mut().for_each(Progress::looked_at);
         heard
     }
@@ -216,16 +221,16 @@ impl Leader {
     pub(in crate::raft) fn on_heartbeat_reply(
         &mut self,
         core: &mut Core,
-        seat: Seat,
+        incarnation: Incarnation,
         round: u64,
         stuck: bool,
     ) {
-        let from = seat.id;
+        let from = incarnation.id;
         let Some(peer) = self.peers.get_mut(&from).filter(|_| round <= self.reads.round()) else {
             core.dropped += 1;
             return;
         };
-        peer.heard(seat.disk, core.now);
+        peer.heard(incarnation.disk, core.now);
         peer.stuck = stuck;
         peer.recent_active |= !stuck;
         // A stuck disk does not keep a follower from knowing its term, which is all that a read asks about.
@@ -233,7 +238,9 @@ impl Leader {
         peer.alive(core.now, core.config.election_ticks.1);
         self.confirm_reads(core);
         if !stuck {
-            self.hand_over.iter_mut().for_each(|hand_over| hand_over.answered(from));
+            self.transfer_leadership
+                .iter_mut()
+                .for_each(|transfer_leadership| transfer_leadership.answered(from));
             self.ask_successor(core);
         }
     }
@@ -246,26 +253,29 @@ impl Leader {
     }
 
     /// Begins to hand over, `to` one voter or to any. `false` where there is nobody else.
-    pub(in crate::raft) fn hand_over(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
-        if self.hand_over.is_none() && !self.peers.is_empty() {
-            self.hand_over = Some(HandOver::new(core.now, to));
+    pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
+        if self.transfer_leadership.is_none() && !self.peers.is_empty() {
+            self.transfer_leadership = Some(LeadershipTransfer::new(core.now, to));
             self.send_heartbeats(core, |_| true);
         }
-        self.hands_over()
+        self.is_transferring_leadership()
     }
 
-    pub(in crate::raft) fn hands_over(&self) -> bool {
-        self.hand_over.is_some()
+    pub(in crate::raft) fn is_transferring_leadership(&self) -> bool {
+        self.transfer_leadership.is_some()
     }
 
     /// While handing over, once all is committed: asks a member that holds the whole log to campaign.
     pub(in crate::raft) fn ask_successor(&mut self, core: &mut Core) {
         let last = core.log.last().index;
-        let Some(hand_over) = self.hand_over.as_mut().filter(|_| core.committed == last) else { return };
+        let Some(transfer_leadership) = self.transfer_leadership.as_mut().filter(|_| core.committed == last)
+        else {
+            return;
+        };
         let holds_all = |member| {
             core.is_voter(member) && self.peers.get(&member).is_some_and(|peer| peer.counted() == last)
         };
-        if let Some(next) = hand_over.next(core.now, core.config.heartbeat_ticks, holds_all) {
+        if let Some(next) = transfer_leadership.next(core.now, core.config.heartbeat_ticks, holds_all) {
             sometimes!("a leader asked a follower to take over");
             core.send(next, Body::TimeoutNow);
         }
@@ -276,20 +286,25 @@ impl Leader {
             return;
         }
         let confirmed =
-            core.roster().reached(self.of_each(core, self.reads.round(), Progress::counted_round));
+            core.configuration().reached(self.of_each(core, self.reads.round(), Progress::counted_round));
         core.ready.reads.extend(self.reads.confirm(confirmed));
     }
 
-    pub(in crate::raft) fn on_append_reply(&mut self, core: &mut Core, seat: Seat, outcome: AppendOutcome) {
+    pub(in crate::raft) fn on_append_reply(
+        &mut self,
+        core: &mut Core,
+        incarnation: Incarnation,
+        outcome: AppendOutcome,
+    ) {
         if outcome == AppendOutcome::NOTHING {
-            return self.fill(core, seat);
+            return self.fill(core, incarnation);
         }
-        let from = seat.id;
+        let from = incarnation.id;
         let Some(peer) = self.peers.get_mut(&from) else {
             core.dropped += 1;
             return;
         };
-        peer.heard(seat.disk, core.now);
+        peer.heard(incarnation.disk, core.now);
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
                 if !peer.accepted(matched, full, core.log.base().index, core.committed) {
@@ -312,44 +327,44 @@ impl Leader {
     }
 
     /// A member was connected, and may have been started again: what it holds it says anew.
-    pub(in crate::raft) fn begin_anew(&mut self, core: &Core, seat: Seat) {
-        if !core.roster().names(seat) {
+    pub(in crate::raft) fn begin_anew(&mut self, core: &Core, incarnation: Incarnation) {
+        if !core.configuration().names(incarnation) {
             return;
         }
-        let Some(peer) = self.peers.get_mut(&seat.id) else { return };
+        let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
         peer.begin_anew(end_for(core, peer), window(core), core.now);
-        peer.called(seat.disk, core.now);
+        peer.called(incarnation.disk, core.now);
     }
 
     /// What each disk that follows has shown to hold since it called, also one that is in doubt now.
-    pub(in crate::raft) fn shown(&self) -> impl Iterator<Item = (Seat, Index)> {
+    pub(in crate::raft) fn shown(&self) -> impl Iterator<Item = (Incarnation, Index)> {
         self.peers
             .iter()
-            .filter_map(|(id, peer)| Some((Seat { id: *id, disk: peer.answers()? }, peer.matched())))
+            .filter_map(|(id, peer)| Some((Incarnation { id: *id, disk: peer.answers()? }, peer.matched())))
     }
 
-    /// A member's log is empty: a snapshot fills it. Not of a roster that may still be cut, or it would have a
-    /// log and no seat; and not before rosters name disks, or its log could mean another one by its node.
-    fn fill(&mut self, core: &mut Core, seat: Seat) {
-        let (index, roster) = core.rosters.newest();
-        if roster.level.has_static_membership() || core.committed < index {
+    /// A member's log is empty: a snapshot fills it. Not of a configuration that may still be cut, or it would have a
+    /// log and no seat; and not before configurations name disks, or its log could mean another one by its node.
+    fn fill(&mut self, core: &mut Core, incarnation: Incarnation) {
+        let (index, configuration) = core.configurations.newest();
+        if configuration.cluster_version.has_static_membership() || core.committed < index {
             return;
         }
-        let Some(peer) = self.peers.get_mut(&seat.id) else { return };
-        if peer.disk().is_some_and(|disk| disk != seat.disk) {
+        let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
+        if peer.disk().is_some_and(|disk| disk != incarnation.disk) {
             peer.begin_anew(core.committed, window(core), core.now);
         }
-        peer.heard(seat.disk, core.now);
+        peer.heard(incarnation.disk, core.now);
         peer.has_nothing();
         if peer.is_to_be_filled(core.now, &core.config) {
             sometimes!("a snapshot filled an empty log");
-            ask_for_snapshot(core, seat.id, peer);
+            ask_for_snapshot(core, incarnation.id, peer);
         }
     }
 
     /// Commits what a majority has on disk, ourselves up to what is durable here.
     pub(in crate::raft) fn advance_commit(&mut self, core: &mut Core) {
-        let index = core.roster().reached(self.of_each(core, core.disk.durable(), Progress::counted));
+        let index = core.configuration().reached(self.of_each(core, core.disk.durable(), Progress::counted));
         // Copies alone do not commit an entry of an older term: a later leader may still overwrite it. It
         // commits with the first entry of our own term above it (thesis 3.6.2; Raft paper, Figure 8).
         if index <= core.committed {
@@ -364,12 +379,17 @@ impl Leader {
         core.commit(index);
     }
 
-    /// What became of a snapshot for `seat`. That of a disk which has left says nothing of the next one.
-    pub(in crate::raft) fn snapshot_sent(&mut self, core: &Core, seat: Seat, result: Result<SnapshotId, ()>) {
+    /// What became of a snapshot for `incarnation`. That of a disk which has left says nothing of the next one.
+    pub(in crate::raft) fn snapshot_sent(
+        &mut self,
+        core: &Core,
+        incarnation: Incarnation,
+        result: Result<SnapshotId, ()>,
+    ) {
         let last = core.log.last().index;
         let result = result.map(|snapshot| snapshot.position.index.min(last));
-        let is_named = seat.disk == ANY_DISK || core.roster().names(seat);
-        if let Some(peer) = self.peers.get_mut(&seat.id).filter(|_| is_named) {
+        let is_named = incarnation.disk == ANY_DISK || core.configuration().names(incarnation);
+        if let Some(peer) = self.peers.get_mut(&incarnation.id).filter(|_| is_named) {
             peer.snapshot_reported(result, core.now);
         }
     }
@@ -383,7 +403,7 @@ impl Leader {
     pub(in crate::raft) fn prepare(
         &mut self,
         core: &mut Core,
-        older: &mut dyn OlderEntries,
+        evicted: &mut dyn EvictedEntries,
     ) -> Result<(), ReadError> {
         if self.reads.begin(core.committed) {
             self.send_heartbeats(core, |_| true);
@@ -391,7 +411,7 @@ impl Leader {
         }
         for (id, peer) in &mut self.peers {
             while peer.may_send(end_for(core, peer)) {
-                if !send_append(core, *id, peer, older)? {
+                if !send_append(core, *id, peer, evicted)? {
                     break;
                 }
             }
@@ -400,7 +420,7 @@ impl Leader {
     }
 
     /// Entries were read back from the disk: followers that wait for some may be sent to again.
-    pub(in crate::raft) fn older_here(&mut self) {
+    pub(in crate::raft) fn evicted_arrived(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.awaits_older = false);
     }
 
@@ -424,7 +444,7 @@ impl Leader {
         }
         self.peers.values().for_each(|peer| peer.check_invariants(last));
         // Without building a set: the simulator checks this after every input.
-        let others = || core.roster().named().map(|(id, _)| id).filter(|id| **id != core.config.id);
+        let others = || core.configuration().named().map(|(id, _)| id).filter(|id| **id != core.config.id);
         let same = others().all(|id| self.peers.contains_key(id))
             && self.peers.keys().all(|peer| others().any(|id| id == peer));
         assert!(same, "11: {:?}", self.peers.keys());
@@ -445,8 +465,8 @@ fn end_for(core: &Core, peer: &Progress) -> Index {
 fn ask_for_snapshot(core: &mut Core, to: NodeId, peer: &mut Progress) {
     peer.snapshot_asked(core.log.snapshot());
     core.log.await_also(peer.next());
-    let disk = core.roster().disk_of(to).unwrap_or(ANY_DISK);
-    core.ready.snapshots_wanted.push(Seat { id: to, disk });
+    let disk = core.configuration().disk_of(to).unwrap_or(ANY_DISK);
+    core.ready.snapshots_wanted.push(Incarnation { id: to, disk });
 }
 
 /// Sends the next append. `false` where there is none for now: the peer needs a snapshot instead, or its
@@ -455,7 +475,7 @@ fn send_append(
     core: &mut Core,
     to: NodeId,
     peer: &mut Progress,
-    older: &mut dyn OlderEntries,
+    evicted: &mut dyn EvictedEntries,
 ) -> Result<bool, ReadError> {
     let Some(prev) = core.log.position_at(peer.next().prev()) else {
         sometimes!("a follower's next entry was gone");
@@ -471,7 +491,7 @@ fn send_append(
     } else {
         let limits =
             Limits { count_max: core.config.append_entries_max, bytes_max: core.config.append_bytes_max };
-        let Some(entries) = core.log.read(peer.next(), last, limits, older)? else {
+        let Some(entries) = core.log.read(peer.next(), last, limits, evicted)? else {
             peer.awaits_older = true;
             return Ok(false);
         };

@@ -14,7 +14,7 @@ use raftmap_storage::types::{Index, Term};
 use super::leader::Leader;
 use super::progress::{Progress, Sending};
 use crate::raft::core::Core;
-use crate::raft::membership::configuration::Seat;
+use crate::raft::membership::configuration::Incarnation;
 use crate::raft::{Raft, Role, quorum};
 
 /// The longest wait for a voter. Released clients leave a server that has been silent for 300 ms, and would then
@@ -74,12 +74,12 @@ impl Raft {
 
 impl Leader {
     fn tolerance(&self, core: &Core, check: &VoterCheck) -> Tolerance {
-        let (configured_at, roster) = core.rosters.newest();
+        let (configured_at, configuration) = core.configurations.newest();
         // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
         let required = check.committed.max(configured_at);
-        let counts = |voter: &Seat| match self.peers.get(&voter.id) {
+        let counts = |voter: &Incarnation| match self.peers.get(&voter.id) {
             Some(peer) => {
-                let is_configured = |disk| roster.names(Seat { id: voter.id, disk });
+                let is_configured = |disk| configuration.names(Incarnation { id: voter.id, disk });
                 peer.answers().is_some_and(is_configured) && peer.confirms(check.round, required)
             }
             None => voter.id == core.id() && !core.is_stuck() && core.disk.durable() >= required,
@@ -87,14 +87,17 @@ impl Leader {
         // A voter that is down or needs a snapshot would delay every answer by the whole timeout.
         let is_expected =
             |peer: &Progress| peer.heard_lately() && !matches!(peer.sending(), Sending::Snapshot(_));
-        let is_awaited = |voter: Seat| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
+        let is_awaited =
+            |voter: Incarnation| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
         let waited_ms = core.now.saturating_sub(check.began).saturating_mul(core.config.tick_ms);
-        if waited_ms < CHECK_TIMEOUT_MS && roster.voters().chain(roster.outgoing()).any(is_awaited) {
+        if waited_ms < CHECK_TIMEOUT_MS
+            && configuration.voters().chain(configuration.outgoing()).any(is_awaited)
+        {
             return Tolerance::Pending;
         }
-        let incoming = spare(roster.voters(), counts);
-        Tolerance::Voters(if roster.is_joint() {
-            incoming.min(spare(roster.outgoing(), counts))
+        let incoming = spare(configuration.voters(), counts);
+        Tolerance::Voters(if configuration.is_joint() {
+            incoming.min(spare(configuration.outgoing(), counts))
         } else {
             incoming
         })
@@ -102,7 +105,7 @@ impl Leader {
 }
 
 /// How many of the voters that count are not needed for a quorum of `voters`.
-fn spare(voters: impl Iterator<Item = Seat>, counts: impl Fn(&Seat) -> bool) -> usize {
+fn spare(voters: impl Iterator<Item = Incarnation>, counts: impl Fn(&Incarnation) -> bool) -> usize {
     let (all, counted) =
         voters.fold((0, 0), |(all, counted), voter| (all + 1, counted + usize::from(counts(&voter))));
     counted.saturating_sub(quorum::majority(all))

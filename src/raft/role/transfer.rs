@@ -12,7 +12,7 @@ use raftmap_storage::types::NodeId;
 use crate::raft::config::Config;
 
 #[derive(Debug)]
-pub(in crate::raft) struct HandOver {
+pub(in crate::raft) struct LeadershipTransfer {
     /// The tick at which it began.
     began: u64,
     /// Who is to lead; `None`: whoever can.
@@ -25,7 +25,7 @@ pub(in crate::raft) struct HandOver {
     asked_at: u64,
 }
 
-impl HandOver {
+impl LeadershipTransfer {
     pub(in crate::raft) fn new(now: u64, to: Option<NodeId>) -> Self {
         Self { began: now, to, alive: BTreeSet::new(), asked: BTreeSet::new(), asked_at: 0 }
     }

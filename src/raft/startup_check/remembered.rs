@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use raftmap_storage::types::{DiskId, Index, NodeId, Position, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::raft::membership::configuration::{SEATS_MAX, Seat};
+use crate::raft::membership::configuration::{Incarnation, MEMBERS_MAX};
 
 /// One start of a node from its disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub struct Known {
 pub enum Loss {
     /// Of two processes that run from one directory and its copy the later one stays.
     #[error("another process has taken part from a copy of it since")]
-    Followed,
+    WatchResponse,
     /// Committed entries.
     #[error("it had acknowledged entry {held}, and its log ends at {last}")]
     Entries {
@@ -76,7 +76,7 @@ impl Known {
     pub(in crate::raft) fn missing(&self, by: NodeId, shown: Shown) -> Option<Loss> {
         let Shown { term, vote, last } = shown;
         if self.followed {
-            Some(Loss::Followed)
+            Some(Loss::WatchResponse)
         } else if self.held > last.index {
             Some(Loss::Entries { held: self.held, last: last.index })
         } else if self.term > term {
@@ -106,8 +106,13 @@ struct Memory {
 
 impl Memories {
     /// A disk calls. `is_member`: who is worth remembering.
-    pub(in crate::raft) fn called(&mut self, from: Seat, start: Start, is_member: impl Fn(NodeId) -> bool) {
-        if self.0.len() >= SEATS_MAX && !self.0.contains_key(&from.id) {
+    pub(in crate::raft) fn called(
+        &mut self,
+        from: Incarnation,
+        start: Start,
+        is_member: impl Fn(NodeId) -> bool,
+    ) {
+        if self.0.len() >= MEMBERS_MAX && !self.0.contains_key(&from.id) {
             self.0.retain(|id, _| is_member(*id));
         }
         let new = || Memory {
@@ -126,35 +131,35 @@ impl Memories {
 
     /// A disk is connected anew, perhaps from another process. Its answers may outrun its call, and must not pass for
     /// those of a copy that has called before.
-    pub(in crate::raft) fn connected(&mut self, seat: Seat) {
-        if let Some(met) = self.0.get_mut(&seat.id).filter(|met| met.disk == seat.disk) {
+    pub(in crate::raft) fn connected(&mut self, incarnation: Incarnation) {
+        if let Some(met) = self.0.get_mut(&incarnation.id).filter(|met| met.disk == incarnation.disk) {
             met.calls = None;
         }
     }
 
     /// Whether this disk has called.
-    pub(in crate::raft) fn knows(&self, seat: Seat) -> bool {
-        self.0.get(&seat.id).is_some_and(|met| met.disk == seat.disk)
+    pub(in crate::raft) fn knows(&self, incarnation: Incarnation) -> bool {
+        self.0.get(&incarnation.id).is_some_and(|met| met.disk == incarnation.disk)
     }
 
     /// It gave its vote in this term.
-    pub(in crate::raft) fn voted(&mut self, from: Seat, term: Term) {
+    pub(in crate::raft) fn voted(&mut self, from: Incarnation, term: Term) {
         self.note(from, Known { term, voted: term, ..Known::default() });
     }
 
     /// It answered in this term, and holds all up to `held`, which is committed.
-    pub(in crate::raft) fn followed(&mut self, from: Seat, term: Term, held: Index) {
+    pub(in crate::raft) fn followed(&mut self, from: Incarnation, term: Term, held: Index) {
         self.note(from, Known { term, held, ..Known::default() });
     }
 
     /// It leads, and holds all up to `held`, which is committed.
-    pub(in crate::raft) fn led(&mut self, from: Seat, held: Index) {
+    pub(in crate::raft) fn led(&mut self, from: Incarnation, held: Index) {
         if let Some(met) = self.0.get_mut(&from.id).filter(|met| met.disk == from.disk) {
             met.known.held = met.known.held.max(held);
         }
     }
 
-    fn note(&mut self, from: Seat, news: Known) {
+    fn note(&mut self, from: Incarnation, news: Known) {
         let Some(met) = self.0.get_mut(&from.id).filter(|met| met.disk == from.disk) else { return };
         if let Some(calls) = met.calls
             && met.took_part.is_none_or(|last| last != calls && last.count <= calls.count)
@@ -168,8 +173,8 @@ impl Memories {
     }
 
     /// What is known of this disk, for one start of it.
-    pub(in crate::raft) fn of(&self, seat: Seat, start: Start) -> Option<Known> {
-        let met = self.0.get(&seat.id).filter(|met| met.disk == seat.disk)?;
+    pub(in crate::raft) fn of(&self, incarnation: Incarnation, start: Start) -> Option<Known> {
+        let met = self.0.get(&incarnation.id).filter(|met| met.disk == incarnation.disk)?;
         // Where two count alike, who is back after another one has come is no longer alone.
         let is_back = met.before == Some(start) && met.took_part != Some(start);
         let followed = is_back || met.took_part.is_some_and(|last| last.count > start.count);
@@ -181,7 +186,7 @@ impl Memories {
 mod tests {
     use super::*;
 
-    const THIRD: Seat = Seat { id: NodeId(3), disk: DiskId([3; 16]) };
+    const THIRD: Incarnation = Incarnation { id: NodeId(3), disk: DiskId([3; 16]) };
     const KNOWN: Known = Known { followed: false, term: Term(5), voted: Term(5), held: Index(90) };
     const SHOWN: Shown =
         Shown { term: Term(5), vote: Some(NodeId(1)), last: Position { index: Index(90), term: Term(4) } };
@@ -197,14 +202,14 @@ mod tests {
 
     #[test]
     fn an_answer_that_outruns_its_call_does_not_speak_for_a_copy() {
-        let seat = Seat { id: NodeId(2), disk: DiskId([2; 16]) };
+        let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (original, copy) = (Start { count: 1, mark: 7 }, Start { count: 2, mark: 8 });
         let mut others = Memories::default();
-        others.called(seat, copy, |_| true);
-        others.connected(seat);
-        others.followed(seat, Term(3), Index(9));
+        others.called(incarnation, copy, |_| true);
+        others.connected(incarnation);
+        others.followed(incarnation, Term(3), Index(9));
         assert_eq!(
-            others.of(seat, original),
+            others.of(incarnation, original),
             Some(Known { term: Term(3), held: Index(9), ..Known::default() })
         );
     }
@@ -219,7 +224,7 @@ mod tests {
 
     #[test]
     fn whatever_it_lacks_is_named() {
-        check(Known { followed: true, ..KNOWN }, SHOWN, Some(Loss::Followed));
+        check(Known { followed: true, ..KNOWN }, SHOWN, Some(Loss::WatchResponse));
         let last = Position::new(89, 4);
         check(KNOWN, Shown { last, ..SHOWN }, Some(Loss::Entries { held: Index(90), last: Index(89) }));
         let term = Term(4);
@@ -239,7 +244,7 @@ mod tests {
         others.voted(THIRD, Term(4));
         let known = Known { followed: false, term: Term(5), voted: Term(4), held: Index(9) };
         assert_eq!(others.of(THIRD, first), Some(known));
-        let other = Seat { disk: DiskId([4; 16]), ..THIRD };
+        let other = Incarnation { disk: DiskId([4; 16]), ..THIRD };
         others.voted(other, Term(9));
         assert_eq!((others.of(other, first), others.of(THIRD, first)), (None, Some(known)));
         others.called(other, first, |_| true);
@@ -276,10 +281,10 @@ mod tests {
     #[test]
     fn who_has_left_makes_way() {
         let (mut others, first) = (Memories::default(), start(1, 0));
-        for id in 1..=SEATS_MAX as u64 + 1 {
-            others.called(Seat { id: NodeId(id), ..THIRD }, first, |id| id > NodeId(2));
+        for id in 1..=MEMBERS_MAX as u64 + 1 {
+            others.called(Incarnation { id: NodeId(id), ..THIRD }, first, |id| id > NodeId(2));
         }
-        let of = |id| others.of(Seat { id: NodeId(id), ..THIRD }, first).is_some();
-        assert_eq!((of(2), of(3), of(SEATS_MAX as u64 + 1)), (false, true, true));
+        let of = |id| others.of(Incarnation { id: NodeId(id), ..THIRD }, first).is_some();
+        assert_eq!((of(2), of(3), of(MEMBERS_MAX as u64 + 1)), (false, true, true));
     }
 }

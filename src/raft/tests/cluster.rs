@@ -12,17 +12,17 @@ use raftmap_storage::types::{
 use super::files::{Disk, Queue, frames};
 use crate::raft::Version;
 use crate::raft::log::Limits;
-use crate::raft::membership::configuration::{ANY_DISK, Address, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
-    Body, Config, Message, Outbound, Raft, ReadId, ReadIndexError, Ready, Restored, RoleKind, Seat, Start,
-    entry,
+    Body, Config, Incarnation, Message, Outbound, Raft, ReadId, ReadIndexError, Ready, Restored, RoleKind,
+    Start, entry,
 };
 
 /// A message on its way.
 #[derive(Clone, Debug)]
 pub(super) struct Envelope {
-    pub(super) from: Seat,
+    pub(super) from: Incarnation,
     pub(super) to: NodeId,
     pub(super) message: Message,
 }
@@ -47,7 +47,7 @@ pub(super) struct Member {
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     /// Who votes by the first entry.
-    founders: BTreeSet<NodeId>,
+    initial_members: BTreeSet<NodeId>,
     pub(super) members: BTreeMap<NodeId, Member>,
     pub(super) network: VecDeque<Envelope>,
     /// Links over which nothing comes.
@@ -55,9 +55,9 @@ pub(super) struct Cluster {
     /// Bytes of a snapshot for each entry that it holds.
     pub(super) map_bytes: u64,
     /// Disks that are gone, with what they held: it was true when it was said.
-    lost: BTreeMap<Seat, Disk>,
-    /// Disks to which some roster gave a vote.
-    voters: BTreeSet<Seat>,
+    lost: BTreeMap<Incarnation, Disk>,
+    /// Disks to which some configuration gave a vote.
+    voters: BTreeSet<Incarnation>,
     /// Snapshot files, by what they hold.
     files: BTreeMap<(Index, Term), Vec<Entry>>,
     /// What happened, one line each.
@@ -65,9 +65,9 @@ pub(super) struct Cluster {
     /// Nobody reads the trace.
     pub(super) quiet: bool,
     /// Leaders by term: one each (Election Safety).
-    leaders: BTreeMap<Term, Seat>,
+    leaders: BTreeMap<Term, Incarnation>,
     /// Votes that left, by term and voter: one each.
-    votes: BTreeMap<(Term, Seat), NodeId>,
+    votes: BTreeMap<(Term, Incarnation), NodeId>,
     /// Everything that anybody took as committed.
     pub(super) chosen: Vec<Entry>,
     /// A disk lied, so that a majority of copies can no longer be demanded.
@@ -81,11 +81,11 @@ pub(super) fn config(id: NodeId) -> Config {
         id,
         disk: disk_id(id, 1),
         start: Start::default(),
-        speaks: Version::V1,
+        max_protocol: Version::V1,
         addresses: (1..=9).map(|id| (NodeId(id), address(NodeId(id)))).collect(),
         tick_ms: 10,
         election_ticks: (10, 20),
-        roll_call_ticks: 0,
+        startup_wait_ticks: 0,
         heartbeat_ticks: 3,
         append_bytes_max: 1000,
         append_entries_max: 8,
@@ -126,7 +126,7 @@ fn fresh(voters: &BTreeSet<NodeId>) -> Disk {
 impl Cluster {
     pub(super) fn new(size: u64, config: impl Fn(NodeId) -> Config) -> Self {
         let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
-        let mut cluster = Self { founders: voters.clone(), ..Self::default() };
+        let mut cluster = Self { initial_members: voters.clone(), ..Self::default() };
         for id in &voters {
             let member = Member {
                 config: config(*id),
@@ -153,9 +153,10 @@ impl Cluster {
         let runs = |other: &NodeId| self.members[other].raft.is_some();
         for other in self.ids().into_iter().filter(runs).filter(|other| *other != id).collect::<Vec<_>>() {
             for (at, met) in [(id, other), (other, id)] {
-                let (seat, speaks) = (self.seat(met), self.members[&met].config.speaks);
+                let (incarnation, max_protocol) =
+                    (self.incarnation(met), self.members[&met].config.max_protocol);
                 if let Some(raft) = self.raft(at) {
-                    raft.met(seat, speaks, ([127, 0, 0, 1], 7000).into());
+                    raft.met(incarnation, max_protocol, ([127, 0, 0, 1], 7000).into());
                 }
                 self.pump(at);
             }
@@ -163,31 +164,38 @@ impl Cluster {
     }
 
     /// A node on the disk that it has.
-    pub(super) fn seat(&self, id: NodeId) -> Seat {
-        Seat { id, disk: self.members[&id].config.disk }
+    pub(super) fn incarnation(&self, id: NodeId) -> Incarnation {
+        Incarnation { id, disk: self.members[&id].config.disk }
     }
 
     /// Whether the disk of this seat is there, and holds an entry.
-    pub(super) fn is_on(&self, seat: Seat, position: Position) -> bool {
-        let has_disk = |member: &Member| seat.disk == ANY_DISK || member.config.disk == seat.disk;
-        self.members.get(&seat.id).is_some_and(|member| has_disk(member) && member.disk.holds(position))
+    pub(super) fn is_on(&self, incarnation: Incarnation, position: Position) -> bool {
+        let has_disk =
+            |member: &Member| incarnation.disk == ANY_DISK || member.config.disk == incarnation.disk;
+        self.members
+            .get(&incarnation.id)
+            .is_some_and(|member| has_disk(member) && member.disk.holds(position))
     }
 
-    /// The roster behind these entries, the first among them.
-    pub(super) fn roster_of(&self, content: &[Entry]) -> Arc<Roster> {
-        rosters(content).last().map_or_else(|| Arc::new(Roster::first(&self.founders)), |(_, roster)| roster)
+    /// The configuration behind these entries, the first among them.
+    pub(super) fn configuration_of(&self, content: &[Entry]) -> Arc<Configuration> {
+        configurations(content).last().map_or_else(
+            || Arc::new(Configuration::first(&self.initial_members)),
+            |(_, configuration)| configuration,
+        )
     }
 
-    /// The newest roster that a member would find after a crash.
-    pub(super) fn newest_on_disk(&self, id: NodeId) -> Arc<Roster> {
-        let in_log = rosters(&self.members[&id].disk.log).next_back().map(|(_, roster)| roster);
-        in_log.unwrap_or_else(|| self.snapshot_roster(id))
+    /// The newest configuration that a member would find after a crash.
+    pub(super) fn newest_on_disk(&self, id: NodeId) -> Arc<Configuration> {
+        let in_log =
+            configurations(&self.members[&id].disk.log).next_back().map(|(_, configuration)| configuration);
+        in_log.unwrap_or_else(|| self.snapshot_configuration(id))
     }
 
-    /// The roster where a member's log begins.
-    pub(super) fn snapshot_roster(&self, id: NodeId) -> Arc<Roster> {
+    /// The configuration where a member's log begins.
+    pub(super) fn snapshot_configuration(&self, id: NodeId) -> Arc<Configuration> {
         let base = self.members[&id].disk.base();
-        self.roster_of(self.files.get(&(base.index, base.term)).map_or(&[][..], Vec::as_slice))
+        self.configuration_of(self.files.get(&(base.index, base.term)).map_or(&[][..], Vec::as_slice))
     }
 
     /// A node starts on a new disk, empty or with all that another has applied.
@@ -207,7 +215,7 @@ impl Cluster {
             reads: BTreeMap::new(),
         };
         if let Some(before) = self.members.insert(id, member) {
-            self.lost.insert(Seat { id, disk: before.config.disk }, before.disk);
+            self.lost.insert(Incarnation { id, disk: before.config.disk }, before.disk);
         }
         self.start(id);
     }
@@ -231,10 +239,12 @@ impl Cluster {
     /// Starts a member from its disk.
     pub(super) fn start(&mut self, id: NodeId) {
         let late = self.members[&id].late;
-        let voters = if late { BTreeSet::new() } else { self.founders.clone() };
+        let voters = if late { BTreeSet::new() } else { self.initial_members.clone() };
         let base = self.members[&id].disk.base();
-        let snapshot =
-            self.files.get(&(base.index, base.term)).map(|content| (base.index, self.roster_of(content)));
+        let snapshot = self
+            .files
+            .get(&(base.index, base.term))
+            .map(|content| (base.index, self.configuration_of(content)));
         let member = self.members.get_mut(&id).unwrap();
         member.config.start.count += 1;
         let tail_bytes = member.config.tail_bytes;
@@ -248,7 +258,7 @@ impl Cluster {
             hard_state: member.disk.hard_state,
             snapshot: member.disk.snapshot,
             membership: Membership { voters },
-            rosters: snapshot.into_iter().chain(rosters(&member.disk.log)).collect(),
+            configurations: snapshot.into_iter().chain(configurations(&member.disk.log)).collect(),
             log: member.disk.metas(),
             tail: member.disk.log[from..].to_vec(),
             sealed_through: member.disk.last().index,
@@ -304,7 +314,7 @@ impl Cluster {
         }
         for Outbound { to, message } in ready.messages {
             self.check_durable(id, to, &message);
-            self.network.push_back(Envelope { from: self.seat(id), to, message });
+            self.network.push_back(Envelope { from: self.incarnation(id), to, message });
         }
         let member = self.members.get_mut(&id).unwrap();
         member.queue.extend(ready.batch);
@@ -350,7 +360,7 @@ impl Cluster {
         let member = self.member(id);
         member.disk.read_ends();
         if let Some(raft) = &mut member.raft {
-            raft.older_here();
+            raft.evicted_arrived();
         }
         self.pump(id);
     }
@@ -365,7 +375,7 @@ impl Cluster {
                 assert!(*matched <= disk.last().index, "n{id} acknowledges {matched} at {}", disk.last());
             }
             Body::VoteReply { granted: true } => {
-                let voter = self.seat(id);
+                let voter = self.incarnation(id);
                 let vote = *self.votes.entry((message.term, voter)).or_insert(to);
                 assert_eq!(vote, to, "n{id} votes twice in term {}", message.term);
             }
@@ -390,12 +400,12 @@ impl Cluster {
     fn look_around(&mut self, id: NodeId) {
         let Some(raft) = &self.members[&id].raft else { return };
         let status = raft.status();
-        self.voters.extend(raft.roster().voters());
+        self.voters.extend(raft.configuration().voters());
         if status.role == RoleKind::Leader {
             let is_new = !self.leaders.contains_key(&status.term);
-            let seat = self.seat(id);
-            let leader = *self.leaders.entry(status.term).or_insert(seat);
-            assert_eq!(leader, seat, "two leaders in term {}", status.term);
+            let incarnation = self.incarnation(id);
+            let leader = *self.leaders.entry(status.term).or_insert(incarnation);
+            assert_eq!(leader, incarnation, "two leaders in term {}", status.term);
             // Leader Completeness. (What is chosen in later terms, or later in this one, is no concern of
             // this moment.)
             for position in self.chosen.iter().map(|entry| entry.position).filter(|_| is_new) {
@@ -406,15 +416,19 @@ impl Cluster {
         // State Machine Safety, and copies on a majority of disks before anything counts as committed.
         for index in self.chosen.len() as u64 + 1..=status.committed.0 {
             let entry = self.entry_at(id, Index(index));
-            // By the roster that counted then: the next one may have been appended since.
-            let is_on = |seat: Seat| {
-                let is_named = |lost: &Seat| lost.id == seat.id && [lost.disk, ANY_DISK].contains(&seat.disk);
+            // By the configuration that counted then: the next one may have been appended since.
+            let is_on = |incarnation: Incarnation| {
+                let is_named = |lost: &Incarnation| {
+                    lost.id == incarnation.id && [lost.disk, ANY_DISK].contains(&incarnation.disk)
+                };
                 let was_on =
                     self.lost.iter().any(|(lost, disk)| is_named(lost) && disk.holds(entry.position));
-                was_on || self.is_on(seat, entry.position)
+                was_on || self.is_on(incarnation, entry.position)
             };
-            let by_its_own = raft.roster_at(entry.position.index).is_some_and(|roster| roster.agrees(is_on));
-            let is_copied = by_its_own || raft.roster().agrees(is_on);
+            let by_its_own = raft
+                .configuration_at(entry.position.index)
+                .is_some_and(|configuration| configuration.agrees(is_on));
+            let is_copied = by_its_own || raft.configuration().agrees(is_on);
             assert!(is_copied || self.lied, "{} committed without a majority of copies", entry.position);
             self.chosen.push(entry);
         }
@@ -451,9 +465,10 @@ impl Cluster {
             }
         }
         for raft in rafts {
-            let (seat, last) = (raft.core.seat(), raft.core.log.last());
-            let had_vote = raft.roster().level.has_static_membership() || self.voters.contains(&seat);
-            assert!(had_vote || last.index.0 <= self.chosen.len() as u64, "14: {seat:?} holds {last}");
+            let (incarnation, last) = (raft.core.incarnation(), raft.core.log.last());
+            let had_vote = raft.configuration().cluster_version.has_static_membership()
+                || self.voters.contains(&incarnation);
+            assert!(had_vote || last.index.0 <= self.chosen.len() as u64, "14: {incarnation:?} holds {last}");
         }
         for member in self.members.values() {
             assert!(member.machine.len() <= self.chosen.len());
@@ -516,9 +531,10 @@ impl Cluster {
 
     /// The file arrives whole and the receiver is told.
     pub(super) fn install(&mut self, from: NodeId, to: NodeId, term: Term, snapshot: SnapshotId) {
-        let roster = self.roster_of(&self.files[&(snapshot.position.index, snapshot.position.term)]);
-        let message = Message { term, body: Body::InstallSnapshot { snapshot, roster } };
-        self.deliver(Envelope { from: self.seat(from), to, message });
+        let configuration =
+            self.configuration_of(&self.files[&(snapshot.position.index, snapshot.position.term)]);
+        let message = Message { term, body: Body::InstallSnapshot { snapshot, configuration } };
+        self.deliver(Envelope { from: self.incarnation(from), to, message });
     }
 
     /// Pretends that a file with these committed entries exists.
@@ -529,9 +545,10 @@ impl Cluster {
     }
 }
 
-/// The rosters among these entries, by index.
-fn rosters(entries: &[Entry]) -> impl DoubleEndedIterator<Item = (Index, Arc<Roster>)> {
-    let read = |entry: &Entry| Some((entry.position.index, Arc::new(Roster::decode(&entry.payload).ok()?)));
+/// The configurations among these entries, by index.
+fn configurations(entries: &[Entry]) -> impl DoubleEndedIterator<Item = (Index, Arc<Configuration>)> {
+    let read =
+        |entry: &Entry| Some((entry.position.index, Arc::new(Configuration::decode(&entry.payload).ok()?)));
     entries.iter().filter_map(read)
 }
 

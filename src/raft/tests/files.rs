@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use raftmap_storage::types::{Batch, Entry, EntryMeta, HardState, Index, Position, SnapshotId, SnapshotMark};
 
-use crate::raft::{BatchNumber, OlderEntries, ReadError};
+use crate::raft::{BatchNumber, EvictedEntries, ReadError};
 
 /// What a node finds after a crash.
 #[derive(Clone, Debug, Default)]
@@ -15,7 +15,7 @@ pub(super) struct Disk {
     pub(super) log: Vec<Entry>,
     /// Those before it that were not replaced by a leader's: whoever has their segments open can still read
     /// them.
-    pub(super) older: Vec<Entry>,
+    pub(super) evicted: Vec<Entry>,
     /// Older entries are read beside the core: whoever asks is told to come back.
     pub(super) slow: bool,
     /// What is being read so, by its first index.
@@ -105,11 +105,11 @@ impl Disk {
                 assert!(position.index > self.base().index, "snapshot goes back to {position}");
                 if reset {
                     self.log.clear();
-                    self.older.clear();
+                    self.evicted.clear();
                 } else {
                     assert_eq!(self.position_at(position.index), Some(position), "snapshot not of this log");
                     let passed = (position.index.0 - self.base().index.0) as usize;
-                    self.older.extend(self.log.drain(..passed));
+                    self.evicted.extend(self.log.drain(..passed));
                 }
                 self.snapshot = Some(snapshot);
             }
@@ -118,7 +118,7 @@ impl Disk {
 }
 
 /// Reads from what is durable; nothing else is ever sealed.
-impl OlderEntries for Disk {
+impl EvictedEntries for Disk {
     fn read(
         &mut self,
         from: Index,
@@ -129,11 +129,11 @@ impl OlderEntries for Disk {
             self.reading.insert(from);
             return Ok(None);
         }
-        let first = self.base().index.0 + 1 - self.older.len() as u64;
+        let first = self.base().index.0 + 1 - self.evicted.len() as u64;
         let skipped = from.0.checked_sub(first).ok_or(ReadError::Missing { from })?;
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for entry in self.older.iter().chain(&self.log).skip(skipped as usize) {
+        for entry in self.evicted.iter().chain(&self.log).skip(skipped as usize) {
             bytes += entry.payload.len();
             if entry.position.index > through || (!entries.is_empty() && bytes > bytes_max) {
                 break;

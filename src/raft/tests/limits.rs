@@ -7,11 +7,12 @@ use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 use super::cluster::config;
 use super::units::{NoStore, follower_of_two, from_leader as from_peer, restored, said};
 use crate::raft::entry::{self, VOTERS_MAX};
-use crate::raft::membership::configuration::{ANY_DISK, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::message::TERM_MAX;
 use crate::raft::role::read_index::READS_MAX;
 use crate::raft::{
-    Append, AppendOutcome, Body, OlderEntries, Raft, ReadError, ReadIndexError, Restored, RoleKind, Seat,
+    Append, AppendOutcome, Body, EvictedEntries, Incarnation, Raft, ReadError, ReadIndexError, Restored,
+    RoleKind,
 };
 
 /// Behind the last term there is no election: nobody could say by which term it was won.
@@ -46,7 +47,7 @@ fn a_candidate_of_the_last_term_gives_up() {
 /// Never ends a read.
 struct Hung;
 
-impl OlderEntries for Hung {
+impl EvictedEntries for Hung {
     fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
         Ok(None)
     }
@@ -85,7 +86,7 @@ fn a_leader_that_hangs_while_reading_makes_way_until_it_has_read() {
     assert_eq!(ticks, 81, "eight of the shortest election timeouts");
     (0..1_000).for_each(|_| raft.tick());
     assert_eq!(raft.soft_state().role, RoleKind::Follower);
-    raft.older_here();
+    raft.evicted_arrived();
     (0..20).for_each(|_| raft.tick());
     assert_eq!(raft.soft_state().role, RoleKind::PreCandidate);
 }
@@ -130,8 +131,8 @@ fn a_snapshot_with_too_many_members_is_not_taken() {
     for (voters, taken) in [(VOTERS_MAX, true), (VOTERS_MAX + 1, false)] {
         let mut raft = follower_of_two(&[1], 1000);
         let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
-        let roster = Arc::new(Roster::first(&(1..=voters as u64).map(NodeId).collect()));
-        from_peer(&mut raft, 2, Body::InstallSnapshot { snapshot, roster });
+        let configuration = Arc::new(Configuration::first(&(1..=voters as u64).map(NodeId).collect()));
+        from_peer(&mut raft, 2, Body::InstallSnapshot { snapshot, configuration });
         let status = raft.status();
         assert_eq!((status.committed == Index(9), status.dropped == 0), (taken, taken), "{voters} voters");
     }
@@ -143,7 +144,7 @@ fn news_of_a_snapshot_for_a_stranger_change_nothing() {
     let mut raft = leader_of_two();
     let _ = raft.ready(&mut NoStore).unwrap();
     let before = raft.status();
-    raft.snapshot_sent(Seat { id: NodeId(9), disk: ANY_DISK }, Err(()));
+    raft.snapshot_sent(Incarnation { id: NodeId(9), disk: ANY_DISK }, Err(()));
     raft.check_invariants();
     assert_eq!((raft.status(), raft.has_ready()), (before, false));
 }

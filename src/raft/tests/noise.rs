@@ -6,9 +6,11 @@ use raftmap_storage::types::{Entry, Index, Membership, NodeId, Position, Snapsho
 
 use super::cluster::config;
 use super::dice::Dice;
-use crate::raft::membership::configuration::{ANY_DISK, Roster};
+use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::message::AppendOutcome;
-use crate::raft::{Append, BatchNumber, Body, Message, OlderEntries, Raft, ReadError, Restored, Seat, entry};
+use crate::raft::{
+    Append, BatchNumber, Body, EvictedEntries, Incarnation, Message, Raft, ReadError, Restored, entry,
+};
 
 const MESSAGES: usize = 30_000;
 
@@ -79,13 +81,13 @@ impl Dice {
     fn snapshot(&mut self) -> Body {
         let snapshot = SnapshotId { position: self.position(), length: self.number(), digest: [0; 32] };
         let voters = (0..self.below(4)).map(|_| NodeId(self.number())).chain([NodeId(1)]).collect();
-        Body::InstallSnapshot { snapshot, roster: Arc::new(Roster::first(&voters)) }
+        Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
     }
 }
 
 struct NoStore;
 
-impl OlderEntries for NoStore {
+impl EvictedEntries for NoStore {
     fn read(&mut self, from: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
         Err(ReadError::Missing { from })
     }
@@ -103,7 +105,7 @@ fn one_step(raft: &mut Raft, dice: &mut Dice, term: u64) {
     }
     let from = NodeId(1 + dice.below(4) as u64);
     let term = if dice.below(8) == 0 { dice.number() } else { term + dice.below(2) as u64 };
-    raft.step(Seat { id: from, disk: ANY_DISK }, Message { term: Term(term), body: dice.body() });
+    raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term: Term(term), body: dice.body() });
     raft.check_invariants();
     if dice.below(4) == 0 {
         let _follower_or_full = raft.propose(entry::command(&[1; 30]));

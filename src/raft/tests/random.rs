@@ -85,7 +85,7 @@ fn build(dice: &mut Dice, seed: u64) -> Cluster {
     let mut cluster = Cluster::new(size, |id| {
         let mut config = config(id);
         config.seed = seed;
-        config.speaks = Version::V2;
+        config.max_protocol = Version::V2;
         config.append_entries_max = entries;
         config.inflight_appends_max = window;
         config.append_bytes_max = 200;
@@ -133,7 +133,7 @@ fn disturb(cluster: &mut Cluster, dice: &mut Dice, trouble: usize) {
     }
 }
 
-/// The log stays below its bound and one largest entry; no-ops of new leaders are exempt, and rosters.
+/// The log stays below its bound and one largest entry; no-ops of new leaders are exempt, and configurations.
 fn check_bound(cluster: &Cluster) {
     for raft in cluster.members.values().filter_map(|member| member.raft.as_ref()) {
         if raft.core.config.log_bytes_max.is_none() {
@@ -141,9 +141,9 @@ fn check_bound(cluster: &Cluster) {
         }
         let (status, log) = (raft.status(), &raft.core.log);
         let live = (status.snapshot.0 + 1..=status.last.index.0).map(Index);
-        let is_roster = |index: &Index| raft.core.rosters.iter().any(|(at, _)| at == index);
+        let is_configuration = |index: &Index| raft.core.configurations.iter().any(|(at, _)| at == index);
         let payload = |index: Index| log.payload_bytes(index, index);
-        let exempt = live.filter(|index| payload(*index) == 1 || is_roster(index));
+        let exempt = live.filter(|index| payload(*index) == 1 || is_configuration(index));
         let bytes = status.raft_state_bytes - exempt.map(|index| frame_len(payload(index))).sum::<u64>();
         assert!(
             bytes < LOG_BYTES + frame_len(LARGEST),
@@ -216,9 +216,9 @@ fn carry_snapshots(cluster: &mut Cluster, dice: &mut Dice) {
         let snapshot = cluster.members[&from].disk.snapshot.filter(|_| members::fills(cluster, from));
         let arrives = !cluster.is_cut(from, peer.id) && dice.per_mille(800);
         let result = if arrives { snapshot.ok_or(()) } else { Err(()) };
-        let seat = cluster.seat(peer.id);
+        let incarnation = cluster.incarnation(peer.id);
         if let Some(raft) = cluster.raft(from) {
-            raft.snapshot_sent(seat, result);
+            raft.snapshot_sent(incarnation, result);
         }
         cluster.pump(from);
         if let (Ok(snapshot), true) = (result, dice.per_mille(900)) {
@@ -281,9 +281,11 @@ fn calm(cluster: &mut Cluster, changes: bool) {
     }
     let states: Vec<_> =
         cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.status()).collect();
-    let rosters = cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.roster());
-    let rosters: Vec<_> = rosters.map(|roster| super::trace::describe_roster(roster)).collect();
-    panic!("no rest after the storm: {rosters:?} {states:#?}");
+    let configurations =
+        cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.configuration());
+    let configurations: Vec<_> =
+        configurations.map(|configuration| super::trace::describe_configuration(configuration)).collect();
+    panic!("no rest after the storm: {configurations:?} {states:#?}");
 }
 
 fn is_idle(cluster: &Cluster, leader: NodeId) -> bool {

@@ -17,7 +17,7 @@
 //! | `pass 400`                                             | lets time pass in which all messages arrive, untold |
 //! | `propose n1 x [size=100] [count=3]`                    | a command                                     |
 //! | `read n1 [count]`                                      | a linearizable read                           |
-//! | `hand_over n1`                                         | another member is to lead next                |
+//! | `transfer_leadership n1`                                         | another member is to lead next                |
 //! | `settle`                                               | delivers until nothing is on its way          |
 //! | `deliver n1->n2 [count]`, `drop n1->n2 [count]`        | the next (default: all) messages of a link    |
 //! | `cut n1 n2`, `cut n1`, `heal`                          | links down, both ways; all up again           |
@@ -28,13 +28,13 @@
 //! | `inject n2->n1 t5 heartbeat …`                         | a message nobody sent                         |
 //! | `join n4 [n1]`                                         | starts a node on a new disk: empty, or with what n1 has applied |
 //! | `found n1`                                             | its empty log begins, with all nodes as voters |
-//! | `change n1 disks`, `change n1 n4?`, `change n1 -n3`    | asks for another roster                       |
+//! | `change n1 disks`, `change n1 n4?`, `change n1 -n3`    | asks for another configuration                       |
 //! | `connect n1`                                           | it meets all others that run                  |
-//! | `met n1 n2 [speaks=2]`                                 | n2 says hello to n1                           |
-//! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 asks for a seat, as if its log were `empty`, or from elsewhere |
-//! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | somebody else wishes for something            |
+//! | `met n1 n2 [max_protocol=2]`                                 | n2 says hello to n1                           |
+//! | `admin_request n1 join n4 [copy] [replacing=n3] [empty] [moved]` | n4 asks for a seat, as if its log were `empty`, or from elsewhere |
+//! | `admin_request n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | somebody else wishes for something            |
 //! | `check_voters n1`, `tolerance n1`                      | begins a count of the voters; shows its result |
-//! | `roster n1`                                            | shows the roster                              |
+//! | `configuration n1`                                            | shows the configuration                              |
 //! | `status n1`, `log n1`, `queue`                         | shows                                         |
 //!
 //! A transfer can `fail`, arrive without an acknowledgement (`unheard`), or be acknowledged before the host's
@@ -51,13 +51,13 @@ use raftmap_storage::types::{ClusterId, Entry, HardState, Index, NodeId, Positio
 use super::cluster::{Cluster, Envelope, address, config, disk_id};
 use super::files::{Disk, Queue};
 use super::members::{ask_for, joiner, member, name_disks};
-use super::trace::{describe, describe_roster, role};
+use super::trace::{describe, describe_configuration, role};
 use crate::raft::Version;
 use crate::raft::entry;
-use crate::raft::membership::configuration::{Role, Roster};
-use crate::raft::membership::request::{Joiner, Seeks, Wish, WishError};
+use crate::raft::membership::configuration::{Configuration, Role};
+use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::message::AppendOutcome;
-use crate::raft::{Append, Body, Message, PeerState, RoleKind, Seat, Start};
+use crate::raft::{Append, Body, Incarnation, Message, PeerState, RoleKind, Start};
 
 /// Runs `src/raft/testscripts/{name}.txt`.
 pub(super) fn run(name: &str) {
@@ -120,8 +120,8 @@ impl<'a> Words<'a> {
     }
 
     /// The newest level that somebody understands.
-    fn speaks(&self) -> Version {
-        Version(self.named.get("speaks").map_or(2, |level| level.parse().unwrap()))
+    fn max_protocol(&self) -> Version {
+        Version(self.named.get("speaks").map_or(2, |cluster_version| cluster_version.parse().unwrap()))
     }
 
     fn has(&self, word: &str) -> bool {
@@ -173,7 +173,7 @@ fn command(cluster: &mut Cluster, line: &str) {
         "read" => (0..words.count(2)).for_each(|_| read(cluster, node(words.get(1)))),
         "hand_over" => {
             let id = node(words.get(1));
-            if !cluster.raft(id).unwrap().hand_over() {
+            if !cluster.raft(id).unwrap().transfer_leadership() {
                 cluster.say(format!("n{id} has nobody to hand over to"));
             }
             cluster.pump(id);
@@ -205,24 +205,24 @@ fn command(cluster: &mut Cluster, line: &str) {
         "found" => {
             let (id, voters) = (node(words.get(1)), cluster.ids().into_iter().collect());
             let bootstrap = entry::Bootstrap { cluster: ClusterId::default(), voters, limits: Bytes::new() };
-            cluster.raft(id).unwrap().found(&bootstrap).unwrap();
+            cluster.raft(id).unwrap().bootstrap(&bootstrap).unwrap();
             cluster.pump(id);
         }
         "change" => change(cluster, &words),
         "connect" => cluster.connect(node(words.get(1))),
         "met" => {
-            let seat = cluster.seat(node(words.get(2)));
+            let incarnation = cluster.incarnation(node(words.get(2)));
             cluster.raft(node(words.get(1))).unwrap().met(
-                seat,
-                words.speaks(),
+                incarnation,
+                words.max_protocol(),
                 ([127, 0, 0, 1], 7000).into(),
             );
         }
-        "wish" => wish(cluster, &words),
-        "roster" => {
+        "wish" => admin_request(cluster, &words),
+        "configuration" => {
             let id = node(words.get(1));
-            let roster = describe_roster(cluster.raft(id).unwrap().roster());
-            cluster.say(format!("n{id} counts {roster}"));
+            let configuration = describe_configuration(cluster.raft(id).unwrap().configuration());
+            cluster.say(format!("n{id} counts {configuration}"));
         }
         "check_voters" => {
             let id = node(words.get(1));
@@ -260,7 +260,7 @@ fn start_cluster(cluster: &mut Cluster, words: &Words<'_>) {
                 "uncommitted" => config.uncommitted_bytes_max = value as u64,
                 "log_bytes" => config.log_bytes_max = Some(value as u64),
                 "tail" => config.tail_bytes = value,
-                "speaks" => config.speaks = Version(value as u32),
+                "speaks" => config.max_protocol = Version(value as u32),
                 "tick_ms" => config.tick_ms = value as u64,
                 unknown => panic!("knob: {unknown}"),
             }
@@ -340,7 +340,7 @@ fn propose(cluster: &mut Cluster, words: &Words<'_>) {
 /// `(n4)` never; `-n3` goes.
 fn change(cluster: &mut Cluster, words: &Words<'_>) {
     let id = node(words.get(1));
-    let mut next = (**cluster.raft(id).unwrap().roster()).clone();
+    let mut next = (**cluster.raft(id).unwrap().configuration()).clone();
     for word in &words.plain[2..] {
         if let Some(gone) = word.strip_prefix('-') {
             next.members.remove(&node(gone));
@@ -349,13 +349,13 @@ fn change(cluster: &mut Cluster, words: &Words<'_>) {
         } else {
             let (name, role) = match word.split_once('?') {
                 Some((name, other)) => {
-                    let instead_of = (!other.is_empty()).then(|| node(other));
-                    (name, Role::Joining { instead_of })
+                    let replacing = (!other.is_empty()).then(|| node(other));
+                    (name, Role::Joining { replacing })
                 }
                 None => (word.trim_matches(['(', ')']), Role::Learner),
             };
-            let seat = cluster.seat(node(name));
-            next.members.insert(seat.id, member(seat, role));
+            let incarnation = cluster.incarnation(node(name));
+            next.members.insert(incarnation.id, member(incarnation, role));
         }
     }
     let said = match ask_for(cluster, id, next) {
@@ -366,29 +366,31 @@ fn change(cluster: &mut Cluster, words: &Words<'_>) {
     cluster.pump(id);
 }
 
-fn wish(cluster: &mut Cluster, words: &Words<'_>) {
+fn admin_request(cluster: &mut Cluster, words: &Words<'_>) {
     let id = node(words.get(1));
     let whom = words.plain.get(3).map(|whom| node(whom));
-    let wish = match words.get(2) {
+    let admin_request = match words.get(2) {
         "join" => {
-            let seeks = match words.has("copy") {
-                true => Seeks::Copy,
-                false => Seeks::Vote { instead_of: words.named.get("instead_of").map(|other| node(other)) },
+            let wanted_role = match words.has("copy") {
+                true => WantedRole::Copy,
+                false => {
+                    WantedRole::Vote { replacing: words.named.get("instead_of").map(|other| node(other)) }
+                }
             };
-            let joiner = joiner(cluster, whom.unwrap(), seeks);
+            let joiner = joiner(cluster, whom.unwrap(), wanted_role);
             let origin = joiner.origin.filter(|_| !words.has("empty"));
             let address = if words.has("moved") { address(NodeId(90)) } else { joiner.address };
-            Wish::Join(Joiner { speaks: words.speaks(), origin, address, ..joiner })
+            AdminRequest::Join(Joiner { max_protocol: words.max_protocol(), origin, address, ..joiner })
         }
-        "remove" => Wish::Remove(whom.unwrap()),
-        "allow" => Wish::Allow(whom.unwrap()),
-        "lead" => Wish::Lead(whom),
-        "revoke" => Wish::Revoke([1; 32]),
+        "remove" => AdminRequest::Remove(whom.unwrap()),
+        "allow" => AdminRequest::Allow(whom.unwrap()),
+        "lead" => AdminRequest::Lead(whom),
+        "revoke" => AdminRequest::Revoke([1; 32]),
         unknown => panic!("wish: {unknown}"),
     };
-    let said = match cluster.raft(id).unwrap().wish(&wish) {
+    let said = match cluster.raft(id).unwrap().admin_request(&admin_request) {
         Ok(()) => format!("n{id} grants it"),
-        Err(WishError::NotLeader { leader }) => format!("n{id} is not the leader, {leader:?} is"),
+        Err(AdminError::NotLeader { leader }) => format!("n{id} is not the leader, {leader:?} is"),
         Err(error) => format!("n{id} answers: {error}"),
     };
     cluster.say(said);
@@ -406,12 +408,12 @@ fn settle(cluster: &mut Cluster) {
     cluster.ids().into_iter().for_each(|id| cluster.pump(id));
     for _ in 0..10_000 {
         let Some(envelope) = cluster.network.pop_front() else { return };
-        hand_over(cluster, envelope, true);
+        transfer_leadership(cluster, envelope, true);
     }
     panic!("the cluster does not settle");
 }
 
-fn hand_over(cluster: &mut Cluster, envelope: Envelope, arrives: bool) {
+fn transfer_leadership(cluster: &mut Cluster, envelope: Envelope, arrives: bool) {
     let arrives = arrives && !cluster.is_cut(envelope.from.id, envelope.to);
     let sign = if arrives { "->" } else { "-x" };
     cluster.say(format!("n{} {sign} n{} {}", envelope.from.id, envelope.to, describe(&envelope.message)));
@@ -428,7 +430,7 @@ fn pass(cluster: &mut Cluster, words: &Words<'_>, arrives: bool) {
         let on_link = |envelope: &Envelope| envelope.from.id == from && envelope.to == to;
         let Some(at) = cluster.network.iter().position(on_link) else { return };
         let envelope = cluster.network.remove(at).unwrap();
-        hand_over(cluster, envelope, arrives);
+        transfer_leadership(cluster, envelope, arrives);
     }
 }
 
@@ -466,9 +468,9 @@ fn transfer(cluster: &mut Cluster, words: &Words<'_>) {
         cluster.install(from, to, term, snapshot);
         settle(cluster);
     }
-    let seat = cluster.seat(to);
+    let incarnation = cluster.incarnation(to);
     if let Some(sender) = cluster.raft(from) {
-        sender.snapshot_sent(seat, result);
+        sender.snapshot_sent(incarnation, result);
     }
     cluster.pump(from);
     if !words.has("fail") && !words.has("unheard") && !words.has("early") {
@@ -513,18 +515,18 @@ fn inject(cluster: &mut Cluster, words: &Words<'_>) {
                 true => SnapshotId { position, length: 0, digest: [0; 32] },
                 false => cluster.add_file(content),
             };
-            let roster = Arc::new(Roster::first(&cluster.ids().into_iter().collect()));
-            Body::InstallSnapshot { snapshot, roster }
+            let configuration = Arc::new(Configuration::first(&cluster.ids().into_iter().collect()));
+            Body::InstallSnapshot { snapshot, configuration }
         }
         "TimeoutNow" => Body::TimeoutNow,
         "Call" => Body::Call { start: Start { count: words.number("start"), mark: 0 } },
         unknown => panic!("message: {unknown}"),
     };
     let from = match words.named.get("disk") {
-        Some(count) => Seat { id: from, disk: disk_id(from, count.parse().unwrap()) },
-        None => Seat { id: from, disk: disk_id(from, 1) },
+        Some(count) => Incarnation { id: from, disk: disk_id(from, count.parse().unwrap()) },
+        None => Incarnation { id: from, disk: disk_id(from, 1) },
     };
-    hand_over(cluster, Envelope { from, to, message: Message { term, body } }, true);
+    transfer_leadership(cluster, Envelope { from, to, message: Message { term, body } }, true);
 }
 
 fn injected_entries(words: &Words<'_>) -> Vec<Entry> {

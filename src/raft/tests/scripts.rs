@@ -33,12 +33,12 @@ scripts! {
     change_refused_under_way
     change_waits_for_own_term
     check_quorum
-    check_quorum_in_a_joint_roster
+    check_quorum_in_a_joint_configuration
     commit_told_once
     copies_get_no_vote
     election
     empty_log_is_filled_by_a_snapshot
-    empty_log_of_an_uncommitted_roster
+    empty_log_of_an_uncommitted_configuration
     empty_log_of_the_first_level
     failover
     figure_7
@@ -47,7 +47,7 @@ scripts! {
     full_followers_of_an_old_suffix
     full_leader
     full_leader_on_a_hung_disk
-    full_log_takes_a_roster
+    full_log_takes_a_configuration
     hand_over_in_vain
     hand_over_waits_for_the_log
     greeting_finds_a_loss
@@ -90,15 +90,15 @@ scripts! {
     read_round_of_who_leaves
     read_round_repeated
     read_waits_for_the_first_commit
-    reads_in_a_joint_roster
+    reads_in_a_joint_configuration
     regressed_copies_do_not_count
     regression
     regression_that_was_a_late_answer
     replication
     restart_from_a_snapshot
-    roll_call
-    roster_taken_back
-    roster_taken_back_after_a_restart
+    startup_check
+    configuration_taken_back
+    configuration_taken_back_after_a_restart
     single_node
     slow_disk
     slow_voters
@@ -107,7 +107,7 @@ scripts! {
     snapshot_before_the_joiner_was_named
     snapshot_compacts
     snapshot_drops_a_log_that_differs
-    snapshot_drops_a_newer_roster
+    snapshot_drops_a_newer_configuration
     snapshot_keeps_a_matching_suffix
     snapshot_overtaken_by_the_next
     snapshot_retried

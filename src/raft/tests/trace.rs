@@ -6,7 +6,7 @@ use raftmap_storage::types::{Entry, HardState, NodeId};
 
 use super::cluster::Cluster;
 use crate::raft::entry::{self, Kind};
-use crate::raft::membership::configuration::{Member, Role, Roster};
+use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{Append, Body, Forgot, Known, Message, Ready, RoleKind, SoftState};
 
@@ -43,7 +43,7 @@ pub(super) fn describe(message: &Message) -> String {
         Body::HeartbeatReply { round, stuck } => {
             format!("HeartbeatReply round={round}{}", if *stuck { " stuck" } else { "" })
         }
-        Body::InstallSnapshot { snapshot, roster: _ } => {
+        Body::InstallSnapshot { snapshot, configuration: _ } => {
             format!("InstallSnapshot {}", snapshot.position)
         }
         Body::TimeoutNow => "TimeoutNow".into(),
@@ -64,17 +64,17 @@ fn describe_entries(entries: &[Entry]) -> String {
 }
 
 /// Voters, others, and behind a bar the voters that are on their way out: `n1 n2 n4? | n1 n2 n3`.
-pub(super) fn describe_roster(roster: &Roster) -> String {
+pub(super) fn describe_configuration(configuration: &Configuration) -> String {
     let member = |(id, member): (&NodeId, &Member)| match member.role {
         Role::Voter => format!("n{id}"),
         Role::Learner => format!("(n{id})"),
-        Role::Joining { instead_of: None } => format!("n{id}?"),
-        Role::Joining { instead_of: Some(other) } => format!("n{id}?n{other}"),
+        Role::Joining { replacing: None } => format!("n{id}?"),
+        Role::Joining { replacing: Some(other) } => format!("n{id}?n{other}"),
     };
-    let mut words: Vec<String> = roster.members.iter().map(member).collect();
-    if roster.is_joint() {
+    let mut words: Vec<String> = configuration.members.iter().map(member).collect();
+    if configuration.is_joint() {
         words.push("|".into());
-        words.extend(roster.outgoing.keys().map(|id| format!("n{id}")));
+        words.extend(configuration.outgoing.keys().map(|id| format!("n{id}")));
     }
     words.join(" ")
 }
@@ -83,7 +83,7 @@ fn describe_entry(entry: &Entry) -> String {
     let what = match entry::kind(&entry.payload) {
         Ok(Kind::NoOp) => "no-op".into(),
         Ok(Kind::Bootstrap) => "bootstrap".into(),
-        Ok(Kind::Roster) => describe_roster(&Roster::decode(&entry.payload).unwrap()),
+        Ok(Kind::Configuration) => describe_configuration(&Configuration::decode(&entry.payload).unwrap()),
         Ok(Kind::Command) => {
             let body = String::from_utf8_lossy(&entry.payload[1..]).into_owned();
             body.trim_end_matches('.').to_owned()

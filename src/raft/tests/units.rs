@@ -17,12 +17,12 @@ use crate::raft::config::{ConfigError, Restored};
 use crate::raft::disk::Disk;
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::log::{Limits, Log};
-use crate::raft::membership::configuration::Roster;
+use crate::raft::membership::configuration::Configuration;
 use crate::raft::role::progress::{Progress, Rejection, Sending};
 use crate::raft::role::read_index::Reads;
 use crate::raft::{
-    Append, AppendOutcome, BatchNumber, Body, Config, Message, OlderEntries, Outbound, Raft, ReadError,
-    ReadId, Seat, entry,
+    Append, AppendOutcome, BatchNumber, Body, Config, EvictedEntries, Incarnation, Message, Outbound, Raft,
+    ReadError, ReadId, entry,
 };
 
 const IN_TERM_1: HardState = HardState { term: Term(1), vote: None };
@@ -45,7 +45,7 @@ fn log(terms: &[u64], tail: usize) -> Log {
 /// Gives what it is told to give.
 struct Store(Vec<Entry>);
 
-impl OlderEntries for Store {
+impl EvictedEntries for Store {
     fn read(&mut self, from: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
         Ok(Some(self.0.iter().filter(|entry| entry.position.index >= from).cloned().collect()))
     }
@@ -53,7 +53,7 @@ impl OlderEntries for Store {
 
 pub(super) struct NoStore;
 
-impl OlderEntries for NoStore {
+impl EvictedEntries for NoStore {
     fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
         Err(ReadError::store("no such segment"))
     }
@@ -180,7 +180,7 @@ pub(super) fn said(raft: &mut Raft) -> Vec<Outbound> {
 }
 
 pub(super) fn from_leader(raft: &mut Raft, term: u64, body: Body) {
-    let from = Seat { id: NodeId(2), disk: disk_id(NodeId(2), 1) };
+    let from = Incarnation { id: NodeId(2), disk: disk_id(NodeId(2), 1) };
     raft.step(from, Message { term: Term(term), body });
     raft.check_invariants();
 }
@@ -231,8 +231,8 @@ fn what_a_snapshot_drops_before_it_is_written_is_not_acknowledged() {
     let prev = Position::new(1, 1);
     from_leader(&mut raft, 2, Body::Append(Append { number: 1, prev, commit: Index(0), entries }));
     let snapshot = SnapshotId { position: Position::new(3, 3), length: 1, digest: [0; 32] };
-    let roster = Arc::new(Roster::first(&[NodeId(1), NodeId(2)].into()));
-    from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot, roster });
+    let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
+    from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot, configuration });
     let said = said(&mut raft);
     let said: Vec<_> = said.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
     let accepted = Body::AppendReply(AppendOutcome::Accepted { matched: Index(3), full: false });
@@ -243,8 +243,8 @@ fn what_a_snapshot_drops_before_it_is_written_is_not_acknowledged() {
 fn an_append_does_not_join_the_batch_that_drops_the_log() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
-    let roster = Arc::new(Roster::first(&[NodeId(1), NodeId(2)].into()));
-    from_leader(&mut raft, 2, Body::InstallSnapshot { snapshot, roster });
+    let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
+    from_leader(&mut raft, 2, Body::InstallSnapshot { snapshot, configuration });
     let append = Body::Append(Append {
         number: 1,
         prev: snapshot.position,
@@ -289,8 +289,8 @@ fn own_snapshots_give_way_to_newer_ones() {
 fn an_own_snapshot_that_a_reset_overtook_is_ignored() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let newer = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
-    let roster = Arc::new(Roster::first(&[NodeId(1), NodeId(2)].into()));
-    from_leader(&mut raft, 2, Body::InstallSnapshot { snapshot: newer, roster });
+    let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
+    from_leader(&mut raft, 2, Body::InstallSnapshot { snapshot: newer, configuration });
     // It was being written when the other arrived, and is of a log that is gone.
     raft.snapshot_published(SnapshotId { position: Position::new(3, 1), length: 1, digest: [0; 32] });
     let (_, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();

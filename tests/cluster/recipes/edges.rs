@@ -62,7 +62,7 @@ async fn whatever_waits_ends_when_its_only_node_is_shut_down() {
     let lease = node.lease(TTL).await.unwrap();
     let _held = lease.lock("a").await.unwrap();
     let mut watch = node.watch(Keys::prefix("w/"), None).await.unwrap();
-    let mut follower = node.follow(Keys::prefix("w/")).await.unwrap();
+    let mut follower = node.mirror(Keys::prefix("w/")).await.unwrap();
     let stop = async {
         sleep(Duration::from_millis(300)).await;
         node.shutdown().await.unwrap();

@@ -58,7 +58,7 @@ async fn nothing_is_missed_or_doubled_while_each_member_crashes() {
     for reads in [Reads::Newest, Reads::Own] {
         watches.push(cluster.clerk().with_reads(reads).watch(keys.clone(), None).await.unwrap());
     }
-    let mut follower = cluster.clerk().follow(keys).await.unwrap();
+    let mut follower = cluster.clerk().mirror(keys).await.unwrap();
     let write =
         async || _ = map.commit(Transaction::new().add("w/a", 1).add("w/b", -1).add("x", 1)).await.unwrap();
     for id in 1..=3 {
@@ -96,7 +96,7 @@ async fn a_copy_of_many_pages_is_of_one_state_and_a_sleeping_watch_is_told_its_g
         }
     };
     let outside = cluster.clerk();
-    let follower = tokio::select! { follower = outside.follow(Keys::prefix("")) => follower.unwrap(), never = write => never };
+    let follower = tokio::select! { follower = outside.mirror(Keys::prefix("")) => follower.unwrap(), never = write => never };
     let view = follower.view();
     assert_eq!((view.get("a"), view.range(Keys::prefix("m/")).count()), (view.get("z"), 8));
 
@@ -134,7 +134,7 @@ async fn a_clerk_within_a_prefix_sees_and_touches_nothing_else() {
     let map = cluster.clerk();
     let (own, all) = (map.within("a").within([0xFF]), Keys::Range { start: "".into(), end: None });
     let _done = map.commit(Transaction::new().put("a", "before").put("b", "behind")).await.unwrap();
-    let mut follower = own.follow(all.clone()).await.unwrap();
+    let mut follower = own.mirror(all.clone()).await.unwrap();
     own.put("k", "1").await.unwrap();
     assert_eq!(soon(follower.changed()).await.unwrap().changes[0].key, "k");
     assert_eq!((own.add("k", 1).await.unwrap(), own.len().await.unwrap()), (2, 1));

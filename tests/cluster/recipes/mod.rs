@@ -35,13 +35,13 @@ async fn transactions_at_once_are_as_if_they_came_one_after_the_other() {
                 let (_, found) = map.get_many(ACCOUNTS).await.unwrap();
                 assert_eq!(found.iter().map(|found| number(found.as_ref())).sum::<i64>(), 300);
             }
-            let seat = format!("seats/{task}");
+            let incarnation = format!("seats/{task}");
             let taken = map.transact(|t| {
-                let seat = seat.clone();
+                let incarnation = incarnation.clone();
                 async move {
                     let is_free = t.scan(Keys::prefix("seats/")).await?.len() < 4;
                     if is_free {
-                        t.put(&seat, "");
+                        t.put(&incarnation, "");
                     }
                     Ok::<_, Error>(is_free)
                 }

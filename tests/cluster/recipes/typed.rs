@@ -16,7 +16,7 @@ async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
     let cluster = Cluster::of(1).await;
     let map = cluster.clerk();
     let (readings, counts) = (&map.typed::<i32, Reading>("r"), &map.typed::<String, i64>("r0"));
-    let mut follower = readings.follow().await.unwrap();
+    let mut follower = readings.mirror().await.unwrap();
     let both = map.transact(|t| async move {
         [256, -1, 3].iter().try_for_each(|key| readings.during(&t).put(key, &Reading { degrees: 0.1 }))?;
         counts.during(&t).put(&"all".into(), &3)

@@ -11,8 +11,8 @@ use raftmap::kv::StateMachine;
 use raftmap::node::membership::{Admission, Found, Membership, Own, Settings};
 use raftmap::raft::Version;
 use raftmap::raft::entry::Bootstrap;
-use raftmap::raft::membership::configuration::{ClusterUuid, Roster};
-use raftmap::raft::membership::request::Seeks;
+use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
+use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{Raft, Restored};
 use raftmap::wire::handshake::{Handshake, Process};
 use raftmap::wire::hello::Hello;
@@ -216,18 +216,25 @@ fn hellos(mut input: Input<'_>) {
 
 /// The admission of a node with this hello. Its log is empty, or has the hello's origin and `peer` among its voters.
 fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
-    let roster = hello.origin().map(|mark| {
+    let configuration = hello.origin().map(|mark| {
         let mut origin = [0; 32];
         origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
-        (Index(0), Arc::new(Roster { level: Version::V2, origin, ..Roster::first(&[peer].into()) }))
+        (
+            Index(0),
+            Arc::new(Configuration {
+                cluster_version: Version::V2,
+                origin,
+                ..Configuration::first(&[peer].into())
+            }),
+        )
     });
-    let restored = Restored { rosters: roster.into_iter().collect(), ..Restored::default() };
+    let restored = Restored { configurations: configuration.into_iter().collect(), ..Restored::default() };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
     let process = Process { id: 1, address: "a:1".parse().unwrap() };
     let settings = Settings {
         own: Own { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
         dir: String::new(),
-        seeks: Seeks::Copy,
+        wanted_role: WantedRole::Copy,
         bootstrap: Bootstrap {
             cluster: hello.cluster,
             voters: [hello.node].into(),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftmap::kv::{Limits, PAGE_PAIRS, Proposal, StateMachine};
 use raftmap::node::membership::files::{self, ClusterRecord};
 use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
-use raftmap::raft::membership::configuration::SEATS_MAX;
+use raftmap::raft::membership::configuration::MEMBERS_MAX;
 use raftmap::raft::{Append, Body, Message};
 use raftmap::wire::WireError;
 use raftmap::wire::client::{
@@ -107,7 +107,7 @@ fn state_file(content: &[u8]) {
             cluster,
             |(disk, record)| Ok::<_, ()>(record.encode(*disk)),
             |(_, record)| {
-                assert!(record.init.as_ref().is_none_or(|init| init.members.len() <= SEATS_MAX));
+                assert!(record.init.as_ref().is_none_or(|init| init.members.len() <= MEMBERS_MAX));
             },
         );
         if let Some((disk, mark)) = files::decode_commit(bytes) {

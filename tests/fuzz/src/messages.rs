@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftmap::raft::membership::configuration::Roster;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{Append, AppendOutcome, Body, Greeting, Known, Message, Start, entry};
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
@@ -59,7 +59,7 @@ fn body(input: &mut Input<'_>, term: Term) -> Body {
 fn installed(input: &mut Input<'_>) -> Body {
     let snapshot = SnapshotId { position: position(input), length: input.number(), digest: [0; 32] };
     let voters = (0..input.below(4)).map(|_| NodeId(input.number())).chain([NodeId(1)]).collect();
-    Body::InstallSnapshot { snapshot, roster: Arc::new(Roster::first(&voters)) }
+    Body::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
 }
 
 pub(crate) fn position(input: &mut Input<'_>) -> Position {

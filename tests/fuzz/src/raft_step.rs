@@ -9,8 +9,8 @@ use raftmap::raft::Version;
 use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::raft::message::{INDEX_MAX, TERM_JUMP_MAX, TERM_MAX};
 use raftmap::raft::{
-    Append, AppendOutcome, BatchNumber, Body, Config, Message, Outbound, Raft, ReadId, Ready, Restored, Seat,
-    entry,
+    Append, AppendOutcome, BatchNumber, Body, Config, Incarnation, Message, Outbound, Raft, ReadId, Ready,
+    Restored, entry,
 };
 use raftmap_storage::types::{HardState, Index, Membership, NodeId, Position, SnapshotId, Term};
 
@@ -47,8 +47,8 @@ fn live(mut input: Input<'_>) {
     }
 }
 
-fn seat(id: NodeId) -> Seat {
-    Seat { id, disk: ANY_DISK }
+fn incarnation(id: NodeId) -> Incarnation {
+    Incarnation { id, disk: ANY_DISK }
 }
 
 pub(crate) fn config(input: &mut Input<'_>) -> Config {
@@ -56,11 +56,11 @@ pub(crate) fn config(input: &mut Input<'_>) -> Config {
         id: ME,
         disk: ANY_DISK,
         start: raftmap::raft::Start { count: 1, mark: 0 },
-        speaks: Version::V1,
+        max_protocol: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
         election_ticks: (10, 20),
-        roll_call_ticks: 0,
+        startup_wait_ticks: 0,
         heartbeat_ticks: 3,
         append_bytes_max: 100 << input.below(4),
         append_entries_max: 1 + input.below(8),
@@ -88,7 +88,7 @@ struct Member {
     applied: Index,
     commit: Index,
     reads: BTreeMap<ReadId, Index>,
-    wanted: BTreeSet<Seat>,
+    wanted: BTreeSet<Incarnation>,
 }
 
 /// Three voters who have never said anything.
@@ -98,7 +98,7 @@ fn start(config: &Config, disk: &Disk) -> Raft {
         hard_state: disk.hard_state,
         snapshot: disk.snapshot,
         membership,
-        rosters: Vec::new(),
+        configurations: Vec::new(),
         log: disk.metas(),
         tail: disk.log.clone(),
         sealed_through: disk.base().index,
@@ -131,12 +131,12 @@ impl Member {
             4..=15 => {
                 let from = NodeId(1 + input.below(5) as u64);
                 let term = self.raft.status().term;
-                self.raft.step(seat(from), messages::message(input, term));
+                self.raft.step(incarnation(from), messages::message(input, term));
             }
             16..=17 => {
                 let from = NodeId(2 + input.below(2) as u64);
                 let message = self.sensible(input);
-                self.raft.step(seat(from), message);
+                self.raft.step(incarnation(from), message);
             }
             18..=19 => self.propose(input),
             20 => self.read(),
@@ -211,7 +211,7 @@ impl Member {
 
     fn report_snapshot(&mut self, input: &mut Input<'_>) {
         let result = if input.yes() { self.disk.snapshot.ok_or(()) } else { Err(()) };
-        let to = self.wanted.pop_first().unwrap_or_else(|| seat(NodeId(input.number())));
+        let to = self.wanted.pop_first().unwrap_or_else(|| incarnation(NodeId(input.number())));
         self.raft.snapshot_sent(to, result);
     }
 

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Condition, Keys, LimitError, Limits, LogTime, Obstacle, Outcome, Owner, PAGE_PAIRS, Proposal,
-    Reply, Request, RequestId, Restore, Scan, SessionError, SessionId, StateMachine, Step, Transact,
-    Transacted, Transaction, Undone, Write,
+    AbortReason, Aborted, Command, Condition, Keys, LimitError, Limits, LogTime, Outcome, Owner, PAGE_PAIRS,
+    Proposal, Reply, Request, RequestId, Restore, Scan, SessionError, SessionId, StateMachine, Step,
+    Transact, Transacted, Transaction, Write,
 };
 use raftmap_storage::types::{Index, Position};
 

@@ -212,20 +212,20 @@ fn sound(input: &mut Input<'_>) -> &'static (SnapshotId, Vec<u8>) {
             (b"content", 3, none),
             (&contents()[1], 3, none),
             (&long, 5, none),
-            (b"content", 0, b"roster"),
+            (b"content", 0, b"configuration"),
         ]
-        .map(|(content, voters, roster)| file(content, voters, roster))
+        .map(|(content, voters, configuration)| file(content, voters, configuration))
         .into()
     });
     // The long one costs most and has least to tell.
     &files[[0, 1, 4, 2, 2, 2, 2, 3][input.below(8)]]
 }
 
-fn file(content: &[u8], voters: u64, roster: &[u8]) -> (SnapshotId, Vec<u8>) {
+fn file(content: &[u8], voters: u64, configuration: &[u8]) -> (SnapshotId, Vec<u8>) {
     let fs = empty_disk();
     let membership = Membership { voters: (1..=voters).map(NodeId).collect() };
     let header = Header { position: position(), cluster: ClusterId([7; 16]), membership };
-    let mut writer = Writer::with_roster(fs.clone(), dir(), header, roster).expect("a sound disk");
+    let mut writer = Writer::with_roster(fs.clone(), dir(), header, configuration).expect("a sound disk");
     writer.write(content).expect("a sound disk");
     let id = writer.publish().expect("a sound disk");
     (id, fs.peek(&path()).expect("it was published"))

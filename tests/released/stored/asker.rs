@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftmap::kv::{RequestId, SessionId, Transact, Write};
 use raftmap::net::{ClientConnection, ClientEndpoint, Identity, Limits, ReplyHandler};
 use raftmap::wire::client::{Answer, Ask, ClientHello, Refusal, Request, decode_response, encode_request};
-use raftmap::{Command, Condition, Transacted, Transaction, Undone};
+use raftmap::{Aborted, Command, Condition, Transacted, Transaction};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -71,7 +71,7 @@ impl<'a> Asker<'a> {
         let reply = match result {
             Ok(Transacted::Done { version, number }) => format!("done {version} {number}"),
             Ok(Transacted::Unmet { condition, current }) => format!("unmet {condition} {current}"),
-            Err(Undone { step, why }) => format!("aborted {step} {why:?}"),
+            Err(Aborted { step, why }) => format!("aborted {step} {why:?}"),
         };
         Commit { index: index.0, reply, ..commit.clone() }
     }

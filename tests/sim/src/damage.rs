@@ -79,11 +79,11 @@ impl World {
     /// too seldom for a soak to meet it.
     pub fn as_read_back(&self, at: usize, input: Input) -> Input {
         let node = &self.nodes[at];
-        let (Input::OlderRead(Ok(entries)), Some(life)) = (&input, &node.life) else { return input };
+        let (Input::EvictedRead(Ok(entries)), Some(life)) = (&input, &node.life) else { return input };
         let snapshot = life.replica.raft().snapshot_index();
         let trails = entries.first().is_some_and(|entry| entry.position.index <= snapshot);
         match trails && node.excuse.harmed && self.calm.is_none() {
-            true => Input::OlderRead(Err(ReadError::store("a sector cannot be read"))),
+            true => Input::EvictedRead(Err(ReadError::store("a sector cannot be read"))),
             false => input,
         }
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::log::evicted::Errand;
+use raftmap::node::log::evicted::ReadJob;
 use raftmap::node::replica::{Durable, Input, Job};
 use raftmap::node::snapshot::jobs;
 use raftmap::storage::Recovered;
@@ -228,9 +228,9 @@ impl World {
     pub fn start_job(&mut self, at: usize, job: Job) {
         let Some(life) = &mut self.nodes[at].life else { return };
         let job = match job {
-            Job::Older(errand) => {
-                life.errands.push_back(errand);
-                return if life.errands.len() == 1 {
+            Job::ReadEvicted(read_job) => {
+                life.read_jobs.push_back(read_job);
+                return if life.read_jobs.len() == 1 {
                     self.begin_errand(at)
                 };
             }
@@ -248,13 +248,13 @@ impl World {
 
     fn begin_errand(&mut self, at: usize) {
         let time = self.lengthy(at, self.setup.reads);
-        self.inside(at, time, Inner::Errand);
+        self.inside(at, time, Inner::ReadJob);
     }
 
-    pub fn errand(&mut self, at: usize) {
+    pub fn read_job(&mut self, at: usize) {
         let Some(life) = &mut self.nodes[at].life else { return };
-        let input = life.errands.pop_front().and_then(Errand::run);
-        if !life.errands.is_empty() {
+        let input = life.read_jobs.pop_front().and_then(ReadJob::run);
+        if !life.read_jobs.is_empty() {
             self.begin_errand(at);
         }
         if let Some(input) = input {
@@ -282,8 +282,8 @@ impl World {
         }
         let node = &self.nodes[at];
         match job {
-            Job::WriteSnapshot { image, roster } => {
-                let result = jobs::write(&node.disk, node.dir(), CLUSTER, &image, &roster, None);
+            Job::WriteSnapshot { image, configuration } => {
+                let result = jobs::write(&node.disk, node.dir(), CLUSTER, &image, &configuration, None);
                 match &result {
                     Ok(_) if !self.setup.watched => {}
                     Ok(snapshot) => {
@@ -300,10 +300,10 @@ impl World {
                 self.push(at, jobs::written(result));
             }
             Job::Discard { map } => drop(map),
-            Job::Older(_) => unreachable!("it has a thread of its own"),
+            Job::ReadEvicted(_) => unreachable!("it has a thread of its own"),
             Job::HoldImage { .. } | Job::GivePart { .. } => unreachable!("no client here takes backups"),
-            Job::SendSnapshot { peer, term, snapshot, roster } => {
-                self.send_snapshot(at, peer, term, snapshot, roster.membership());
+            Job::SendSnapshot { peer, term, snapshot, configuration } => {
+                self.send_snapshot(at, peer, term, snapshot, configuration.membership());
             }
             Job::Digest { client, id, image } => {
                 let answer = Answer::Digest { applied: image.applied().index, digest: image.digest() };

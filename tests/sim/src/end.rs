@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use raftmap::raft::RoleKind;
-use raftmap::raft::membership::request::Wish;
+use raftmap::raft::membership::request::AdminRequest;
 use raftmap::storage::model::Cut;
 use raftmap::storage::types::NodeId;
 
@@ -95,9 +95,9 @@ impl World {
                 self.mend(at);
             }
         }
-        // Where elections take long, nobody waits until the first roster comes by itself.
+        // Where elections take long, nobody waits until the first configuration comes by itself.
         if self.setup.speaks.may_change() && self.setup.timing.election_max > HASTY {
-            self.want(Wish::Revoke([1; 32]));
+            self.want(AdminRequest::Revoke([1; 32]));
         }
         self.come_to_an_end();
     }
@@ -289,9 +289,11 @@ impl World {
             let checked = self.nodes[at].shadow.reborn(&recovered);
             self.must(checked);
         }
-        let newest =
-            self.healthy().filter_map(|node| node.life.as_ref()).map(|life| life.replica.raft().roster());
-        let newest = newest.max_by_key(|roster| roster.level).expect("somebody runs");
+        let newest = self
+            .healthy()
+            .filter_map(|node| node.life.as_ref())
+            .map(|life| life.replica.raft().configuration());
+        let newest = newest.max_by_key(|configuration| configuration.cluster_version).expect("somebody runs");
         self.must(self.watch.whole(&self.nodes, newest));
         if self.setup.restores {
             self.restore();

@@ -96,8 +96,9 @@ impl World {
     /// Whether this node leads without anybody's vote.
     fn is_alone(&self, at: usize) -> bool {
         let Some(life) = &self.nodes[at].life else { return false };
-        let roster = life.replica.raft().roster();
-        roster.agrees(|seat| self.nodes[at].has_seat(seat)) && !roster.members.is_empty()
+        let configuration = life.replica.raft().configuration();
+        configuration.agrees(|incarnation| self.nodes[at].has_seat(incarnation))
+            && !configuration.members.is_empty()
     }
 
     fn start_later(&mut self, at: usize) {
@@ -212,9 +213,9 @@ impl World {
                 (Midst::Sync, _) => {
                     let _unheard = life.writer.sync(Duration::ZERO);
                 }
-                (Midst::Snapshot, Some(Job::WriteSnapshot { image, roster })) => {
+                (Midst::Snapshot, Some(Job::WriteSnapshot { image, configuration })) => {
                     let dir = self.nodes[at].dir().to_path_buf();
-                    let _unheard = jobs::write(&disk, &dir, CLUSTER, &image, &roster, None);
+                    let _unheard = jobs::write(&disk, &dir, CLUSTER, &image, &configuration, None);
                     self.trace.sometimes("a node died writing a snapshot");
                 }
                 (Midst::Chore | Midst::Snapshot, _) => {
@@ -254,7 +255,8 @@ impl World {
         }
         // A founder that its cluster has gone on without may be fenced before a leader tells it that it is out.
         let (node, is_fenced) = (&self.nodes[at], why.contains("This node is fenced"));
-        let is_out = self.watch.roster().is_some_and(|roster| !roster.names(node.seat()));
+        let is_out =
+            self.watch.configuration().is_some_and(|configuration| !configuration.names(node.incarnation()));
         if node.life.as_ref().is_some_and(|life| life.is_dismissed) || is_fenced && is_out {
             return self.retire(at);
         }

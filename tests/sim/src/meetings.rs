@@ -150,9 +150,9 @@ impl World {
         let (Some(life), own) = (&self.nodes[at].life, self.nodes[at].id()) else { return Vec::new() };
         let (admission, Meetings { links, next_dial }) =
             (life.replica.membership().admission(), &life.meetings);
-        let roster = life.replica.raft().roster();
+        let configuration = life.replica.raft().configuration();
         if !admission.seeks_peers()
-            && roster.named().all(|(id, _)| *id == own || links.contains_key(id))
+            && configuration.named().all(|(id, _)| *id == own || links.contains_key(id))
             && !links.is_empty()
         {
             return Vec::new();
@@ -167,9 +167,9 @@ impl World {
                     places: addresses.iter().filter_map(|address| address.socket()).map(place).collect(),
                 }
             });
-        let seeks = links.is_empty() || admission.seeks_peers();
+        let wanted_role = links.is_empty() || admission.seeks_peers();
         let joined = admission.join_addresses().iter().filter_map(|address| address.socket()).map(place);
-        let sought = joined.filter(|to| seeks && links.values().all(|link| link.other != *to));
+        let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.other != *to));
         let sought = sought.map(|to| Dial { target: Target::Place(to), places: vec![to] });
         let first =
             |target| if matches!(target, Target::Place(_)) { life.born + SECOND } else { Duration::ZERO };

@@ -9,20 +9,20 @@ use std::time::Duration;
 use raftmap::node::io::serve::submit;
 use raftmap::node::membership::Question;
 use raftmap::node::replica::{ClientId, automatic_quota};
-use raftmap::raft::Seat;
-use raftmap::raft::membership::configuration::{Address, Role, Roster};
-use raftmap::raft::membership::request::{Seeks, Wish, WishError};
+use raftmap::raft::Incarnation;
+use raftmap::raft::membership::configuration::{Address, Configuration, Role};
+use raftmap::raft::membership::request::{AdminError, AdminRequest, WantedRole};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId};
 use raftmap::wire::client::{Answer, Ask, Refusal, Request, Response};
 
 use crate::atlas::Harm;
 use crate::client::OWNER;
+use crate::incarnations;
 use crate::life::Crash;
 use crate::mishaps::Mishaps;
 use crate::node::Node;
 use crate::operator::Command;
-use crate::seats;
 use crate::setup::{Speaks, address, place};
 use crate::world::{Event, World};
 
@@ -64,7 +64,7 @@ pub enum By {
 #[derive(Debug, Default)]
 pub struct Wishes {
     /// What people want, until it is true or refused for good.
-    wanted: std::collections::BTreeMap<u64, (Wish, Option<usize>)>,
+    wanted: std::collections::BTreeMap<u64, (AdminRequest, Option<usize>)>,
     /// Questions without an answer so far.
     asked: std::collections::BTreeMap<u64, By>,
     count: u64,
@@ -103,7 +103,7 @@ impl World {
             return;
         }
         let change = self.nemesis.pick(&ALL);
-        self.wishes.story.push(format!("{:.2?} {change:?} {}", self.now, address(at)));
+        self.admin_requests.story.push(format!("{:.2?} {change:?} {}", self.now, address(at)));
         match change {
             Change::Add => {
                 let count = self.nemesis.between(1, 4) as usize;
@@ -112,13 +112,13 @@ impl World {
                 }
             }
             Change::Exchange if self.is_spare(at) => {
-                self.add(Seeks::Vote { instead_of: Some(self.nodes[at].id()) });
+                self.add(WantedRole::Vote { replacing: Some(self.nodes[at].id()) });
                 self.trace.sometimes("a machine was added in the place of another");
             }
             Change::Replace if self.may_lose(at) && self.is_spare(at) => {
                 let id = self.nodes[at].id();
                 self.lose(at);
-                self.install(id, ModelFs::new(self.nodes.len() as u64), Seeks::Vote { instead_of: None });
+                self.install(id, ModelFs::new(self.nodes.len() as u64), WantedRole::Vote { replacing: None });
                 self.trace.sometimes("a machine was lost and replaced");
             }
             Change::Empty if self.may_lose(at) => {
@@ -135,16 +135,17 @@ impl World {
                 self.trace.sometimes("a machine moved");
             }
             Change::Remove if self.is_spare(at) && self.machines().count() > 1 => {
-                self.want(Wish::Remove(self.nodes[at].id()));
+                self.want(AdminRequest::Remove(self.nodes[at].id()));
                 self.trace.sometimes("a member was to be removed");
             }
             Change::Lead => {
-                self.want(Wish::Lead(Some(self.nodes[at].id())));
+                self.want(AdminRequest::Lead(Some(self.nodes[at].id())));
                 self.trace.sometimes("a member was to lead");
             }
             Change::Double if self.is_spare(at) && self.machines().count() < MACHINES_MAX => {
-                let seeks = Seeks::Vote { instead_of: None };
-                let double = self.install(self.nodes[at].id(), ModelFs::new(self.nodes.len() as u64), seeks);
+                let wanted_role = WantedRole::Vote { replacing: None };
+                let double =
+                    self.install(self.nodes[at].id(), ModelFs::new(self.nodes.len() as u64), wanted_role);
                 self.nodes[double].is_double = true;
                 self.trace.sometimes("a second machine was started under a member's id");
             }
@@ -162,11 +163,11 @@ impl World {
     fn revoke(&mut self) {
         if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| self.setup.short_hellos == 0) {
             let bytes = self.nemesis.pick(&[None, Some(quota / 4), Some(quota)]);
-            self.want(Wish::Quota(bytes));
+            self.want(AdminRequest::Quota(bytes));
             return self.trace.sometimes("a quota was to be set");
         }
         let key = [self.nemesis.below(4) as u8; 32];
-        self.want(Wish::Revoke(key));
+        self.want(AdminRequest::Revoke(key));
         self.trace.sometimes("a key was to be revoked");
     }
 
@@ -175,24 +176,27 @@ impl World {
         (0..self.nodes.len()).filter(|at| !self.nodes[*at].is_out)
     }
 
-    /// The newest roster that is known to be committed: the last one of the watch.
+    /// The newest configuration that is known to be committed: the last one of the watch.
     fn any_voter(&mut self) -> Option<usize> {
-        let roster = self
+        let configuration = self
             .watch
-            .roster()
-            .filter(|roster| roster.level.has_dynamic_membership() && !roster.is_joint())?
+            .configuration()
+            .filter(|configuration| {
+                configuration.cluster_version.has_dynamic_membership() && !configuration.is_joint()
+            })?
             .clone();
         let machines: Vec<usize> = self.machines().collect();
-        let votes = |at: &usize| roster.voters().any(|seat| self.nodes[*at].has_seat(seat));
+        let votes =
+            |at: &usize| configuration.voters().any(|incarnation| self.nodes[*at].has_seat(incarnation));
         let voters: Vec<usize> = machines.into_iter().filter(votes).collect();
         (!voters.is_empty()).then(|| self.nemesis.pick(&voters))
     }
 
     /// Whether everybody is where the others look for it: of two that moved together neither would find the other.
     fn are_found(&self) -> bool {
-        let Some(roster) = self.watch.roster() else { return false };
+        let Some(configuration) = self.watch.configuration() else { return false };
         self.machines().all(|at| {
-            let member = roster.members.get(&self.nodes[at].id());
+            let member = configuration.members.get(&self.nodes[at].id());
             member.is_none_or(|member| member.address.as_ref().and_then(Address::socket) == Some(address(at)))
         })
     }
@@ -205,64 +209,72 @@ impl World {
     /// Whether all that was committed, and every change that is under way or may begin, can do without this disk. Where
     /// somebody is being removed, nobody outside knows who will be needed the next moment.
     fn may_lose(&self, at: usize) -> bool {
-        if self.wishes.wanted.values().any(|(wish, _)| matches!(wish, Wish::Remove(_))) {
+        if self
+            .admin_requests
+            .wanted
+            .values()
+            .any(|(admin_request, _)| matches!(admin_request, AdminRequest::Remove(_)))
+        {
             return false;
         }
         let committed = self.watch.committed();
         let (Some(mark), index) = (committed.last(), Index(committed.len() as u64)) else { return false };
-        let holds = |seat: Seat| {
+        let holds = |incarnation: Incarnation| {
             self.machines().any(|other| {
                 let node = &self.nodes[other];
-                other != at && node.has_seat(seat) && node.shadow.durable.holds(index, *mark)
+                other != at && node.has_seat(incarnation) && node.shadow.durable.holds(index, *mark)
             })
         };
-        self.machines().filter_map(|other| self.nodes[other].roster.as_ref()).all(|roster| {
-            roster.level.has_dynamic_membership() && roster.agrees(holds) && entered(roster).agrees(holds)
+        self.machines().filter_map(|other| self.nodes[other].configuration.as_ref()).all(|configuration| {
+            configuration.cluster_version.has_dynamic_membership()
+                && configuration.agrees(holds)
+                && entered(configuration).agrees(holds)
         })
     }
 
     fn add_any(&mut self) {
-        let removed = self.watch.roster().and_then(|roster| roster.closed.first().copied());
+        let removed =
+            self.watch.configuration().and_then(|configuration| configuration.closed.first().copied());
         if !self.setup.faults.guests || self.nemesis.below(2) == 0 {
-            self.add(Seeks::Vote { instead_of: None });
+            self.add(WantedRole::Vote { replacing: None });
             self.trace.sometimes("a machine was added");
         } else if let Some(id) = removed {
-            self.want(Wish::Allow(id));
+            self.want(AdminRequest::Allow(id));
         } else {
-            self.add(Seeks::Copy);
+            self.add(WantedRole::Copy);
             self.trace.sometimes("a machine was added as a learner");
         }
     }
 
-    pub fn add(&mut self, seeks: Seeks) {
+    pub fn add(&mut self, wanted_role: WantedRole) {
         let highest = self.nodes.iter().map(|node| node.config.id).max().unwrap_or(0);
-        self.install(NodeId(highest + 1), ModelFs::new(self.nodes.len() as u64), seeks);
+        self.install(NodeId(highest + 1), ModelFs::new(self.nodes.len() as u64), wanted_role);
     }
 
     /// Whoever has allowed an id starts an empty machine under it, if the old one has stopped.
     fn bring_back(&mut self, id: NodeId) {
         if self.machines().count() < MACHINES_MAX && self.machines().all(|at| self.nodes[at].id() != id) {
-            self.install(id, ModelFs::new(self.nodes.len() as u64), Seeks::Vote { instead_of: None });
+            self.install(id, ModelFs::new(self.nodes.len() as u64), WantedRole::Vote { replacing: None });
             self.trace.sometimes("a member that was removed by hand was allowed back");
         }
     }
 
     /// Starts a machine that knows where the others are; its place.
-    pub fn install(&mut self, id: NodeId, disk: ModelFs, seeks: Seeks) -> usize {
-        let at = self.machine(id, disk, seeks);
+    pub fn install(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
+        let at = self.machine(id, disk, wanted_role);
         self.after(Duration::from_millis(10), Event::Start(at));
         at
     }
 
     /// The same, and it is not started.
-    pub fn machine(&mut self, id: NodeId, disk: ModelFs, seeks: Seeks) -> usize {
+    pub fn machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
         let at = self.nodes.len();
         let mut config = self.setup.node(0);
         (config.id, config.listen) = (id.0, address(at));
         config.peers.clear();
         let (clock, sync) = (self.setup.clocks[0], self.setup.syncs[0]);
         let mut node = Node::new(config, self.setup.sizes, disk, clock, sync);
-        (node.inbox, node.seeks, node.speaks) = (self.setup.inbox, seeks, 2);
+        (node.inbox, node.wanted_role, node.speaks) = (self.setup.inbox, wanted_role, 2);
         node.log_follows_map = self.setup.log_follows_map;
         node.join = self.machines().map(address).collect();
         node.says_short_hello = self.setup.short_hellos >> (at % 64) & 1 == 1;
@@ -283,8 +295,9 @@ impl World {
         let seed = self.disks.number();
         let node = &mut self.nodes[at];
         let shadow = std::mem::take(&mut node.shadow);
-        self.watch.lost.push((node.seat(), shadow.durable));
-        (node.disk, node.disk_id, node.roster, node.harm) = (ModelFs::new(seed), None, None, Harm::None);
+        self.watch.lost.push((node.incarnation(), shadow.durable));
+        (node.disk, node.disk_id, node.configuration, node.harm) =
+            (ModelFs::new(seed), None, None, Harm::None);
         (node.losses, node.short_of) = (Vec::new(), None);
         node.mishaps = Mishaps::default();
         // As the manual says: the line of a node that began alone names another one, once there are others.
@@ -299,14 +312,14 @@ impl World {
         // What is wrong with it stays behind, and so does the excuse.
         self.heal_disk(at);
         let (id, disk) = (self.nodes[at].id(), self.nodes[at].disk.kill());
-        let to = self.install(id, disk, self.nodes[at].seeks);
+        let to = self.install(id, disk, self.nodes[at].wanted_role);
         let node = &mut self.nodes[at];
         node.is_out = true;
         let shadow = std::mem::take(&mut node.shadow);
-        let (disk_id, roster) = (node.disk_id.take(), node.roster.take());
+        let (disk_id, configuration) = (node.disk_id.take(), node.configuration.take());
         let (losses, was_full) = (std::mem::take(&mut node.losses), node.was_full);
         let node = &mut self.nodes[to];
-        (node.shadow, node.disk_id, node.roster) = (shadow, disk_id, roster);
+        (node.shadow, node.disk_id, node.configuration) = (shadow, disk_id, configuration);
         (node.losses, node.was_full) = (losses, was_full);
         self.nodes[to].mishaps.is_suspect = self.nodes[at].mishaps.is_suspect;
     }
@@ -325,17 +338,30 @@ impl World {
     /// At the end nobody starts a second machine under an id any more, and those that did not come in go.
     pub fn end_changes(&mut self) {
         // Of several who are to lead one does.
-        self.wishes.wanted.retain(|_, (wish, _)| !matches!(wish, Wish::Lead(_) | Wish::Quota(Some(_))));
-        let Some(roster) = self.watch.roster().cloned() else { return };
-        if roster.quota.is_some() && !self.wishes.wanted.values().any(|(wish, _)| *wish == Wish::Quota(None))
+        self.admin_requests.wanted.retain(|_, (admin_request, _)| {
+            !matches!(admin_request, AdminRequest::Lead(_) | AdminRequest::Quota(Some(_)))
+        });
+        let Some(configuration) = self.watch.configuration().cloned() else { return };
+        if configuration.quota.is_some()
+            && !self
+                .admin_requests
+                .wanted
+                .values()
+                .any(|(admin_request, _)| *admin_request == AdminRequest::Quota(None))
         {
-            self.want(Wish::Quota(None));
+            self.want(AdminRequest::Quota(None));
         }
-        let seated = || self.machines().map(|at| self.nodes[at].seat()).filter(|seat| roster.names(*seat));
+        let seated = || {
+            self.machines()
+                .map(|at| self.nodes[at].incarnation())
+                .filter(|incarnation| configuration.names(*incarnation))
+        };
         // One that has come in, and was emptied since, is all that is left of its id.
-        let is_taken = |own: Seat| !roster.names(own) && seated().any(|seat| seat.id == own.id);
+        let is_taken = |own: Incarnation| {
+            !configuration.names(own) && seated().any(|incarnation| incarnation.id == own.id)
+        };
         let may_wait = |node: &Node| node.is_double || node.shadow.durable.last() == Index(0);
-        let waits = |at: &usize| may_wait(&self.nodes[*at]) && is_taken(self.nodes[*at].seat());
+        let waits = |at: &usize| may_wait(&self.nodes[*at]) && is_taken(self.nodes[*at].incarnation());
         for at in self.machines().filter(waits).collect::<Vec<_>>() {
             self.retire(at);
         }
@@ -348,9 +374,9 @@ impl World {
     }
 }
 
-/// The roster in which everybody who is to vote does: it may be appended any moment.
-fn entered(roster: &Roster) -> Roster {
-    let mut entered = roster.clone();
+/// The configuration in which everybody who is to vote does: it may be appended any moment.
+fn entered(configuration: &Configuration) -> Configuration {
+    let mut entered = configuration.clone();
     let joining = entered.members.values_mut().filter(|member| matches!(member.role, Role::Joining { .. }));
     joining.for_each(|member| member.role = Role::Voter);
     entered
@@ -360,31 +386,31 @@ fn entered(roster: &Roster) -> Roster {
 
 impl World {
     /// A person wants this, and asks until it is so.
-    pub fn want(&mut self, wish: Wish) {
-        self.wishes.count += 1;
-        let number = self.wishes.count;
-        self.wishes.wanted.insert(number, (wish, None));
-        self.after(Duration::ZERO, Event::Wish(number));
+    pub fn want(&mut self, admin_request: AdminRequest) {
+        self.admin_requests.count += 1;
+        let number = self.admin_requests.count;
+        self.admin_requests.wanted.insert(number, (admin_request, None));
+        self.after(Duration::ZERO, Event::AdminRequest(number));
     }
 
     /// The person asks the leader, or anybody where none is known.
-    pub fn wish(&mut self, number: u64) {
-        let Some((wish, leader)) = self.wishes.wanted.get_mut(&number) else { return };
+    pub fn admin_request(&mut self, number: u64) {
+        let Some((admin_request, leader)) = self.admin_requests.wanted.get_mut(&number) else { return };
         // Whoever was said to lead may be gone.
-        let (wish, leader) = (wish.clone(), leader.take());
+        let (admin_request, leader) = (admin_request.clone(), leader.take());
         let machines: Vec<usize> = self.machines().collect();
         let to = leader.unwrap_or_else(|| self.aftermath.pick(&machines));
-        self.ask(By::Person(number), to, Ask::Wish(wish));
-        self.after(WISH_EVERY, Event::Wish(number));
+        self.ask(By::Person(number), to, Ask::AdminRequest(admin_request));
+        self.after(WISH_EVERY, Event::AdminRequest(number));
     }
 
     pub fn ask(&mut self, by: By, to: usize, body: Ask) {
         let Some(life) = self.nodes[to].life.as_ref().filter(|life| life.paused.is_none()) else { return };
-        self.wishes.count += 1;
-        let id = self.wishes.count;
+        self.admin_requests.count += 1;
+        let id = self.admin_requests.count;
         let request = Request { id, body };
         if submit(&life.inbox, ClientId(ASKERS + id), OWNER, request, WISH_BYTES).is_ok() {
-            self.wishes.asked.insert(id, by);
+            self.admin_requests.asked.insert(id, by);
             self.rouse(to, Duration::from_micros(100));
         }
     }
@@ -392,7 +418,7 @@ impl World {
     /// Whether the answer was for somebody who asks about members.
     pub fn heard_about_members(&mut self, client: ClientId, response: &Response) -> bool {
         let Some(id) = client.0.checked_sub(ASKERS).filter(|id| *id < ASKERS) else { return false };
-        let Some(by) = self.wishes.asked.remove(&id) else { return true };
+        let Some(by) = self.admin_requests.asked.remove(&id) else { return true };
         self.trace.note(self.now, 0, "members", id, u64::from(response.body.is_ok()));
         match by {
             By::Person(number) => self.tell_person(number, response),
@@ -408,22 +434,22 @@ impl World {
     fn tell_person(&mut self, number: u64, response: &Response) {
         match &response.body {
             Ok(Answer::Granted) => {
-                match self.wishes.wanted.remove(&number) {
-                    Some((Wish::Revoke(key), _)) => self.wishes.revoked.push(key),
-                    Some((Wish::Allow(id), _)) => self.bring_back(id),
+                match self.admin_requests.wanted.remove(&number) {
+                    Some((AdminRequest::Revoke(key), _)) => self.admin_requests.revoked.push(key),
+                    Some((AdminRequest::Allow(id), _)) => self.bring_back(id),
                     _ => {}
                 }
                 self.trace.sometimes("a wish about members was granted");
             }
             Err(Refusal::NotLeader { leader }) => {
                 let leader = leader.map(|(_, address)| place(address));
-                self.wishes.wanted.entry(number).and_modify(|(_, known)| *known = leader);
+                self.admin_requests.wanted.entry(number).and_modify(|(_, known)| *known = leader);
             }
-            Err(Refusal::Wish(WishError::Refused(_) | WishError::LastVoter)) => {
-                self.wishes.wanted.remove(&number);
+            Err(Refusal::AdminRequest(AdminError::Refused(_) | AdminError::LastVoter)) => {
+                self.admin_requests.wanted.remove(&number);
                 self.trace.sometimes("a wish about members was refused");
             }
-            Err(Refusal::Wish(_) | Refusal::Busy) => {}
+            Err(Refusal::AdminRequest(_) | Refusal::Busy) => {}
             other => panic!("an answer to another question: {other:?}"),
         }
     }
@@ -433,27 +459,31 @@ impl World {
         if !self.setup.speaks.may_change() {
             return Ok(());
         }
-        if !self.wishes.are_granted() {
-            return Err(format!("people still want {:?}", self.wishes.wanted));
+        if !self.admin_requests.are_granted() {
+            return Err(format!("people still want {:?}", self.admin_requests.wanted));
         }
         let leader = self.leader().and_then(|at| self.nodes[at].life.as_ref());
-        let Some(roster) = leader.map(|life| life.replica.raft().roster()) else {
+        let Some(configuration) = leader.map(|life| life.replica.raft().configuration()) else {
             return Err("nobody leads".into());
         };
-        if let Some(key) = self.wishes.revoked.iter().find(|key| !roster.revoked.contains(*key)) {
-            return Err(format!("{key:?} was revoked, and {roster:?} counts"));
+        if let Some(key) =
+            self.admin_requests.revoked.iter().find(|key| !configuration.revoked.contains(*key))
+        {
+            return Err(format!("{key:?} was revoked, and {configuration:?} counts"));
         }
         let machines: Vec<&Node> = self.machines().map(|at| &self.nodes[at]).collect();
-        let voters: Vec<Seat> = roster.voters().collect();
+        let voters: Vec<Incarnation> = configuration.voters().collect();
         let (learners, others): (Vec<&Node>, Vec<&Node>) =
-            machines.iter().partition(|node| node.seeks == Seeks::Copy);
+            machines.iter().partition(|node| node.wanted_role == WantedRole::Copy);
         let all = voters.len() == others.len()
-            && voters.iter().all(|seat| others.iter().any(|node| seats::is(*seat, node.seat())))
-            && learners.iter().all(|node| roster.names(node.seat()));
-        if all && !roster.is_joint() && roster.level.has_dynamic_membership() {
+            && voters.iter().all(|incarnation| {
+                others.iter().any(|node| incarnations::is(*incarnation, node.incarnation()))
+            })
+            && learners.iter().all(|node| configuration.names(node.incarnation()));
+        if all && !configuration.is_joint() && configuration.cluster_version.has_dynamic_membership() {
             return Ok(());
         }
-        let machines: Vec<Seat> = machines.iter().map(|node| node.seat()).collect();
-        Err(format!("{machines:?} are there, and {roster:?} counts"))
+        let machines: Vec<Incarnation> = machines.iter().map(|node| node.incarnation()).collect();
+        Err(format!("{machines:?} are there, and {configuration:?} counts"))
     }
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::membership::configuration::Roster;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{Body, RoleKind};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::{Cut, ModelFs};
@@ -29,8 +29,8 @@ pub struct Mishaps {
     pub is_suspect: bool,
     /// What earlier lives have said went with their connections.
     pub since_life: u64,
-    /// An older copy, and the roster in it.
-    copy: Option<(ModelFs, Arc<Roster>)>,
+    /// An older copy, and the configuration in it.
+    copy: Option<(ModelFs, Arc<Configuration>)>,
     /// A life, and its ticks since it last knew a leader.
     unled: (u64, u32),
 }
@@ -72,22 +72,23 @@ impl World {
         for node in &mut self.nodes {
             let Some(raft) = node.life.as_ref().map(|life| life.replica.raft()) else { continue };
             let has_one =
-                node.mishaps.copy.as_ref().is_some_and(|(_, of)| of.members == raft.roster().members);
-            let is_settled = raft.status().roster <= raft.durable() && !raft.roster().is_joint();
+                node.mishaps.copy.as_ref().is_some_and(|(_, of)| of.members == raft.configuration().members);
+            let is_settled =
+                raft.status().configuration <= raft.durable() && !raft.configuration().is_joint();
             if !has_one && is_settled && !node.excuse.is_given() {
-                node.mishaps.copy = Some((node.disk.kill(), raft.roster().clone()));
+                node.mishaps.copy = Some((node.disk.kill(), raft.configuration().clone()));
             }
         }
     }
 
     /// Strikes a voter's directory, if the cluster has a failure to spare.
     pub fn mishap(&mut self, at: usize) -> bool {
-        let Some(roster) = self.watch.roster().cloned() else { return false };
-        let agree = self.machines().all(|at| self.nodes[at].roster.as_ref() == Some(&roster));
-        if !agree || roster.voters().count() < 3 || self.members_have_settled().is_err() {
+        let Some(configuration) = self.watch.configuration().cloned() else { return false };
+        let agree = self.machines().all(|at| self.nodes[at].configuration.as_ref() == Some(&configuration));
+        if !agree || configuration.voters().count() < 3 || self.members_have_settled().is_err() {
             return false;
         }
-        let copy = self.nodes[at].mishaps.copy.take().filter(|(_, of)| of.members == roster.members);
+        let copy = self.nodes[at].mishaps.copy.take().filter(|(_, of)| of.members == configuration.members);
         let copy = copy.map(|(disk, _)| copied(&disk, self.disks.number()));
         let struck = match (self.nemesis.below(3), copy) {
             (0, Some(copy)) => self.start_clone(at, copy),
@@ -97,7 +98,7 @@ impl World {
         };
         let Some(what) = struck else { return false };
         self.nodes[at].mishaps.is_suspect = true;
-        self.wishes.story.push(format!("{:.2?} {what} {}", self.now, address(at)));
+        self.admin_requests.story.push(format!("{:.2?} {what} {}", self.now, address(at)));
         self.trace.sometimes(what);
         true
     }
@@ -120,7 +121,7 @@ impl World {
                 node.mishaps.ailment = Some(Ailment::Damaged { committed: self.watch.committed().len() });
             }
             Verdict::Less(found) if found.last() > Index(0) => {
-                self.watch.lost.push((node.seat(), node.shadow.durable.clone()));
+                self.watch.lost.push((node.incarnation(), node.shadow.durable.clone()));
                 node.mishaps.ailment = Some(Ailment::Forgetful { term: node.shadow.durable.hard_state.term });
                 (node.mishaps.since_life, node.excuse.harmed) = (node.lives + 1, true);
                 self.settle(at, disk.kill(), disk, Verdict::Less(found), Harm::None);
@@ -148,11 +149,11 @@ impl World {
         let Verdict::Less(found) = verdict(original, &copy) else { return None };
         let status = raft.status();
         let held = status.peers.iter().find(|peer| peer.id == original.id())?.matched.min(status.committed);
-        if held <= found.last() || status.committed < status.roster {
+        if held <= found.last() || status.committed < status.configuration {
             return None;
         }
         let ailment = Ailment::Clone { witness, life: self.nodes[witness].lives, term: status.term };
-        let clone = self.install(original.id(), copy, original.seeks);
+        let clone = self.install(original.id(), copy, original.wanted_role);
         let node = &mut self.nodes[clone];
         node.shadow.set_back(found);
         (node.is_double, node.was_full) = (true, true);
@@ -203,7 +204,7 @@ impl World {
             "node {} is sound, and said to be {why}",
             node.id()
         );
-        self.wishes.story.push(format!("{:.2?} {} is {why}", self.now, address(at)));
+        self.admin_requests.story.push(format!("{:.2?} {} is {why}", self.now, address(at)));
         self.crash(at, Crash::Kill);
         self.heal_disk(at);
         let node = &mut self.nodes[at];

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Condition, Keys, LimitError, Limits, LogTime, Obstacle, Outcome, Owner, PAGE_PAIRS, Proposal,
-    Reply, Request, RequestId, Scan, SessionError, SessionId, StateMachine, Step, Transact, Transacted,
-    Transaction, Undone, Versioned, Write,
+    AbortReason, Aborted, Command, Condition, Keys, LimitError, Limits, LogTime, Outcome, Owner, PAGE_PAIRS,
+    Proposal, Reply, Request, RequestId, Scan, SessionError, SessionId, StateMachine, Step, Transact,
+    Transacted, Transaction, Versioned, Write,
 };
 use raftmap::raft::entry::{Kind, kind};
 use raftmap::storage::types::{Entry, Index};

@@ -10,15 +10,15 @@ use std::time::Duration;
 use raftmap::node::io::driver::Ticker;
 use raftmap::node::io::inbox::{Bounds, Inbox};
 use raftmap::node::io::state_files::StateFiles;
-use raftmap::node::log::evicted::Errand;
+use raftmap::node::log::evicted::ReadJob;
 use raftmap::node::membership::Question;
 use raftmap::node::membership::files::{NotStored, StateFile};
 use raftmap::node::replica::{ClientId, Host, Job, Replica};
 use raftmap::node::snapshot::receive::Arrivals;
 use raftmap::node::start::open::{self, Opened, Sizes};
-use raftmap::raft::membership::configuration::{ANY_DISK, Roster};
-use raftmap::raft::membership::request::Seeks;
-use raftmap::raft::{BatchNumber, Outbound, Seat, SoftState};
+use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
+use raftmap::raft::membership::request::WantedRole;
+use raftmap::raft::{BatchNumber, Incarnation, Outbound, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, ClusterId, DiskId, Index, NodeId, Term};
 use raftmap::storage::{Identity, Recovered};
@@ -79,7 +79,7 @@ pub struct Node {
     /// The newest protocol that it speaks.
     pub speaks: u32,
     /// What it wants to be where it is no member.
-    pub seeks: Seeks,
+    pub wanted_role: WantedRole,
     /// Where it asks to be let in, if it never founds a cluster.
     pub join: Vec<SocketAddr>,
     /// Members that have confirmed a repair: its next run joins them.
@@ -92,8 +92,8 @@ pub struct Node {
     pub snapshot: Option<(ModelFs, Volume)>,
     /// It is fenced or out, or its command line contradicts its log.
     pub refuses_to_start: bool,
-    /// The newest roster that it had.
-    pub roster: Option<Arc<Roster>>,
+    /// The newest configuration that it had.
+    pub configuration: Option<Arc<Configuration>>,
     /// Whom it asked last to be let in.
     pub leader: Option<usize>,
     /// Its machine is gone for good, or it was told that it is no member any more.
@@ -140,14 +140,14 @@ pub struct Life {
     pub woken: bool,
     pub jobs: VecDeque<Job>,
     /// For the thread that reads older entries.
-    pub errands: VecDeque<Errand>,
+    pub read_jobs: VecDeque<ReadJob>,
     pub arrivals: Arrivals<ModelFs>,
     /// What happened while the process was stopped, for when it goes on.
     pub paused: Option<Vec<crate::world::Event>>,
     /// When the newest round began that each member has answered, and in which term.
-    pub confirmed: BTreeMap<Seat, (Term, Duration)>,
-    /// The rosters by which it has counted lately, the newest one last.
-    pub rosters: Vec<Arc<Roster>>,
+    pub confirmed: BTreeMap<Incarnation, (Term, Duration)>,
+    /// The configurations by which it has counted lately, the newest one last.
+    pub configurations: Vec<Arc<Configuration>>,
     /// When each round of confirmations began that it asked for, the newest of them.
     pub rounds: BTreeMap<(Term, u64), Duration>,
     /// The latest batch after which the disk was looked at.
@@ -171,19 +171,19 @@ pub struct Life {
     pub applied: Index,
 }
 
-/// Rosters that a life may have counted by for what it says next: one change is under way at a time.
-const ROSTERS_KEPT: usize = 4;
+/// Configurations that a life may have counted by for what it says next: one change is under way at a time.
+const CONFIGURATIONS_KEPT: usize = 4;
 
 impl Life {
-    /// Keeps the newest roster, if it is another one.
-    pub fn note_roster(&mut self) {
-        let newest = self.replica.raft().roster();
-        if self.rosters.last().is_some_and(|last| Arc::ptr_eq(last, newest)) {
+    /// Keeps the newest configuration, if it is another one.
+    pub fn note_configuration(&mut self) {
+        let newest = self.replica.raft().configuration();
+        if self.configurations.last().is_some_and(|last| Arc::ptr_eq(last, newest)) {
             return;
         }
-        self.rosters.push(newest.clone());
-        if self.rosters.len() > ROSTERS_KEPT {
-            self.rosters.remove(0);
+        self.configurations.push(newest.clone());
+        if self.configurations.len() > CONFIGURATIONS_KEPT {
+            self.configurations.remove(0);
         }
     }
 }
@@ -298,14 +298,14 @@ impl Node {
             failing: None,
             locked_out: false,
             speaks: 1,
-            seeks: Seeks::Vote { instead_of: None },
+            wanted_role: WantedRole::Vote { replacing: None },
             join: Vec::new(),
             repaired_by: Vec::new(),
             says_short_hello: false,
             volume: Volume::default(),
             snapshot: None,
             refuses_to_start: false,
-            roster: None,
+            configuration: None,
             leader: None,
             is_out: false,
             was_full: false,
@@ -331,13 +331,14 @@ impl Node {
     }
 
     /// This node on its disk.
-    pub fn seat(&self) -> Seat {
-        Seat { id: self.id(), disk: self.disk_id.unwrap_or(ANY_DISK) }
+    pub fn incarnation(&self) -> Incarnation {
+        Incarnation { id: self.id(), disk: self.disk_id.unwrap_or(ANY_DISK) }
     }
 
-    /// Whether this node has that seat: in rosters of the first level any disk will do.
-    pub fn has_seat(&self, seat: Seat) -> bool {
-        self.id() == seat.id && (seat.disk == ANY_DISK || self.disk_id == Some(seat.disk))
+    /// Whether this node has that seat: in configurations of the first level any disk will do.
+    pub fn has_seat(&self, incarnation: Incarnation) -> bool {
+        self.id() == incarnation.id
+            && (incarnation.disk == ANY_DISK || self.disk_id == Some(incarnation.disk))
     }
 
     pub fn dir(&self) -> &Path {
@@ -381,12 +382,12 @@ impl Node {
 
     fn options(&self, config: NodeConfig) -> NodeOptions {
         let options = NodeOptions::of(config)
-            .speak(self.speaks)
+            .max_protocol(self.speaks)
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
-        let options = match self.seeks {
-            Seeks::Copy => options.without_vote(),
-            Seeks::Vote { instead_of: Some(NodeId(id)) } => options.instead_of(id),
-            Seeks::Vote { instead_of: None } => options,
+        let options = match self.wanted_role {
+            WantedRole::Copy => options.without_vote(),
+            WantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
+            WantedRole::Vote { replacing: None } => options,
         };
         if self.log_follows_map { options.let_log_follow_map() } else { options }
     }
@@ -423,11 +424,11 @@ impl Node {
             waits_for_disk: false,
             woken: false,
             jobs: VecDeque::new(),
-            errands: VecDeque::new(),
+            read_jobs: VecDeque::new(),
             arrivals: Arrivals::new(self.disk.clone(), self.config.dir.clone(), CLUSTER),
             paused: None,
             confirmed: BTreeMap::new(),
-            rosters: Vec::new(),
+            configurations: Vec::new(),
             rounds: BTreeMap::new(),
             led: Term(0),
             meetings: Meetings::default(),

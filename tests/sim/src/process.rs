@@ -8,7 +8,7 @@ use raftmap::node::io::inbox::Lane;
 use raftmap::node::io::serve::submit;
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::replica::{Advanced, ClientId, Durable, Input, automatic_quota};
-use raftmap::raft::{BatchNumber, Body, Message, Outbound, Regression, RoleKind, Seat, SoftState};
+use raftmap::raft::{BatchNumber, Body, Incarnation, Message, Outbound, Regression, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};
 use raftmap::wire::client::{Answer, Ask, Response, encode_response};
@@ -43,7 +43,7 @@ impl World {
             Inner::Chore => self.chore(at),
             Inner::Alarm => self.alarm(at),
             Inner::Job => self.job(at),
-            Inner::Errand => self.errand(at),
+            Inner::ReadJob => self.read_job(at),
             Inner::Call => self.call_others(at),
         }
     }
@@ -159,8 +159,8 @@ impl World {
         let id = self.nodes[at].id();
         let Some(life) = &mut self.nodes[at].life else { return };
         life.committed = committed;
-        life.note_roster();
-        self.nodes[at].roster = life.rosters.last().cloned();
+        life.note_configuration();
+        self.nodes[at].configuration = life.configurations.last().cloned();
         let Some(life) = &mut self.nodes[at].life else { return };
         let (named, latest) = life.replica.regressions();
         if named > life.named {
@@ -320,7 +320,7 @@ impl World {
         if self.has_operator() {
             self.note_message(at, to, outbound);
         }
-        let disk = self.nodes[at].seat().disk;
+        let disk = self.nodes[at].incarnation().disk;
         let late = self.tap.as_mut().map_or(Duration::ZERO, |tap| tap.sent(&outbound.message, bytes.len()));
         for time in self.links.travel(self.now, End::Node(at), End::Node(to)).into_iter().flatten() {
             self.after(
@@ -368,7 +368,7 @@ impl World {
         if matches!(message.body, Body::Call { .. }) && self.has_met_since(to, from, life) {
             return;
         }
-        let sender = Seat { id: self.nodes[from].id(), disk };
+        let sender = Incarnation { id: self.nodes[from].id(), disk };
         if let (Body::HeartbeatReply { round, .. }, Some(life)) = (&message.body, &mut self.nodes[to].life)
             && let Some(began) = life.rounds.get(&(message.term, *round))
         {
@@ -442,12 +442,12 @@ impl World {
     fn answered(&mut self, at: usize, client: ClientId, response: &Response) -> Result<(), String> {
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return Ok(()) };
-        let by: Vec<_> = life.rosters.iter().collect();
+        let by: Vec<_> = life.configurations.iter().collect();
         self.watch.answered(&self.nodes, &by, response)?;
         let Ok(Answer::Got { index, .. }) = &response.body else { return Ok(()) };
         let term = life.replica.soft_state().term;
-        let (confirmed, by) = (&life.confirmed, &life.rosters);
-        let answering = Answering { seat: node.seat(), term, index: *index, confirmed, by };
+        let (confirmed, by) = (&life.confirmed, &life.configurations);
+        let answering = Answering { incarnation: node.incarnation(), term, index: *index, confirmed, by };
         self.watch.reads.answered(client.0, response.id, answering)
     }
 }

@@ -2,7 +2,7 @@
 
 use raftmap::node::membership::{LeaderAnswer, Question};
 use raftmap::node::replica::Input;
-use raftmap::raft::membership::request::{Wish, WishError};
+use raftmap::raft::membership::request::{AdminError, AdminRequest};
 use raftmap::wire::client::{Answer, Ask, Refusal, Response};
 
 use crate::members::By;
@@ -54,7 +54,7 @@ impl World {
                 && replica.is_some_and(|replica| replica.membership().not_serving(replica.raft()).is_none())
         };
         let body = match &question.joiner {
-            Some(joiner) => Ask::Wish(Wish::Join(joiner.clone())),
+            Some(joiner) => Ask::AdminRequest(AdminRequest::Join(joiner.clone())),
             None if serves(to) => Ask::Members,
             // The read with which a clerk looks for the leader.
             None => Ask::Read(raftmap::wire::client::Query::Len),
@@ -68,7 +68,7 @@ impl World {
             Ok(Answer::Members(members)) if members.leader == Some(members.node) => {
                 LeaderAnswer::Members(members.clone())
             }
-            Err(Refusal::Wish(error)) => LeaderAnswer::NotGranted(error.clone()),
+            Err(Refusal::AdminRequest(error)) => LeaderAnswer::NotGranted(error.clone()),
             Err(Refusal::NotLeader { leader: Some((_, address)) })
                 if hops > 0 && self.may_ask(at, place(*address)) =>
             {
@@ -78,19 +78,20 @@ impl World {
             | Err(Refusal::NotLeader { .. } | Refusal::Busy) => return,
             other => panic!("an answer to another question: {other:?}"),
         };
-        let seat = self.nodes[at].seat();
+        let incarnation = self.nodes[at].incarnation();
         let is_out = match &answer {
-            LeaderAnswer::NotGranted(WishError::Retired { .. }) => {
-                let gone = self.watch.roster().is_none_or(|roster| !roster.names(seat));
-                assert!(gone, "{seat:?} is told that it is out, and has a seat");
+            LeaderAnswer::NotGranted(AdminError::Retired { .. }) => {
+                let gone =
+                    self.watch.configuration().is_none_or(|configuration| !configuration.names(incarnation));
+                assert!(gone, "{incarnation:?} is told that it is out, and has a seat");
                 self.trace.sometimes("a member that was replaced or removed was told so");
                 true
             }
-            LeaderAnswer::NotGranted(WishError::Closed { .. }) => {
+            LeaderAnswer::NotGranted(AdminError::Closed { .. }) => {
                 self.trace.sometimes("a member that was removed by hand was not let in again");
                 true
             }
-            LeaderAnswer::NotGranted(WishError::Taken { .. }) => {
+            LeaderAnswer::NotGranted(AdminError::Taken { .. }) => {
                 self.trace.sometimes("a second machine under an id was told so");
                 false
             }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::Seat;
-use raftmap::raft::membership::configuration::Roster;
+use raftmap::raft::Incarnation;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::types::{Index, Term};
 
-use crate::seats;
+use crate::incarnations;
 
 /// A read at a server.
 #[derive(Clone, Copy, Debug)]
@@ -22,14 +22,14 @@ struct Asked {
 /// What the answer is judged by.
 #[derive(Clone, Copy, Debug)]
 pub struct Answering<'a> {
-    pub seat: Seat,
+    pub incarnation: Incarnation,
     pub term: Term,
     /// The state it was read from.
     pub index: Index,
     /// When the newest round began in which each member confirmed that it follows, and in which term.
-    pub confirmed: &'a BTreeMap<Seat, (Term, Duration)>,
-    /// The rosters by which it may have counted them.
-    pub by: &'a [Arc<Roster>],
+    pub confirmed: &'a BTreeMap<Incarnation, (Term, Duration)>,
+    /// The configurations by which it may have counted them.
+    pub by: &'a [Arc<Configuration>],
 }
 
 /// See the module's description.
@@ -74,7 +74,7 @@ impl Reads {
     /// A read gets its answer.
     pub fn answered(&mut self, connection: u64, request: u64, answer: Answering<'_>) -> Result<(), String> {
         let Some(asked) = self.asked.remove(&(connection, request)) else { return Ok(()) };
-        let Answering { seat: own, term, index, confirmed, by } = answer;
+        let Answering { incarnation: own, term, index, confirmed, by } = answer;
         let id = own.id;
         if index < asked.acknowledged {
             let acknowledged = asked.acknowledged;
@@ -88,13 +88,15 @@ impl Reads {
                 "{id} answers a read in term {term}, term {newest} had a leader before it was asked"
             ));
         }
-        let since: Vec<Seat> = confirmed
+        let since: Vec<Incarnation> = confirmed
             .iter()
             .filter(|(_, (of, at))| *of == term && *at >= asked.at)
             .map(|(by, _)| *by)
             .collect();
-        let confirms = |seat| seats::is(seat, own) || since.iter().any(|by| seats::is(seat, *by));
-        if !by.iter().any(|roster| roster.agrees(confirms)) {
+        let confirms = |incarnation| {
+            incarnations::is(incarnation, own) || since.iter().any(|by| incarnations::is(incarnation, *by))
+        };
+        if !by.iter().any(|configuration| configuration.agrees(confirms)) {
             return Err(format!("{id} answers a read that {since:?} have confirmed, no majority of {by:?}"));
         }
         Ok(())

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap::clerk::lease::queue::{Line, Place, Turn, sure_until};
 use raftmap::clerk::machine::{CallId, Ending};
-use raftmap::clerk::watch::cursor::{Cursor, Mirror};
-use raftmap::kv::{Follow, Outcome, Select, Selected, Wanted, WantedKey};
+use raftmap::clerk::watch::cursor::{Cursor, MirrorState};
+use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey, WatchRequest};
 use raftmap::wire::client::{Answer, Query};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
@@ -24,7 +24,7 @@ const WAIT_MS: u32 = 250;
 /// What a client does, one call at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recipe {
-    Follow,
+    WatchRequest,
     Watch,
     Transfer,
     Cache,
@@ -60,7 +60,7 @@ struct Standing {
 #[derive(Debug)]
 pub struct Recipes {
     open: BTreeMap<CallId, Open>,
-    mirror: Mirror,
+    mirror: MirrorState,
     /// What the updates of `mirror` add up to.
     told: Option<BTreeMap<Bytes, Versioned>>,
     cursor: Cursor,
@@ -82,7 +82,7 @@ fn line() -> Line {
 
 impl Default for Recipes {
     fn default() -> Self {
-        let (mirror, cursor) = (Mirror::new(followed()), Cursor { keys: Keys::prefix("r/"), after: 0 });
+        let (mirror, cursor) = (MirrorState::new(followed()), Cursor { keys: Keys::prefix("r/"), after: 0 });
         Self { open: BTreeMap::new(), mirror, told: None, cursor, transfer: None, standing: None, seen: 0 }
     }
 }
@@ -94,9 +94,9 @@ impl Recipes {
 
     fn next(&mut self, recipe: Recipe, dice: &mut Dice) -> Asked {
         let reads = dice.pick(&[Reads::Newest, Reads::Own]);
-        let follow = |follow: Follow| Asked::Read(Query::Follow(follow.into()), reads);
+        let follow = |follow: WatchRequest| Asked::Read(Query::WatchRequest(follow.into()), reads);
         match recipe {
-            Recipe::Follow => follow(self.mirror.question(WAIT_MS)),
+            Recipe::WatchRequest => follow(self.mirror.question(WAIT_MS)),
             Recipe::Watch => follow(self.cursor.question(WAIT_MS)),
             Recipe::Transfer => self.transfer.take().map(Asked::Commit).unwrap_or_else(|| {
                 let wanted = Wanted::Keys(ACCOUNTS.map(|key| WantedKey(key.into())).into());
@@ -197,8 +197,14 @@ impl World {
     pub fn begin_recipes(&mut self, at: usize) {
         self.clients[at].recipes = Recipes::default();
         if self.model.is_some() {
-            let all =
-                [Recipe::Follow, Recipe::Watch, Recipe::Transfer, Recipe::Cache, Recipe::Lock, Recipe::Read];
+            let all = [
+                Recipe::WatchRequest,
+                Recipe::Watch,
+                Recipe::Transfer,
+                Recipe::Cache,
+                Recipe::Lock,
+                Recipe::Read,
+            ];
             all.into_iter().for_each(|recipe| self.cook_later(at, recipe));
         }
     }
@@ -210,8 +216,8 @@ impl World {
 
     /// The next call of a recipe. At the end followers go on until they have all that was there when the faults ended.
     pub fn cook(&mut self, at: usize, life: u64, recipe: Recipe) {
-        let goes_on =
-            !self.clients[at].stopped || matches!(recipe, Recipe::Follow | Recipe::Watch) && self.lags(at);
+        let goes_on = !self.clients[at].stopped
+            || matches!(recipe, Recipe::WatchRequest | Recipe::Watch) && self.lags(at);
         if self.clients[at].lives != life || self.model.is_none() || !goes_on {
             return;
         }
@@ -257,15 +263,15 @@ impl World {
         let (Some(model), client) = (&self.model, &mut self.clients[at]) else { return };
         let own = &mut client.recipes;
         match (answer, open.asked) {
-            (Answer::Followed(followed), Asked::Read(Query::Follow(asked), _))
-                if open.recipe == Recipe::Follow =>
+            (Answer::WatchResponse(followed), Asked::Read(Query::WatchRequest(asked), _))
+                if open.recipe == Recipe::WatchRequest =>
             {
                 own.mirror.take(&asked, *followed);
                 if own.told.is_none() || client.dice.below(2) == 0 {
                     own.check_mirror(model);
                 }
             }
-            (Answer::Followed(followed), _) => {
+            (Answer::WatchResponse(followed), _) => {
                 let (before, until) = (own.cursor.clone(), followed.index);
                 check_events(model, &before, until, own.cursor.take(*followed));
             }

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use raftmap::node::snapshot::jobs;
-use raftmap::raft::membership::request::Seeks;
+use raftmap::raft::membership::request::WantedRole;
 use raftmap::restore::{AcceptLostWrites, look_on};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
@@ -36,7 +36,7 @@ impl World {
         self.empty(0);
         (self.nodes[0].disk, self.nodes[0].is_out) = (disk.kill(), false);
         self.start(0);
-        (0..2).for_each(|_| self.add(Seeks::Vote { instead_of: None }));
+        (0..2).for_each(|_| self.add(WantedRole::Vote { replacing: None }));
         for client in 0..self.clients.len() {
             self.clients[client].stopped = false;
             self.at(self.now, Event::Issue(client));
@@ -58,7 +58,7 @@ impl World {
                 (&self.nodes[whole].life.as_ref().expect("all run").replica, Path::new("/left"));
             disk.create_dir_all(dir).expect("the disk is well");
             let backup =
-                jobs::write(disk, dir, CLUSTER, &replica.map().image(), replica.raft().roster(), None);
+                jobs::write(disk, dir, CLUSTER, &replica.map().image(), replica.raft().configuration(), None);
             return vec![dir.join(file_name(backup.expect("the disk is well").position))];
         }
         let copy = |at: usize| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap::node::replica::Input;
 use raftmap::node::snapshot::receive::{Arriving, Refused};
-use raftmap::raft::Seat;
+use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::Reader;
@@ -22,7 +22,7 @@ pub struct Transfer {
     from_life: u64,
     to: usize,
     /// Who is to get it.
-    peer: Seat,
+    peer: Incarnation,
     /// Of the leader that sends it.
     term: Term,
     /// The receiving life, once it has begun to receive.
@@ -46,7 +46,7 @@ impl World {
     pub fn send_snapshot(
         &mut self,
         from: usize,
-        peer: Seat,
+        peer: Incarnation,
         term: Term,
         snapshot: SnapshotId,
         membership: Membership,
@@ -67,7 +67,7 @@ impl World {
         let piece = (self.schedule.between(50, 2_000) as usize).max(raw.len() / 64);
         let pause = Duration::from_millis(self.schedule.pick(&[0, 0, 5, 50]));
         let from_life = node.lives;
-        let is_it = |to: &usize| peer.disk == ANY_DISK || self.nodes[*to].seat() == peer;
+        let is_it = |to: &usize| peer.disk == ANY_DISK || self.nodes[*to].incarnation() == peer;
         let Some(to) = self.behind(from, peer.id).filter(is_it) else {
             return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
         };
@@ -165,7 +165,7 @@ impl World {
         let node = &self.nodes[transfer.to];
         let life = node.life.as_ref().filter(|life| life.paused.is_none()).ok_or(())?;
         // An offer travels on a connection, which no later disk of that machine has.
-        if transfer.peer.disk != ANY_DISK && node.seat() != transfer.peer {
+        if transfer.peer.disk != ANY_DISK && node.incarnation() != transfer.peer {
             return Err(());
         }
         let from = self.nodes[transfer.from].id();

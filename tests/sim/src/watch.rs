@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::raft::entry::{Kind, kind};
-use raftmap::raft::membership::configuration::Roster;
-use raftmap::raft::{Append, AppendOutcome, Body, Outbound, RoleKind, Seat, SoftState};
+use raftmap::raft::membership::configuration::Configuration;
+use raftmap::raft::{Append, AppendOutcome, Body, Incarnation, Outbound, RoleKind, SoftState};
 use raftmap::storage::types::{Batch, Index, NodeId, SnapshotId, Term, frame_len};
 use raftmap::wire::client::{Answer, Response};
 
 use crate::atlas::Harm;
 use crate::entries::{self, Entries};
+use crate::incarnations::{self, Configurations, Lost};
 use crate::node::Node;
 use crate::reads::Reads;
-use crate::seats::{self, Lost, Rosters};
 use crate::shadow::Mark;
 
 /// Frames that may come on top of a full log: no-ops of new leaders, one each. Where there are more, they are
@@ -26,9 +26,9 @@ const NO_OPS: u64 = 16;
 /// See the module's description. A check that fails is an error in words.
 #[derive(Debug, Default)]
 pub struct Watch {
-    leaders: BTreeMap<Term, Seat>,
+    leaders: BTreeMap<Term, Incarnation>,
     pub lost: Lost,
-    rosters: Rosters,
+    configurations: Configurations,
     /// All entries that were ever seen committed, from index 1.
     committed: Vec<Mark>,
     /// The term in which each was.
@@ -44,8 +44,8 @@ pub struct Watch {
     /// Bytes of the largest entry so far.
     largest: u64,
     largest_snapshot: u64,
-    /// Bytes of each entry with a roster.
-    rosters_written: BTreeMap<Index, u64>,
+    /// Bytes of each entry with a configuration.
+    configurations_written: BTreeMap<Index, u64>,
     pub max_term: Term,
     pub elections: u64,
 }
@@ -58,9 +58,9 @@ impl Watch {
         let id = node.id();
         let largest = batch.entries.iter().map(|entry| frame_len(entry.payload.len() as u64)).max();
         self.largest = self.largest.max(largest.unwrap_or(0));
-        for entry in batch.entries.iter().filter(|entry| kind(&entry.payload) == Ok(Kind::Roster)) {
+        for entry in batch.entries.iter().filter(|entry| kind(&entry.payload) == Ok(Kind::Configuration)) {
             let bytes = frame_len(entry.payload.len() as u64);
-            let most = self.rosters_written.entry(entry.position.index).or_default();
+            let most = self.configurations_written.entry(entry.position.index).or_default();
             *most = bytes.max(*most);
         }
         node.shadow.submit(number, batch).map_err(|error| format!("{id} {error}"))?;
@@ -78,9 +78,9 @@ impl Watch {
         &self.committed
     }
 
-    /// Who counts, by the newest roster that was ever seen committed.
-    pub fn roster(&self) -> Option<&Arc<Roster>> {
-        self.rosters.newest()
+    /// Who counts, by the newest configuration that was ever seen committed.
+    pub fn configuration(&self) -> Option<&Arc<Configuration>> {
+        self.configurations.newest()
     }
 
     /// Whether anybody was elected in a later term.
@@ -91,15 +91,15 @@ impl Watch {
     /// At most one leader a term (election safety, Raft paper Figure 3), and it has everything that was
     /// committed.
     pub fn changed(&mut self, now: Duration, node: &Node, state: SoftState) -> Checked {
-        let (id, seat) = (node.id(), node.seat());
+        let (id, incarnation) = (node.id(), node.incarnation());
         self.max_term = self.max_term.max(state.term);
         if state.role != RoleKind::Leader {
             return Ok(());
         }
-        let first = *self.leaders.entry(state.term).or_insert(seat);
+        let first = *self.leaders.entry(state.term).or_insert(incarnation);
         self.elections = self.leaders.len() as u64;
-        if first != seat {
-            return Err(format!("two leaders in term {}: {first:?} and {seat:?}", state.term));
+        if first != incarnation {
+            return Err(format!("two leaders in term {}: {first:?} and {incarnation:?}", state.term));
         }
         self.reads.elected(now, state.term);
         entries::complete(id, state.term, &node.shadow.log, &self.committed, &self.committed_in)
@@ -149,7 +149,7 @@ impl Watch {
     }
 
     /// A client may be told of a write when it is committed and a majority of disks has it.
-    pub fn answered(&mut self, nodes: &[Node], by: &[&Arc<Roster>], response: &Response) -> Checked {
+    pub fn answered(&mut self, nodes: &[Node], by: &[&Arc<Configuration>], response: &Response) -> Checked {
         let Ok(Answer::Written { index, .. } | Answer::Transacted { index, .. }) = &response.body else {
             return Ok(());
         };
@@ -203,10 +203,11 @@ impl Watch {
             let Some(mark) = node.shadow.log.entries.get(index) else {
                 return Err(format!("{id} calls {index} committed and does not have it"));
             };
-            let by: Vec<_> = [Some(raft.roster()), raft.roster_at(index)].into_iter().flatten().collect();
+            let by: Vec<_> =
+                [Some(raft.configuration()), raft.configuration_at(index)].into_iter().flatten().collect();
             self.commit(nodes, &by, index, mark, status.term)?;
-            if let Some(roster) = raft.roster_at(index) {
-                self.rosters.committed(nodes, index, roster)?;
+            if let Some(configuration) = raft.configuration_at(index) {
+                self.configurations.committed(nodes, index, configuration)?;
             }
         }
         // How large its last entry is, a node says as it writes it.
@@ -232,7 +233,7 @@ impl Watch {
     pub fn commit(
         &mut self,
         nodes: &[Node],
-        by: &[&Arc<Roster>],
+        by: &[&Arc<Configuration>],
         index: Index,
         mark: Mark,
         term: Term,
@@ -251,8 +252,8 @@ impl Watch {
         self.on_a_majority(nodes, by, index, mark)
     }
 
-    fn on_a_majority(&self, nodes: &[Node], by: &[&Arc<Roster>], index: Index, mark: Mark) -> Checked {
-        if seats::hold(nodes, &self.lost, by, index, mark) {
+    fn on_a_majority(&self, nodes: &[Node], by: &[&Arc<Configuration>], index: Index, mark: Mark) -> Checked {
+        if incarnations::hold(nodes, &self.lost, by, index, mark) {
             return Ok(());
         }
         let holders = nodes.iter().filter(|node| node.shadow.durable.holds(index, mark)).count();
@@ -265,18 +266,18 @@ impl Watch {
         node.config.max_raft_state.map(|bound| bound.max(grown))
     }
 
-    /// The log keeps to its bound, but for the last entry, rosters and the no-ops of new leaders.
+    /// The log keeps to its bound, but for the last entry, configurations and the no-ops of new leaders.
     pub fn bytes(&self, node: &Node, bytes: u64) -> Checked {
         let Some(bound) = self.bound(node) else { return Ok(()) };
         let full = 2 * bound + self.largest;
         if bytes <= full + NO_OPS * frame_len(8) {
             return Ok(());
         }
-        let rosters: u64 =
-            self.rosters_written.range(snapshot_of(node).next()..).map(|(_, bytes)| bytes).sum();
+        let configurations: u64 =
+            self.configurations_written.range(snapshot_of(node).next()..).map(|(_, bytes)| bytes).sum();
         let log = &node.sizes.log;
         let places = if node.was_full { (1 + log.spares as u64) * log.segment_bytes } else { 0 };
-        let most = full + rosters + places + terms_of(node).max(NO_OPS) * frame_len(8);
+        let most = full + configurations + places + terms_of(node).max(NO_OPS) * frame_len(8);
         if bytes <= most {
             return Ok(());
         }
@@ -313,12 +314,14 @@ impl Watch {
 
     /// All that was ever committed is on a majority of disks, those not counted whose directories do not
     /// open.
-    pub fn whole(&self, nodes: &[Node], roster: &Roster) -> Checked {
+    pub fn whole(&self, nodes: &[Node], configuration: &Configuration) -> Checked {
         self.committed.iter().enumerate().try_for_each(|(at, mark)| {
             let index = Index(at as u64 + 1);
             let is_sound = |node: &Node| !matches!(node.harm, Harm::Spoiled(_));
             let holds = |node: &Node| is_sound(node) && node.shadow.durable.holds(index, *mark);
-            if roster.agrees(|seat| nodes.iter().any(|node| node.has_seat(seat) && holds(node))) {
+            if configuration
+                .agrees(|incarnation| nodes.iter().any(|node| node.has_seat(incarnation) && holds(node)))
+            {
                 return Ok(());
             }
             let holders = nodes.iter().filter(|node| holds(node)).count();

@@ -71,7 +71,7 @@ pub enum Event {
     },
     Operator(Step),
     /// A person asks for what is wanted of the members.
-    Wish(u64),
+    AdminRequest(u64),
     Request {
         connection: u64,
         bytes: Bytes,
@@ -129,7 +129,7 @@ impl Event {
             Self::Hello { from, life, .. } => [43, *from as u64, *life],
             Self::Note { to, number, .. } => [46, *to as u64, *number],
             Self::Operator(_) => [47, 0, 0],
-            Self::Wish(number) => [44, *number, 0],
+            Self::AdminRequest(number) => [44, *number, 0],
             Self::Request { connection, .. } => [21, *connection, 0],
             Self::Response { connection, response, .. } => [22, *connection, response.id],
             Self::Connected { client, node, ok, .. } => pair(23 + u64::from(*ok), *client, *node),
@@ -165,7 +165,7 @@ impl Inner {
             Self::Chore => 4,
             Self::Alarm => 5,
             Self::Job => 6,
-            Self::Errand => 7,
+            Self::ReadJob => 7,
             Self::Call => 8,
         }
     }
@@ -180,7 +180,7 @@ pub enum Inner {
     Chore,
     Alarm,
     Job,
-    Errand,
+    ReadJob,
     /// Calls other members.
     Call,
 }
@@ -201,7 +201,7 @@ pub struct World {
     /// Connections between members so far.
     pub connections_made: u64,
     pub ledger: Ledger,
-    pub wishes: Wishes,
+    pub admin_requests: Wishes,
     pub links: Links,
     pub transfers: BTreeMap<u64, Transfer>,
     pub transfers_begun: u64,
@@ -436,7 +436,7 @@ impl World {
             promises: Promises::default(),
             connections_made: 0,
             ledger: Ledger::default(),
-            wishes: Wishes::default(),
+            admin_requests: Wishes::default(),
             links: Links::new(setup.net.clone(), Dice::new(seed, "net"), Dice::new(seed, "each link")),
             transfers: BTreeMap::new(),
             transfers_begun: 0,
@@ -527,7 +527,7 @@ impl World {
                 });
             }
             Event::Operator(step) => self.operator_step(step),
-            Event::Wish(number) => self.wish(number),
+            Event::AdminRequest(number) => self.admin_request(number),
             Event::Request { connection, bytes } => {
                 let Some(found) = self.connections.open.get(&connection).copied() else { return };
                 if self.nodes[found.node].lives == found.life {
@@ -608,8 +608,8 @@ impl World {
         for node in &self.nodes {
             let life = node.life.as_ref();
             let status = life.map(|life| (life.replica.raft().status(), life.replica.status()));
-            let roster = life.map(|life| life.replica.raft().roster());
-            story.push_str(&format!("{:?}, {roster:?}\n{status:#?}\n", node.seat()));
+            let configuration = life.map(|life| life.replica.raft().configuration());
+            story.push_str(&format!("{:?}, {configuration:?}\n{status:#?}\n", node.incarnation()));
             if self.has_operator() {
                 story.push_str(&format!(
                     "machine {}: {:?} {:?} {:?}\n",
@@ -621,7 +621,7 @@ impl World {
             }
         }
         let Self { setup, now, .. } = self;
-        story += &format!("members: {}\n", self.wishes.story.join(", "));
+        story += &format!("members: {}\n", self.admin_requests.story.join(", "));
         story += &format!("{setup:#?}\nat {now:?}, the world of seed {}\n", setup.seed);
         story + &shrink::replays(setup).map_or_else(String::new, |command| command + "\n")
     }

@@ -47,7 +47,7 @@ pub(crate) enum Op {
     /// Read two numbers, and move 1 from one to the other if neither has changed
     Transfer,
     /// Store a value, and wait until a watch on another clerk has told of it
-    Follow,
+    WatchRequest,
     /// Take a lock and give it back
     Lock,
 }
@@ -60,7 +60,7 @@ impl Op {
             Self::Get => "get",
             Self::Add => "add",
             Self::Transfer => "transfer",
-            Self::Follow => "follow",
+            Self::WatchRequest => "follow",
             Self::Lock => "lock",
         }
     }
@@ -235,7 +235,9 @@ impl Client {
                 write_key(&mut other, self.random.below(self.keys));
                 Box::pin(recipes::transfer(numbers, [key, &other])).await
             }
-            Work::Follow(own, watch) => Box::pin(recipes::put_and_see(own, watch, key, &self.value)).await,
+            Work::WatchRequest(own, watch) => {
+                Box::pin(recipes::put_and_see(own, watch, key, &self.value)).await
+            }
             Work::Lock(lease) => Box::pin(async { lease.lock(key).await?.release().await }).await,
         }
     }

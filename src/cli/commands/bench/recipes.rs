@@ -18,7 +18,7 @@ pub(super) enum Work {
     Get,
     Add(Clerk),
     Transfer(Clerk),
-    Follow(Clerk, Watch),
+    WatchRequest(Clerk, Watch),
     Lock(Lease),
 }
 
@@ -39,9 +39,9 @@ impl Work {
                 Op::Add => Self::Add(clerk.within("bench/numbers/")),
                 Op::Transfer => Self::Transfer(clerk.within("bench/numbers/")),
                 Op::Lock => Self::Lock(clerk.within("bench/locks/").lease(PATIENCE).await?),
-                Op::Follow => {
+                Op::WatchRequest => {
                     let own = format!("bench/watched/{number:06}/");
-                    Self::Follow(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?)
+                    Self::WatchRequest(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?)
                 }
             });
         }

@@ -52,13 +52,13 @@ impl Target {
         match self {
             Self::Outside(cluster) => {
                 for address in cluster.addresses().await.unwrap_or_default() {
-                    let figures = admin::figures(address, &cluster.options(), LOOK).await;
-                    figures.iter().for_each(|figures| counted.add(&figures.counters));
+                    let metrics = admin::metrics(address, &cluster.options(), LOOK).await;
+                    metrics.iter().for_each(|metrics| counted.add(&metrics.counters));
                 }
             }
             Self::Inside(nodes, _) => {
                 for node in nodes {
-                    node.figures().await.iter().for_each(|figures| counted.add(&figures.counters));
+                    node.metrics().await.iter().for_each(|metrics| counted.add(&metrics.counters));
                 }
             }
         }

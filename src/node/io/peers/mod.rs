@@ -20,7 +20,7 @@ use crate::node::membership::{Admission, Contact, PeerEvent};
 use crate::node::replica::Input;
 use crate::node::shared::{Connected, Shared, lock};
 use crate::node::snapshot::receive::{Arrivals, Arriving, Refused};
-use crate::raft::Seat;
+use crate::raft::Incarnation;
 use crate::raft::membership::configuration::ANY_DISK;
 use crate::wire::handshake::{Handshake, Note};
 use crate::wire::peer::{self};
@@ -81,7 +81,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         let theirs = contact.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
         lock(&self.shared.members)
-            .insert(contact.id, Connected { disk: theirs.disk, speaks: theirs.protocol_max });
+            .insert(contact.id, Connected { disk: theirs.disk, max_protocol: theirs.protocol_max });
         self.report(PeerEvent::Connected(contact));
     }
 
@@ -115,8 +115,10 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
 
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String> {
         let from = NodeId(offer.peer);
-        let is_old =
-            self.shared.connected(from).is_some_and(|connected| connected.speaks.has_static_membership());
+        let is_old = self
+            .shared
+            .connected(from)
+            .is_some_and(|connected| connected.max_protocol.has_static_membership());
         let is_empty = self.admission().era().is_none();
         if is_old && is_empty {
             return Err("this disk has no vote before all members speak protocol 2".into());
@@ -166,7 +168,7 @@ impl<F: Fs> PeerInput<F> {
         let lane = Lane::of(&message, payload.len());
         let id = NodeId(peer);
         let disk = self.shared.connected(id).map_or(ANY_DISK, |connected| connected.disk);
-        let from = Seat { id, disk };
+        let from = Incarnation { id, disk };
         if self.shared.inbox.push(lane, Input::Peer { from, message }).is_err() {
             tracing::debug!(peer, "the inbox is full: a message was dropped");
         }

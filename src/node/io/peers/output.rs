@@ -14,7 +14,7 @@ use crate::node::replica::Input;
 use crate::node::shared::Shared;
 use crate::node::stop::chain;
 use crate::raft::membership::configuration::ANY_DISK;
-use crate::raft::{Body, Message, Outbound, Seat};
+use crate::raft::{Body, Incarnation, Message, Outbound};
 use crate::wire::handshake::Note;
 use crate::wire::peer::{self, Announcement};
 use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
@@ -101,7 +101,7 @@ pub fn send_snapshot<F: Fs>(
     dir: &Path,
     peers: &Peers,
     shared: &Arc<Shared>,
-    peer: Seat,
+    peer: Incarnation,
     announcement: Announcement,
 ) {
     let snapshot = announcement.snapshot;

@@ -61,7 +61,7 @@ fn receive(input: &PeerInput<ModelFs>, offer: &SnapshotOffer, body: &Bytes) -> R
 async fn a_message_comes_from_the_disk_of_its_connection() {
     let input = peer_input(&ModelFs::new(7));
     let address = ([127, 0, 0, 1], 7002).into();
-    let mut seats = Vec::new();
+    let mut incarnations = Vec::new();
     for disk in [DiskId([3; 16]), DiskId([4; 16])] {
         let handshake =
             Plan::level_1(2).on(disk.0[0]).admission().handshake(NodeId(1), ([127, 0, 0, 1], 7001).into());
@@ -75,13 +75,13 @@ async fn a_message_comes_from_the_disk_of_its_connection() {
         let contact = Contact { id: NodeId(2), socket: address, dialled: None, handshake: handshake.into() };
         let expected = [
             Input::Link(PeerEvent::Connected(contact)),
-            Input::Peer { from: Seat { id: NodeId(2), disk }, message },
+            Input::Peer { from: Incarnation { id: NodeId(2), disk }, message },
             Input::Link(PeerEvent::Disconnected(NodeId(2))),
         ];
-        seats.extend(expected.map(|input| format!("{input:?}")));
+        incarnations.extend(expected.map(|input| format!("{input:?}")));
     }
     let inputs = input.shared.inbox.drain().unwrap();
-    assert_eq!(inputs.iter().map(|input| format!("{input:?}")).collect::<Vec<_>>(), seats);
+    assert_eq!(inputs.iter().map(|input| format!("{input:?}")).collect::<Vec<_>>(), incarnations);
 }
 
 /// It would be sent the same one again and again until the upgrade is over.

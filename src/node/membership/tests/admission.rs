@@ -22,7 +22,7 @@ fn different_cluster_ids_never_talk() {
     let near = ClusterUuid::from_bytes(std::array::from_fn(|at| if at < 15 { 0xAA } else { 0 }));
     check(voter(1), Plan::level_2(2, named(near, THREE)), refused);
     // A leader of version 0.2.0 has drawn another id: it holds for the data directories that its configuration names.
-    let replaced = || Plan::level_2(2, Roster { origin: B.origin(Some(B)), ..named(B, THREE) });
+    let replaced = || Plan::level_2(2, Configuration { origin: B.origin(Some(B)), ..named(B, THREE) });
     check(Plan::level_1(1).of_cluster(A), replaced(), None);
     check(Plan::level_1(1).of_cluster(A).on(7), replaced(), refused);
 }
@@ -34,7 +34,11 @@ fn a_connection_ends_when_a_note_shows_another_cluster_id() {
     let later = Plan::level_1(2).of_cluster(B).handshake();
     node.event(PeerEvent::Note(NodeId(2), Note::Handshake(Box::new(later))));
     assert_eq!(node.host.disconnected, [NodeId(2)]);
-    assert_eq!(node.membership.screen(seat(2), heartbeat(Term(1)), &mut node.host), None, "it was queued");
+    assert_eq!(
+        node.membership.screen(incarnation(2), heartbeat(Term(1)), &mut node.host),
+        None,
+        "it was queued"
+    );
 }
 
 #[test]
@@ -116,8 +120,8 @@ fn a_copy_that_advertises_the_address_of_its_original_stands_back() {
 #[test]
 fn a_copy_never_sends_its_clients_to_the_originals() {
     let listed = |node: &Node, id: u8| {
-        let seat = voter(id.into()).admission().seat();
-        node.admission().address_for_clients(seat, &address(id.into())).cloned()
+        let incarnation = voter(id.into()).admission().incarnation();
+        node.admission().address_for_clients(incarnation, &address(id.into())).cloned()
     };
     let copy = connected_to(voter(1).copied(), &voter(2).copied());
     assert_eq!([1, 2, 3].map(|id| listed(&copy, id)), [Some(elsewhere(1)), Some(elsewhere(2)), None]);
@@ -171,7 +175,7 @@ fn a_node_that_has_moved_dials_its_command_line_before_its_log() {
 /// Its vote may be needed, and it cannot call a member that has moved.
 #[test]
 fn a_voter_that_leaves_is_dialled_where_it_was() {
-    let joint = Roster { outgoing: named(A, THREE).voting(), ..named(A, &[(1, 1), (3, 3)]) };
+    let joint = Configuration { outgoing: named(A, THREE).voting(), ..named(A, &[(1, 1), (3, 3)]) };
     assert_eq!(dials(Plan::level_2(1, joint.clone()).listing([1])), Some(vec![address(2)]));
     assert_eq!(dials(Plan::level_2(1, joint.left())), None);
 }

@@ -126,7 +126,7 @@ fn a_majority_waits_ten_election_timeouts_and_a_lone_node_three_seconds() {
         node.tick(ticks - 1);
         assert!(!node.raft.has_begun(), "{voters} voters");
         node.tick(1);
-        assert_eq!(node.raft.roster().voters().count() as u64, voters);
+        assert_eq!(node.raft.configuration().voters().count() as u64, voters);
         assert_eq!(node.admission().log.bootstrapped_alone, voters == 1);
     }
 }
@@ -173,7 +173,7 @@ fn a_quarantine_is_deleted_only_once_the_same_cluster_has_filled_the_node() {
 
 fn init(members: &[(u64, u8)]) -> Init {
     let member = |&(id, on): &(u64, u8)| InitialMember {
-        seat: Seat { id: NodeId(id), disk: disk(on) },
+        incarnation: Incarnation { id: NodeId(id), disk: disk(on) },
         address: address(id),
     };
     Init { members: members.iter().map(member).collect() }
@@ -227,7 +227,7 @@ fn init_begins_one_log_that_serves_nobody_yet_also_after_a_crash() {
         Plan { found: Found { record: Some(record), ..Found::default() }, ..Plan::joiner(1) }.start();
     restarted.tick(1);
     for mut node in [asked, restarted] {
-        assert_eq!(node.raft.roster().membership().voters, [NodeId(1)].into());
+        assert_eq!(node.raft.configuration().membership().voters, [NodeId(1)].into());
         assert_eq!(node.membership.not_serving(&node.raft), Some(NotServing::Initializing));
         assert!(node.init(&[(1, 1), (4, 4)]).is_err());
     }

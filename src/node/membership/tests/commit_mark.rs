@@ -31,7 +31,7 @@ impl Node {
 
     /// Whether Raft gets a heartbeat of node 2.
     fn would_follow(&mut self) -> bool {
-        self.membership.screen(seat(2), heartbeat(Term(3)), &mut self.host).is_some()
+        self.membership.screen(incarnation(2), heartbeat(Term(3)), &mut self.host).is_some()
     }
 }
 
@@ -84,8 +84,9 @@ fn an_append_waits_for_the_confirmation_and_a_vote_does_not() {
     let mut node = restarted(voter(2).handshake());
     assert!(node.host.notes.contains(&(NodeId(2), Note::Compare(mark(7, 2)))));
     node.greeted_by(2);
-    let mut passes =
-        |body| node.membership.screen(seat(2), Message { term: Term(3), body }, &mut node.host).is_some();
+    let mut passes = |body| {
+        node.membership.screen(incarnation(2), Message { term: Term(3), body }, &mut node.host).is_some()
+    };
     assert!(passes(Body::Vote { last: Position::new(7, 2), transfer: false }));
     let (prev, entries) = (Position::new(7, 2), vec![entry(8, 3)]);
     assert!(!passes(Body::Append(Append { number: 1, prev, commit: Index(7), entries })));

@@ -66,7 +66,7 @@ fn the_only_voter_is_fenced_by_a_later_configuration_that_has_it_at_its_address(
 
 /// Node 2 of a cluster that was restored from `parent`.
 fn restored(parent: ClusterUuid) -> Plan {
-    Plan::level_2(2, Roster { era: 1, origin: B.origin(Some(parent)), ..named(B, &[(2, 8)]) }).on(8)
+    Plan::level_2(2, Configuration { era: 1, origin: B.origin(Some(parent)), ..named(B, &[(2, 8)]) }).on(8)
 }
 
 #[test]

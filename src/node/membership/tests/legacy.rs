@@ -14,7 +14,7 @@ impl Node {
     }
 
     /// The latest content of `PEERS`.
-    fn stored_peers(&self) -> Incarnations {
+    fn stored_peers(&self) -> PeerStarts {
         let peers =
             |file: &StateFile| if let StateFile::Peers(peers) = file { Some(peers.clone()) } else { None };
         self.host.files.iter().rev().find_map(peers).unwrap_or_default()
@@ -60,7 +60,7 @@ fn logs_of_two_origins_have_nothing_to_do_with_each_other() {
 
 #[test]
 fn a_restored_cluster_takes_no_log_of_level_1() {
-    let ours = Plan::level_2(1, Roster { era: 1, ..named(A, THREE) });
+    let ours = Plan::level_2(1, Configuration { era: 1, ..named(A, THREE) });
     refuse(&ours, &Plan::level_1(2), Cause::OtherCluster, &["was restored"]);
     admit(&ours, &Plan::empty(2));
 }
@@ -146,10 +146,10 @@ fn the_latest_data_directory_of_a_peer_is_remembered_by_the_next_run() {
         assert_eq!(node.logged(3).is_some(), is_reported);
         assert_eq!(
             node.stored_peers(),
-            [(NodeId(3), Incarnation { disk: disk(on), boot, memory: None })].into()
+            [(NodeId(3), PeerStart { disk: disk(on), boot, memory: None })].into()
         );
     }
-    let again = Plan { found: Found { incarnations: node.stored_peers(), ..Found::default() }, ..old(1) };
+    let again = Plan { found: Found { last_starts: node.stored_peers(), ..Found::default() }, ..old(1) };
     assert_eq!(again.start().knows(3), Some(DiskMark::of(disk(4))));
     refuse(&again, &old(3).on(7).knowing(1, 8), Cause::OtherCluster, &["two histories"]);
     admit(&again, &old(3).on(7));
@@ -163,7 +163,7 @@ fn initial_members_of_a_log_of_version_0_1_0_count_as_met() {
     assert_eq!(node.meet_released(&inherited(2)), Ok(()));
     assert_eq!(node.logged(2), None);
     let again =
-        Plan { found: Found { incarnations: node.stored_peers(), ..Found::default() }, ..inherited(1) }
+        Plan { found: Found { last_starts: node.stored_peers(), ..Found::default() }, ..inherited(1) }
             .start();
     assert_eq!([again.knows(2), again.knows(3)], [disk(2), GONE].map(|disk| Some(DiskMark::of(disk))));
     assert_eq!(inherited(1).of_cluster(A).start().knows(3), None, "this version began it");
@@ -183,7 +183,7 @@ fn two_that_take_turns_are_logged_once_each() {
 
 #[test]
 fn a_voter_that_is_down_counts_with_the_memory_that_it_told_before_a_restart() {
-    let down = Incarnation { disk: disk(3), boot: 4, memory: Some(300) };
-    let found = Found { incarnations: [(NodeId(3), down)].into(), ..Found::default() };
+    let down = PeerStart { disk: disk(3), boot: 4, memory: Some(300) };
+    let found = Found { last_starts: [(NodeId(3), down)].into(), ..Found::default() };
     assert_eq!(Plan { found, ..old(1) }.start().membership.smallest_memory(), Some(300));
 }

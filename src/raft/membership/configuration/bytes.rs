@@ -1,4 +1,4 @@
-//! A roster's bytes, in its entry and in snapshots. Integers are little-endian, and ids and keys rise.
+//! A configuration's bytes, in its entry and in snapshots. Integers are little-endian, and ids and keys rise.
 //!
 //! | part               | bytes                                                     |
 //! |--------------------|-----------------------------------------------------------|
@@ -14,61 +14,61 @@
 //! | revoked keys       | how many (2); 32 each                                     |
 //! | quota              | 8, in version 2 alone                                     |
 //!
-//! Nothing follows. Equal rosters have equal bytes.
+//! Nothing follows. Equal configurations have equal bytes.
 
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::{ANY_DISK, Address, BARRED_MAX, Member, Role, Roster, SEATS_MAX};
+use super::{ANY_DISK, Address, BARRED_MAX, Configuration, MEMBERS_MAX, Member, Role};
 use crate::raft::Version;
-use crate::raft::entry::ROSTER;
+use crate::raft::entry::CONFIGURATION;
 
 const WITHOUT_QUOTA: u8 = 1;
 const VERSION: u8 = 2;
-/// Bytes of the largest roster, with room to spare.
-pub const ROSTER_BYTES_MAX: usize = 32 * 1024;
+/// Bytes of the largest configuration, with room to spare.
+pub const CONFIGURATION_BYTES_MAX: usize = 32 * 1024;
 
 const VOTER: u8 = 1;
 const LEARNER: u8 = 2;
 const JOINING: u8 = 3;
 
-/// Why bytes are not a roster, or a roster cannot be written.
+/// Why bytes are not a configuration, or a configuration cannot be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RosterError {
+pub enum ConfigurationError {
     /// A later version wrote it.
-    #[error("roster of version {0}: this node reads {VERSION}, upgrade it")]
+    #[error("configuration of version {0}: this node reads {VERSION}, upgrade it")]
     Version(u8),
     /// No version writes this.
-    #[error("not a roster: {0}")]
+    #[error("not a configuration: {0}")]
     Malformed(&'static str),
 }
 
-use RosterError::Malformed;
+use ConfigurationError::Malformed;
 
-impl Roster {
+impl Configuration {
     /// The payload of its entry.
     ///
     /// # Errors
-    /// When no such roster may be written.
-    pub fn encode(&self) -> Result<Bytes, RosterError> {
+    /// When no such configuration may be written.
+    pub fn encode(&self) -> Result<Bytes, ConfigurationError> {
         self.check()?;
         let mut bytes = BytesMut::new();
-        bytes.put_slice(&[ROSTER, if self.quota.is_some() { VERSION } else { WITHOUT_QUOTA }]);
-        bytes.put_u16_le(self.level.short());
+        bytes.put_slice(&[CONFIGURATION, if self.quota.is_some() { VERSION } else { WITHOUT_QUOTA }]);
+        bytes.put_u16_le(self.cluster_version.short());
         bytes.put_u32_le(self.era);
         bytes.put_slice(&self.origin);
         put_count(&mut bytes, self.members.len());
         for (id, member) in &self.members {
-            let (role, instead_of) = match member.role {
+            let (role, replacing) = match member.role {
                 Role::Voter => (VOTER, None),
                 Role::Learner => (LEARNER, None),
-                Role::Joining { instead_of } => (JOINING, instead_of),
+                Role::Joining { replacing } => (JOINING, replacing),
             };
             bytes.put_u64_le(id.0);
             bytes.put_u8(role);
-            bytes.put_u64_le(instead_of.map_or(0, |id| id.0));
+            bytes.put_u64_le(replacing.map_or(0, |id| id.0));
             put_place(&mut bytes, member);
         }
         put_count(&mut bytes, self.outgoing.len());
@@ -90,24 +90,24 @@ impl Roster {
     ///
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] writes.
-    pub fn decode(payload: &[u8]) -> Result<Self, RosterError> {
+    pub fn decode(payload: &[u8]) -> Result<Self, ConfigurationError> {
         let mut input = Input(payload);
-        if input.array()? != [ROSTER] {
+        if input.array()? != [CONFIGURATION] {
             return Err(Malformed("another kind of entry"));
         }
         let [version] = input.array()?;
         if !(WITHOUT_QUOTA..=VERSION).contains(&version) {
-            return Err(RosterError::Version(version));
+            return Err(ConfigurationError::Version(version));
         }
-        let (level, era) =
+        let (cluster_version, era) =
             (Version(u16::from_le_bytes(input.array()?).into()), u32::from_le_bytes(input.array()?));
         let origin = input.array()?;
-        let members = input.rising(SEATS_MAX, |input| Ok((input.id()?, input.member()?)))?;
-        let roster = Self {
-            level,
+        let members = input.rising(MEMBERS_MAX, |input| Ok((input.id()?, input.member()?)))?;
+        let configuration = Self {
+            cluster_version,
             era,
             origin,
-            outgoing: input.rising(SEATS_MAX, |input| input.outgoing(&members))?,
+            outgoing: input.rising(MEMBERS_MAX, |input| input.outgoing(&members))?,
             members,
             closed: input.rising(BARRED_MAX, |input| Ok((input.id()?, ())))?.into_keys().collect(),
             revoked: input.rising(BARRED_MAX, |input| Ok((input.array()?, ())))?.into_keys().collect(),
@@ -116,20 +116,20 @@ impl Roster {
         if !input.0.is_empty() {
             return Err(Malformed("bytes behind its end"));
         }
-        roster.check()?;
-        Ok(roster)
+        configuration.check()?;
+        Ok(configuration)
     }
 
-    /// What holds of every roster that is written, whatever stood before it.
-    fn check(&self) -> Result<(), RosterError> {
+    /// What holds of every configuration that is written, whatever stood before it.
+    fn check(&self) -> Result<(), ConfigurationError> {
         let ids = || self.members.keys().chain(self.outgoing.keys()).chain(&self.closed);
         let named = || self.named().map(|(_, member)| member);
         let is_unchanged = |(id, voter): (&NodeId, &Member)| {
             voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
         };
         let rules = [
-            (self.level.has_dynamic_membership(), "the first level has its bootstrap entry alone"),
-            (named().count() <= SEATS_MAX, "more nodes than can be members"),
+            (self.cluster_version.has_dynamic_membership(), "the first level has its bootstrap entry alone"),
+            (named().count() <= MEMBERS_MAX, "more nodes than can be members"),
             (
                 self.closed.len() <= BARRED_MAX && self.revoked.len() <= BARRED_MAX,
                 "more is barred than there is room for",
@@ -164,35 +164,38 @@ fn put_place(bytes: &mut BytesMut, member: &Member) {
 struct Input<'a>(&'a [u8]);
 
 impl Input<'_> {
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], RosterError> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], ConfigurationError> {
         let (taken, rest) = self.0.split_first_chunk().ok_or(Malformed("it ends early"))?;
         self.0 = rest;
         Ok(*taken)
     }
 
-    fn id(&mut self) -> Result<NodeId, RosterError> {
+    fn id(&mut self) -> Result<NodeId, ConfigurationError> {
         Ok(NodeId(u64::from_le_bytes(self.array()?)))
     }
 
-    fn member(&mut self) -> Result<Member, RosterError> {
+    fn member(&mut self) -> Result<Member, ConfigurationError> {
         let [role] = self.array()?;
-        let instead_of = Some(self.id()?).filter(|id| *id != NodeId(0));
-        let role = match (role, instead_of) {
+        let replacing = Some(self.id()?).filter(|id| *id != NodeId(0));
+        let role = match (role, replacing) {
             (VOTER, None) => Role::Voter,
             (LEARNER, None) => Role::Learner,
-            (JOINING, instead_of) => Role::Joining { instead_of },
+            (JOINING, replacing) => Role::Joining { replacing },
             _ => return Err(Malformed("an unknown role")),
         };
         self.place(role)
     }
 
-    fn outgoing(&mut self, members: &BTreeMap<NodeId, Member>) -> Result<(NodeId, Member), RosterError> {
+    fn outgoing(
+        &mut self,
+        members: &BTreeMap<NodeId, Member>,
+    ) -> Result<(NodeId, Member), ConfigurationError> {
         let id = self.id()?;
         Ok((id, members.get(&id).cloned().map_or_else(|| self.place(Role::Voter), Ok)?))
     }
 
     /// The disk and the address of a member with this role.
-    fn place(&mut self, role: Role) -> Result<Member, RosterError> {
+    fn place(&mut self, role: Role) -> Result<Member, ConfigurationError> {
         let disk = DiskId(self.array()?);
         let [length] = self.array()?;
         let (address, rest) =
@@ -206,8 +209,8 @@ impl Input<'_> {
     fn rising<K: Ord, V>(
         &mut self,
         count_max: usize,
-        read: impl Fn(&mut Self) -> Result<(K, V), RosterError>,
-    ) -> Result<BTreeMap<K, V>, RosterError> {
+        read: impl Fn(&mut Self) -> Result<(K, V), ConfigurationError>,
+    ) -> Result<BTreeMap<K, V>, ConfigurationError> {
         let count = usize::from(u16::from_le_bytes(self.array()?));
         if count > count_max {
             return Err(Malformed("a list longer than any"));
@@ -235,9 +238,9 @@ mod tests {
     }
 
     /// One voter, and nothing else.
-    fn one() -> Roster {
-        Roster {
-            level: Version::V2,
+    fn one() -> Configuration {
+        Configuration {
+            cluster_version: Version::V2,
             era: 0,
             origin: [7; 32],
             members: [(NodeId(1), member(0xd1, Role::Voter, "a:1"))].into(),
@@ -249,16 +252,16 @@ mod tests {
     }
 
     /// Something in every part.
-    fn full() -> Roster {
-        let joining = |id| Role::Joining { instead_of: Some(NodeId(id)) };
-        let mut roster = Roster { level: Version(3), era: 1, ..one() };
-        roster.members.insert(NodeId(2), member(0xd2, Role::Learner, "b:2"));
-        roster.members.insert(NodeId(0x0303), member(0xd3, joining(1), "c:3"));
-        roster.outgoing = roster.voting();
-        roster.outgoing.insert(NodeId(4), member(0xd4, Role::Voter, "d:4"));
-        roster.closed = [NodeId(4)].into();
-        roster.revoked = [[0xee; 32]].into();
-        roster
+    fn full() -> Configuration {
+        let joining = |id| Role::Joining { replacing: Some(NodeId(id)) };
+        let mut configuration = Configuration { cluster_version: Version(3), era: 1, ..one() };
+        configuration.members.insert(NodeId(2), member(0xd2, Role::Learner, "b:2"));
+        configuration.members.insert(NodeId(0x0303), member(0xd3, joining(1), "c:3"));
+        configuration.outgoing = configuration.voting();
+        configuration.outgoing.insert(NodeId(4), member(0xd4, Role::Voter, "d:4"));
+        configuration.closed = [NodeId(4)].into();
+        configuration.revoked = [[0xee; 32]].into();
+        configuration
     }
 
     fn id(id: u16) -> Vec<u8> {
@@ -267,16 +270,16 @@ mod tests {
 
     #[test]
     fn bytes_are_fixed_for_ever() {
-        let check = |roster: &Roster, golden: &[&[u8]]| {
-            let bytes = roster.encode().unwrap();
+        let check = |configuration: &Configuration, golden: &[&[u8]]| {
+            let bytes = configuration.encode().unwrap();
             assert_eq!(bytes, golden.concat());
-            assert_eq!(Roster::decode(&bytes).as_ref(), Ok(roster));
+            assert_eq!(Configuration::decode(&bytes).as_ref(), Ok(configuration));
         };
         let one_voter: &[&[u8]] = &[&id(1), &[1], &id(0), &[0xd1; 16], &[3], b"a:1"];
         let begins: &[&[u8]] = &[&[3, 1, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
         check(&one(), &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0]]].concat());
         let begins: &[&[u8]] = &[&[3, 2, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
-        let with_quota = Roster { quota: Some(0x0908), ..one() };
+        let with_quota = Configuration { quota: Some(0x0908), ..one() };
         check(&with_quota, &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0], &id(0x0908)]].concat());
         let begins: &[&[u8]] = &[&[3, 1, 3, 0, 1, 0, 0, 0], &[7; 32], &[3, 0]];
         let learner: &[&[u8]] = &[&id(2), &[2], &id(0), &[0xd2; 16], &[3], b"b:2"];
@@ -290,94 +293,106 @@ mod tests {
     fn every_cut_and_every_addition_is_refused() {
         let bytes = full().encode().unwrap();
         for length in 0..bytes.len() {
-            assert_eq!(Roster::decode(&bytes[..length]), Err(Malformed("it ends early")), "cut to {length}");
+            assert_eq!(
+                Configuration::decode(&bytes[..length]),
+                Err(Malformed("it ends early")),
+                "cut to {length}"
+            );
         }
         let longer = [&bytes[..], &[0]].concat();
-        assert_eq!(Roster::decode(&longer), Err(Malformed("bytes behind its end")));
+        assert_eq!(Configuration::decode(&longer), Err(Malformed("bytes behind its end")));
     }
 
     #[test]
-    fn a_changed_byte_is_refused_or_another_roster() {
+    fn a_changed_byte_is_refused_or_another_configuration() {
         let bytes = full().encode().unwrap();
         for (at, bit) in (0..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut changed = bytes.to_vec();
             changed[at] ^= 1 << bit;
-            if let Ok(roster) = Roster::decode(&changed) {
-                assert_ne!(roster, full(), "bit {bit} of byte {at}");
-                assert_eq!(roster.encode().unwrap(), changed, "bit {bit} of byte {at}");
+            if let Ok(configuration) = Configuration::decode(&changed) {
+                assert_ne!(configuration, full(), "bit {bit} of byte {at}");
+                assert_eq!(configuration.encode().unwrap(), changed, "bit {bit} of byte {at}");
             }
         }
     }
 
     #[test]
     fn what_nobody_may_write_is_refused_at_both_ends() {
-        let check = |change: fn(&mut Roster), expected| {
-            let mut roster = full();
-            change(&mut roster);
-            assert_eq!(roster.encode(), Err(Malformed(expected)));
+        let check = |change: fn(&mut Configuration), expected| {
+            let mut configuration = full();
+            change(&mut configuration);
+            assert_eq!(configuration.encode(), Err(Malformed(expected)));
         };
-        check(|roster| roster.level = Version::V1, "the first level has its bootstrap entry alone");
         check(
-            |roster| {
-                roster.members.remove(&NodeId(1));
+            |configuration| configuration.cluster_version = Version::V1,
+            "the first level has its bootstrap entry alone",
+        );
+        check(
+            |configuration| {
+                configuration.members.remove(&NodeId(1));
             },
             "nobody votes",
         );
         check(
-            |roster| {
-                roster.closed.insert(NodeId(0));
+            |configuration| {
+                configuration.closed.insert(NodeId(0));
             },
             "a node without an id",
         );
         check(
-            |roster| {
-                roster.closed.insert(NodeId(2));
+            |configuration| {
+                configuration.closed.insert(NodeId(2));
             },
             "a closed id that is a member",
         );
         check(
-            |roster| {
-                roster.outgoing.insert(NodeId(1), member(9, Role::Voter, "a:1"));
+            |configuration| {
+                configuration.outgoing.insert(NodeId(1), member(9, Role::Voter, "a:1"));
             },
             "an outgoing voter that is something else besides",
         );
         check(
-            |roster| {
-                roster.outgoing.insert(NodeId(5), member(0, Role::Voter, "e:5"));
+            |configuration| {
+                configuration.outgoing.insert(NodeId(5), member(0, Role::Voter, "e:5"));
             },
             "a member without a disk",
         );
         check(
-            |roster| roster.members.values_mut().for_each(|member| member.address = None),
+            |configuration| configuration.members.values_mut().for_each(|member| member.address = None),
             "a member without an address",
         );
         check(
-            |roster| roster.closed = (5..5 + 257).map(NodeId).collect(),
+            |configuration| configuration.closed = (5..5 + 257).map(NodeId).collect(),
             "more is barred than there is room for",
         );
         check(
-            |roster| {
-                roster.outgoing = (5..5 + 62).map(|id| (NodeId(id), member(9, Role::Voter, "e:5"))).collect()
+            |configuration| {
+                configuration.outgoing =
+                    (5..5 + 62).map(|id| (NodeId(id), member(9, Role::Voter, "e:5"))).collect()
             },
             "more nodes than can be members",
         );
-        let mut level = one().encode().unwrap().to_vec();
-        level[2] = 1;
-        assert_eq!(Roster::decode(&level), Err(Malformed("the first level has its bootstrap entry alone")));
-        level[1] = 3;
-        assert_eq!(Roster::decode(&level), Err(RosterError::Version(3)));
+        let mut cluster_version = one().encode().unwrap().to_vec();
+        cluster_version[2] = 1;
+        assert_eq!(
+            Configuration::decode(&cluster_version),
+            Err(Malformed("the first level has its bootstrap entry alone"))
+        );
+        cluster_version[1] = 3;
+        assert_eq!(Configuration::decode(&cluster_version), Err(ConfigurationError::Version(3)));
     }
 
     #[test]
-    fn the_largest_roster_fits() {
+    fn the_largest_configuration_fits() {
         let address = format!("{}:65535", "a".repeat(249));
-        let mut roster = one();
-        roster.members = (1..=64).map(|id| (NodeId(id), member(id as u8, Role::Voter, &address))).collect();
-        roster.outgoing = roster.voting();
-        roster.closed = (65..65 + 256).map(NodeId).collect();
-        roster.revoked = (0..=255).map(|key| [key; 32]).collect();
-        let bytes = roster.encode().unwrap();
-        assert!(bytes.len() <= ROSTER_BYTES_MAX, "{} bytes", bytes.len());
-        assert_eq!(Roster::decode(&bytes), Ok(roster));
+        let mut configuration = one();
+        configuration.members =
+            (1..=64).map(|id| (NodeId(id), member(id as u8, Role::Voter, &address))).collect();
+        configuration.outgoing = configuration.voting();
+        configuration.closed = (65..65 + 256).map(NodeId).collect();
+        configuration.revoked = (0..=255).map(|key| [key; 32]).collect();
+        let bytes = configuration.encode().unwrap();
+        assert!(bytes.len() <= CONFIGURATION_BYTES_MAX, "{} bytes", bytes.len());
+        assert_eq!(Configuration::decode(&bytes), Ok(configuration));
     }
 }

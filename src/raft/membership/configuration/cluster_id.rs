@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Roster;
+use super::Configuration;
 
 /// The cluster id. It is drawn at random and committed before the cluster accepts its first write; a restored
 /// cluster gets a new one. Versions and fencing tokens compare only within one id.
@@ -75,10 +75,10 @@ impl FromStr for ClusterUuid {
     }
 }
 
-impl Roster {
+impl Configuration {
     /// The cluster id in this configuration. At level 1 a configuration has none: the id is in a log entry.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        (self.level.has_dynamic_membership()).then(|| ClusterUuid::of_origin(&self.origin))
+        (self.cluster_version.has_dynamic_membership()).then(|| ClusterUuid::of_origin(&self.origin))
     }
 
     /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
@@ -113,10 +113,11 @@ mod tests {
     #[test]
     fn an_origin_holds_the_id_and_the_id_of_the_parent() {
         let (id, parent) = (ClusterUuid([1; 16]), ClusterUuid([2; 16]));
-        let first = Roster::first(&[].into());
+        let first = Configuration::first(&[].into());
         let read = |era, origin| {
-            let roster = Roster { level: crate::raft::Version::V2, era, origin, ..first.clone() };
-            (roster.cluster_id(), roster.parent_id(), roster.replaces_cluster_id())
+            let configuration =
+                Configuration { cluster_version: crate::raft::Version::V2, era, origin, ..first.clone() };
+            (configuration.cluster_id(), configuration.parent_id(), configuration.replaces_cluster_id())
         };
         assert_eq!(first.cluster_id(), None);
         assert_eq!(read(0, id.origin(None)), (Some(id), None, false));

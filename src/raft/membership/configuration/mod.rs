@@ -1,9 +1,9 @@
-//! The voters: a roster says which disks vote, which only hold the log, and each node's address (thesis 4).
+//! The voters: a configuration says which disks vote, which only hold the log, and each node's address (thesis 4).
 //!
-//! A vote belongs to a disk, not to a name, so a [`Seat`] is a node on one disk: a node with a new disk has
+//! A vote belongs to a disk, not to a name, so a [`Incarnation`] is a node on one disk: a node with a new disk has
 //! promised nothing, and nothing that the old disk acknowledged is true of the new one. Voters change in two
 //! steps: in between, a majority of the voters before is needed as well as one of the new ones (joint
-//! consensus, thesis 4.3). The newest roster of a log counts from where it was appended, committed or not.
+//! consensus, thesis 4.3). The newest configuration of a log counts from where it was appended, committed or not.
 
 mod address;
 mod bytes;
@@ -19,22 +19,22 @@ use crate::raft::entry::VOTERS_MAX;
 use crate::raft::quorum;
 
 pub use self::address::{Address, AddressError};
-pub use self::bytes::{ROSTER_BYTES_MAX, RosterError};
+pub use self::bytes::{CONFIGURATION_BYTES_MAX, ConfigurationError};
 pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 
-/// Nodes that a roster names at most, the outgoing voters among them.
-pub const SEATS_MAX: usize = VOTERS_MAX;
-/// Closed ids, and revoked keys, that a roster names at most.
+/// Nodes that a configuration names at most, the outgoing voters among them.
+pub const MEMBERS_MAX: usize = VOTERS_MAX;
+/// Closed ids, and revoked keys, that a configuration names at most.
 pub const BARRED_MAX: usize = 256;
 
-/// Stands for whatever disk a node has, in rosters of [`Version::V1`] alone.
+/// Stands for whatever disk a node has, in configurations of [`Version::V1`] alone.
 pub const ANY_DISK: DiskId = DiskId([0; 16]);
 /// Stands for the disk of a node that was lost before anybody named it: nobody has this one.
 pub const GONE: DiskId = DiskId([0xFF; 16]);
 
 /// A node on one disk: what has a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Seat {
+pub struct Incarnation {
     /// The node.
     pub id: NodeId,
     /// Its disk.
@@ -43,9 +43,9 @@ pub struct Seat {
 
 /// Everything that members must agree on about each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Roster {
+pub struct Configuration {
     /// What every member must understand. Never goes back.
-    pub level: Version,
+    pub cluster_version: Version,
     /// Counts the times that the cluster was restored from a copy.
     pub era: u32,
     /// Drawn at random for each era: logs of different origins have nothing in common.
@@ -58,18 +58,18 @@ pub struct Roster {
     pub closed: BTreeSet<NodeId>,
     /// Keys of certificates that are no longer believed.
     pub revoked: BTreeSet<[u8; 32]>,
-    /// The quota of the map in bytes, if an operator has set one. Version 0.2.0 cannot read a roster that has it.
+    /// The quota of the map in bytes, if an operator has set one. Version 0.2.0 cannot read a configuration that has it.
     pub quota: Option<u64>,
 }
 
-/// One node of a roster.
+/// One node of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The disk that has the seat.
     pub disk: DiskId,
     /// Whether it votes.
     pub role: Role,
-    /// Where it is reached; unknown in rosters of [`Version::V1`] alone.
+    /// Where it is reached; unknown in configurations of [`Version::V1`] alone.
     pub address: Option<Address>,
 }
 
@@ -83,7 +83,7 @@ pub enum Role {
     /// A learner that is to have a vote once it holds enough.
     Joining {
         /// The voter that leaves when this one enters.
-        instead_of: Option<NodeId>,
+        replacing: Option<NodeId>,
     },
 }
 
@@ -99,12 +99,12 @@ pub enum Tally {
 }
 
 /// Counting.
-impl Roster {
-    /// The roster of a log whose bootstrap entry names these voters.
+impl Configuration {
+    /// The configuration of a log whose bootstrap entry names these voters.
     pub fn first(voters: &BTreeSet<NodeId>) -> Self {
         let member = Member { disk: ANY_DISK, role: Role::Voter, address: None };
         Self {
-            level: Version::V1,
+            cluster_version: Version::V1,
             era: 0,
             origin: [0; 32],
             members: voters.iter().map(|id| (*id, member.clone())).collect(),
@@ -115,23 +115,23 @@ impl Roster {
         }
     }
 
-    /// The voters from this roster on, as snapshots of [`Version::V1`] name them.
+    /// The voters from this configuration on, as snapshots of [`Version::V1`] name them.
     pub fn membership(&self) -> Membership {
         Membership { voters: self.voter_ids() }
     }
 
-    /// The voters from this roster on, in order of their ids.
-    pub fn voters(&self) -> impl Iterator<Item = Seat> {
+    /// The voters from this configuration on, in order of their ids.
+    pub fn voters(&self) -> impl Iterator<Item = Incarnation> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
-        voters.map(|(id, member)| Seat { id: *id, disk: member.disk })
+        voters.map(|(id, member)| Incarnation { id: *id, disk: member.disk })
     }
 
     /// The voters before, while the voters are being changed.
-    pub fn outgoing(&self) -> impl Iterator<Item = Seat> {
-        self.outgoing.iter().map(|(id, member)| Seat { id: *id, disk: member.disk })
+    pub fn outgoing(&self) -> impl Iterator<Item = Incarnation> {
+        self.outgoing.iter().map(|(id, member)| Incarnation { id: *id, disk: member.disk })
     }
 
-    /// The voters from this roster on, as one that changes them has them as outgoing.
+    /// The voters from this configuration on, as one that changes them has them as outgoing.
     pub fn voting(&self) -> BTreeMap<NodeId, Member> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
         voters.map(|(id, member)| (*id, member.clone())).collect()
@@ -153,7 +153,7 @@ impl Roster {
     }
 
     /// The highest value that a majority has reached; in a change of voters, one of the outgoing ones too.
-    pub fn reached<T: Ord + Copy + Default>(&self, value_of: impl Fn(Seat) -> T) -> T {
+    pub fn reached<T: Ord + Copy + Default>(&self, value_of: impl Fn(Incarnation) -> T) -> T {
         let entering = quorum::reached(self.voters().map(&value_of).collect());
         if !self.is_joint() {
             return entering;
@@ -162,16 +162,16 @@ impl Roster {
     }
 
     /// Whether `says` is true of a majority; in a change of voters, of one of the outgoing ones too.
-    pub fn agrees(&self, says: impl Fn(Seat) -> bool) -> bool {
+    pub fn agrees(&self, says: impl Fn(Incarnation) -> bool) -> bool {
         quorum::agrees(self.voters().map(&says))
             && (!self.is_joint() || quorum::agrees(self.outgoing().map(says)))
     }
 
     /// How a vote stands in which `vote_of` has answered with yes or no, or not at all.
-    pub fn tally(&self, vote_of: impl Fn(Seat) -> Option<bool>) -> Tally {
-        if self.agrees(|seat| vote_of(seat) == Some(true)) {
+    pub fn tally(&self, vote_of: impl Fn(Incarnation) -> Option<bool>) -> Tally {
+        if self.agrees(|incarnation| vote_of(incarnation) == Some(true)) {
             Tally::Won
-        } else if self.agrees(|seat| vote_of(seat) != Some(false)) {
+        } else if self.agrees(|incarnation| vote_of(incarnation) != Some(false)) {
             Tally::Open
         } else {
             Tally::Lost
@@ -180,8 +180,8 @@ impl Roster {
 }
 
 /// What may follow.
-impl Roster {
-    /// The disk by which this roster names a node.
+impl Configuration {
+    /// The disk by which this configuration names a node.
     pub fn disk_of(&self, id: NodeId) -> Option<DiskId> {
         self.member(id).map(|member| member.disk)
     }
@@ -192,22 +192,22 @@ impl Roster {
     }
 
     /// Whether this very disk is named, as a voter or not.
-    pub fn names(&self, seat: Seat) -> bool {
-        self.disk_of(seat.id).is_some_and(|disk| disk == seat.disk || disk == ANY_DISK)
+    pub fn names(&self, incarnation: Incarnation) -> bool {
+        self.disk_of(incarnation.id).is_some_and(|disk| disk == incarnation.disk || disk == ANY_DISK)
     }
 
-    /// Whether this disk votes, from this roster on or still.
-    pub fn has_vote(&self, seat: Seat) -> bool {
+    /// Whether this disk votes, from this configuration on or still.
+    pub fn has_vote(&self, incarnation: Incarnation) -> bool {
         let votes = |id| self.members.get(&id).is_some_and(|member| member.role == Role::Voter);
-        self.names(seat) && (votes(seat.id) || self.outgoing.contains_key(&seat.id))
+        self.names(incarnation) && (votes(incarnation.id) || self.outgoing.contains_key(&incarnation.id))
     }
 
-    /// The roster that ends this change of voters: those before have left.
+    /// The configuration that ends this change of voters: those before have left.
     pub fn left(&self) -> Self {
         Self { outgoing: BTreeMap::new(), ..self.clone() }
     }
 
-    /// Whether a leader may append this roster behind `before`, once that is committed.
+    /// Whether a leader may append this configuration behind `before`, once that is committed.
     ///
     /// # Errors
     /// The rule that it breaks.
@@ -226,11 +226,11 @@ impl Roster {
     }
 
     fn stays_this_cluster(&self, before: &Self) -> Result<(), &'static str> {
-        let is_first = before.level.has_static_membership(); // the roster that follows is the first to have an origin
-        if self.level < before.level {
+        let is_first = before.cluster_version.has_static_membership(); // the configuration that follows is the first to have an origin
+        if self.cluster_version < before.cluster_version {
             Err("the level goes back")
         } else if self.era != before.era || self.origin != before.origin && !is_first {
-            Err("another cluster's roster")
+            Err("another cluster's configuration")
         } else {
             Ok(())
         }
@@ -256,7 +256,7 @@ impl Roster {
         if now == then {
             return if self.is_joint() { Err("nobody leaves") } else { Ok(()) };
         }
-        if self.level != before.level {
+        if self.cluster_version != before.cluster_version {
             return Err("the level changes without the voters");
         }
         if self.outgoing != before.voting() {
@@ -273,7 +273,7 @@ impl Roster {
     }
 
     fn voter_ids(&self) -> BTreeSet<NodeId> {
-        self.voters().map(|seat| seat.id).collect()
+        self.voters().map(|incarnation| incarnation.id).collect()
     }
 }
 

@@ -11,11 +11,11 @@ fn member(number: u8, role: Role) -> (NodeId, Member) {
 }
 
 /// Nodes on the disks of their own numbers.
-fn roster(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Roster {
+fn configuration(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Configuration {
     let voters = voters.iter().map(|voter| member(*voter, Role::Voter));
     let learners = learners.iter().map(|learner| member(*learner, Role::Learner));
-    Roster {
-        level: Version::V2,
+    Configuration {
+        cluster_version: Version::V2,
         era: 0,
         origin: [7; 32],
         members: voters.chain(learners).collect(),
@@ -29,7 +29,7 @@ fn roster(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Roster {
 #[test]
 fn a_value_is_reached_by_a_majority_of_each_list() {
     let check = |voters: &[u8], outgoing: &[u8], expected| {
-        let reached = roster(voters, outgoing, &[9]).reached(|seat| seat.id.0 * 10);
+        let reached = configuration(voters, outgoing, &[9]).reached(|incarnation| incarnation.id.0 * 10);
         assert_eq!(reached, expected, "{voters:?} beside {outgoing:?}");
     };
     check(&[1], &[], 10);
@@ -42,12 +42,12 @@ fn a_value_is_reached_by_a_majority_of_each_list() {
 #[test]
 fn a_vote_is_won_in_each_list_and_lost_in_one() {
     let check = |outgoing: &[u8], yes: &[u64], no: &[u64], expected| {
-        let vote_of = |seat: Seat| match seat.id.0 {
+        let vote_of = |incarnation: Incarnation| match incarnation.id.0 {
             id if yes.contains(&id) => Some(true),
             id if no.contains(&id) => Some(false),
             _ => None,
         };
-        let tally = roster(&[1, 2, 3], outgoing, &[9]).tally(vote_of);
+        let tally = configuration(&[1, 2, 3], outgoing, &[9]).tally(vote_of);
         assert_eq!(tally, expected, "{yes:?} against {no:?}, outgoing {outgoing:?}");
     };
     check(&[], &[1], &[], Tally::Open);
@@ -63,10 +63,14 @@ fn a_vote_is_won_in_each_list_and_lost_in_one() {
 
 #[test]
 fn a_seat_is_a_node_on_one_disk() {
-    let joint = roster(&[1, 2], &[2, 3], &[4]);
+    let joint = configuration(&[1, 2], &[2, 3], &[4]);
     let check = |id, number, named, votes| {
-        let seat = Seat { id: NodeId(id), disk: disk(number) };
-        assert_eq!((joint.names(seat), joint.has_vote(seat)), (named, votes), "node {id} on disk {number}");
+        let incarnation = Incarnation { id: NodeId(id), disk: disk(number) };
+        assert_eq!(
+            (joint.names(incarnation), joint.has_vote(incarnation)),
+            (named, votes),
+            "node {id} on disk {number}"
+        );
     };
     check(1, 1, true, true);
     check(3, 3, true, true);
@@ -74,38 +78,45 @@ fn a_seat_is_a_node_on_one_disk() {
     check(1, 9, false, false);
     check(3, 9, false, false);
     check(9, 9, false, false);
-    let first = Roster::first(&[NodeId(1)].into());
-    assert!(first.has_vote(Seat { id: NodeId(1), disk: disk(9) }), "of the first voters no disk is known");
+    let first = Configuration::first(&[NodeId(1)].into());
+    assert!(
+        first.has_vote(Incarnation { id: NodeId(1), disk: disk(9) }),
+        "of the first voters no disk is known"
+    );
 }
 
 #[test]
 fn voters_change_in_two_steps() {
-    let check = |before: &Roster, after: &Roster, expected| {
+    let check = |before: &Configuration, after: &Configuration, expected| {
         assert_eq!(after.may_follow(before), expected, "{after:?}")
     };
-    let plain = roster(&[1, 2, 3], &[], &[4]);
-    check(&plain, &roster(&[1, 2, 3], &[], &[4, 5]), Ok(()));
-    check(&plain, &roster(&[1, 2, 3], &[], &[]), Ok(()));
-    let joint = roster(&[1, 2, 4], &[1, 2, 3], &[]);
+    let plain = configuration(&[1, 2, 3], &[], &[4]);
+    check(&plain, &configuration(&[1, 2, 3], &[], &[4, 5]), Ok(()));
+    check(&plain, &configuration(&[1, 2, 3], &[], &[]), Ok(()));
+    let joint = configuration(&[1, 2, 4], &[1, 2, 3], &[]);
     check(&plain, &joint, Ok(()));
-    check(&joint, &roster(&[1, 2, 4], &[], &[]), Ok(()));
+    check(&joint, &configuration(&[1, 2, 4], &[], &[]), Ok(()));
     let leave_first = Err("the outgoing voters must leave first, and nothing else change");
-    check(&joint, &roster(&[1, 2, 4], &[], &[5]), leave_first);
-    check(&joint, &roster(&[1, 2, 3], &[], &[4]), leave_first);
+    check(&joint, &configuration(&[1, 2, 4], &[], &[5]), leave_first);
+    check(&joint, &configuration(&[1, 2, 3], &[], &[4]), leave_first);
     check(&joint, &joint, leave_first);
     let beside = Err("voters change only beside those before them");
-    check(&plain, &roster(&[1, 2, 4], &[], &[]), beside);
-    check(&plain, &roster(&[1, 2, 4], &[1, 2], &[]), beside);
-    check(&plain, &roster(&[1, 2, 4], &[1, 2, 3, 4], &[]), beside);
-    check(&plain, &roster(&[1, 2, 3], &[1, 2, 3], &[4]), Err("nobody leaves"));
-    check(&plain, &roster(&[1, 2], &[1, 2, 3], &[3, 4]), Err("a voter is removed, not made a learner"));
-    check(&plain, &roster(&[1, 2, 3, 5], &[1, 2, 3], &[4]), Err("a voter must have been a learner"));
-    check(&roster(&[1], &[], &[]), &roster(&[], &[1], &[]), Err("the last voter cannot leave"));
+    check(&plain, &configuration(&[1, 2, 4], &[], &[]), beside);
+    check(&plain, &configuration(&[1, 2, 4], &[1, 2], &[]), beside);
+    check(&plain, &configuration(&[1, 2, 4], &[1, 2, 3, 4], &[]), beside);
+    check(&plain, &configuration(&[1, 2, 3], &[1, 2, 3], &[4]), Err("nobody leaves"));
+    check(
+        &plain,
+        &configuration(&[1, 2], &[1, 2, 3], &[3, 4]),
+        Err("a voter is removed, not made a learner"),
+    );
+    check(&plain, &configuration(&[1, 2, 3, 5], &[1, 2, 3], &[4]), Err("a voter must have been a learner"));
+    check(&configuration(&[1], &[], &[]), &configuration(&[], &[1], &[]), Err("the last voter cannot leave"));
 }
 
 #[test]
 fn a_node_changes_its_disk_by_leaving_first() {
-    let plain = roster(&[1, 2, 3], &[], &[4]);
+    let plain = configuration(&[1, 2, 3], &[], &[4]);
     for id in [3, 4] {
         let mut other = plain.clone();
         other.members.get_mut(&NodeId(id)).unwrap().disk = disk(9);
@@ -114,23 +125,26 @@ fn a_node_changes_its_disk_by_leaving_first() {
 }
 
 #[test]
-fn the_first_roster_gets_disks_and_an_origin_once() {
-    let first = Roster::first(&[NodeId(1), NodeId(2)].into());
-    let named = roster(&[1, 2], &[], &[]);
+fn the_first_configuration_gets_disks_and_an_origin_once() {
+    let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
+    let named = configuration(&[1, 2], &[], &[]);
     assert_eq!(named.may_follow(&first), Ok(()));
     assert_eq!(first.may_follow(&named), Err("the level goes back"));
-    let other = Roster { origin: [8; 32], ..named.clone() };
+    let other = Configuration { origin: [8; 32], ..named.clone() };
     assert_eq!(other.may_follow(&first), Ok(()));
-    assert_eq!(other.may_follow(&named), Err("another cluster's roster"));
-    let later = Roster { era: 1, ..named.clone() };
-    assert_eq!(later.may_follow(&named), Err("another cluster's roster"));
-    let more = Roster { outgoing: roster(&[], &[1, 2], &[]).outgoing, ..roster(&[1], &[], &[]) };
+    assert_eq!(other.may_follow(&named), Err("another cluster's configuration"));
+    let later = Configuration { era: 1, ..named.clone() };
+    assert_eq!(later.may_follow(&named), Err("another cluster's configuration"));
+    let more = Configuration {
+        outgoing: configuration(&[], &[1, 2], &[]).outgoing,
+        ..configuration(&[1], &[], &[])
+    };
     assert_eq!(more.may_follow(&first), Err("the level changes without the voters"));
 }
 
 #[test]
 fn voters_on_their_way_out_elect_nobody_alone() {
-    let joint = roster(&[1, 2, 3], &[3, 4, 5], &[]);
-    assert_eq!(joint.tally(|seat| (seat.id.0 >= 3).then_some(true)), Tally::Open);
-    assert_eq!(joint.tally(|seat| Some(seat.id.0 >= 3)), Tally::Lost);
+    let joint = configuration(&[1, 2, 3], &[3, 4, 5], &[]);
+    assert_eq!(joint.tally(|incarnation| (incarnation.id.0 >= 3).then_some(true)), Tally::Open);
+    assert_eq!(joint.tally(|incarnation| Some(incarnation.id.0 >= 3)), Tally::Lost);
 }

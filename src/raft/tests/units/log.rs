@@ -46,7 +46,7 @@ fn log_counts_its_bytes_through_every_change() {
 fn log_gives_up_only_what_can_be_read_elsewhere() {
     let mut log = log(&[1, 1, 1, 1, 1], 25);
     let mut store = Store((1..=5).map(|index| filled(index, 1, 10)).collect());
-    let read = |log: &Log, from, store: &mut dyn OlderEntries| {
+    let read = |log: &Log, from, store: &mut dyn EvictedEntries| {
         let read = log.read(Index(from), Index(5), limits(9, 1000), store);
         read.map(|entries| indexes(&entries.unwrap()))
     };

@@ -40,7 +40,7 @@ pub enum Command {
     /// The script asks for `tolerates`.
     Poll { until: Duration },
     /// The script has asked, when so many voters of this leader had a directory.
-    Polled { until: Duration, leader: usize, existing: Vec<raftmap::raft::Seat> },
+    Polled { until: Duration, leader: usize, existing: Vec<raftmap::raft::Incarnation> },
     /// The ending has asked a leader to commit something.
     Probe(usize),
 }
@@ -54,8 +54,11 @@ impl World {
             Step::Look => self.look_at_clusters(),
             Step::Command(Command::Inspect { places, killed }) => self.inspect(places, killed),
             Step::Command(Command::Request(init, request)) => {
-                let first =
-                    init.places.iter().copied().find(|at| self.nodes[*at].id() == request.members[0].seat.id);
+                let first = init
+                    .places
+                    .iter()
+                    .copied()
+                    .find(|at| self.nodes[*at].id() == request.members[0].incarnation.id);
                 first.into_iter().for_each(|at| {
                     self.ask(
                         By::Operator(Command::Requested(at, init.clone())),
@@ -219,8 +222,12 @@ impl World {
             return;
         }
         if let Some(leader) = self.homes().into_iter().find(|at| self.leads(*at)) {
-            let existing =
-                self.nodes.iter().filter(|node| node.volume.has_begun).map(|node| node.seat()).collect();
+            let existing = self
+                .nodes
+                .iter()
+                .filter(|node| node.volume.has_begun)
+                .map(|node| node.incarnation())
+                .collect();
             self.ask(By::Operator(Command::Polled { until, leader, existing }), leader, Ask::Members);
         }
         self.later(PAUSE * 3, Command::Poll { until });
@@ -230,7 +237,7 @@ impl World {
         &mut self,
         until: Duration,
         leader: usize,
-        existing: &[raftmap::raft::Seat],
+        existing: &[raftmap::raft::Incarnation],
         members: &raftmap::Members,
     ) {
         let Some(tolerates) = members.tolerates.filter(|_| members.level > 1 && self.calm.is_none()) else {
@@ -238,12 +245,12 @@ impl World {
         };
         let voters = || members.members.iter().filter(|member| member.role == raftmap::MemberRole::Voter);
         let is_there = |member: &raftmap::MemberStatus| {
-            let now = self.nodes.iter().filter(|node| node.volume.has_begun).map(|node| node.seat());
+            let now = self.nodes.iter().filter(|node| node.volume.has_begun).map(|node| node.incarnation());
             existing
                 .iter()
                 .copied()
                 .chain(now)
-                .any(|seat| (seat.id.0, Some(seat.disk)) == (member.id, member.disk))
+                .any(|incarnation| (incarnation.id.0, Some(incarnation.disk)) == (member.id, member.disk))
         };
         let (there, majority) =
             (voters().filter(|member| is_there(member)).count(), members.voters() / 2 + 1);
@@ -273,7 +280,7 @@ impl World {
         self.set_line(at, Line::Join);
         self.start_in(at, PAUSE);
         let existing =
-            self.nodes.iter().filter(|node| node.volume.has_begun).map(|node| node.seat()).collect();
+            self.nodes.iter().filter(|node| node.volume.has_begun).map(|node| node.incarnation()).collect();
         self.ask(
             By::Operator(Command::Polled { until: self.ledger.ending.script_until, leader, existing }),
             leader,

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap::raft::Seat;
-use raftmap::raft::membership::configuration::Roster;
+use raftmap::raft::Incarnation;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::wire::client::Ask;
 
 use super::{Command, Step};
@@ -113,28 +113,34 @@ impl World {
         let are_connected = sound.iter().all(|one| {
             sound.iter().all(|other| one == other || self.finds(*one, *other) || self.finds(*other, *one))
         });
-        let is_quorum = |roster: &Roster| {
-            roster.agrees(|seat: Seat| sound.iter().any(|at| self.nodes[*at].has_seat(seat)))
+        let is_quorum = |configuration: &Configuration| {
+            configuration.agrees(|incarnation: Incarnation| {
+                sound.iter().any(|at| self.nodes[*at].has_seat(incarnation))
+            })
         };
-        let mut newest = sound.iter().map(|at| self.nodes[*at].roster.as_deref());
+        let mut newest = sound.iter().map(|at| self.nodes[*at].configuration.as_deref());
         let awaits_init = |at: &usize| {
             self.nodes[*at].volume.init.is_some()
-                && self.nodes[*at].roster.as_ref().is_none_or(|roster| roster.voters().count() == 1)
+                && self.nodes[*at]
+                    .configuration
+                    .as_ref()
+                    .is_none_or(|configuration| configuration.voters().count() == 1)
         };
-        let (_, committed) = cluster.roster.as_ref()?;
+        let (_, committed) = cluster.configuration.as_ref()?;
         let must_serve = !cluster.is_excused
             && are_connected
             && !sound.iter().any(awaits_init)
             && is_quorum(committed)
-            && newest.all(|roster| roster.is_some_and(is_quorum));
-        must_serve
-            .then(|| sound.iter().copied().filter(|at| committed.has_vote(self.nodes[*at].seat())).collect())
+            && newest.all(|configuration| configuration.is_some_and(is_quorum));
+        must_serve.then(|| {
+            sound.iter().copied().filter(|at| committed.has_vote(self.nodes[*at].incarnation())).collect()
+        })
     }
 
     /// Whether the one's log or command line has the address of the other.
     fn finds(&self, one: usize, other: usize) -> bool {
         let (node, id, there) = (&self.nodes[one], self.nodes[other].id(), address(other));
-        let member = node.roster.as_ref().and_then(|roster| roster.member(id));
+        let member = node.configuration.as_ref().and_then(|configuration| configuration.member(id));
         let is_logged = member.and_then(|member| member.address.as_ref()?.socket()) == Some(there);
         let told = node.life.as_ref().map(|life| &life.line);
         is_logged

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use raftmap::ClusterUuid;
 use raftmap::node::membership::files::decode_commit;
-use raftmap::raft::membership::configuration::Roster;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{AppendOutcome, Body, Outbound};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
@@ -63,7 +63,7 @@ pub(super) struct Cluster {
     /// The entries that were acknowledged as writes.
     pub(super) acknowledged: BTreeSet<Index>,
     /// The newest configuration that was committed.
-    pub(super) roster: Option<(Index, std::sync::Arc<Roster>)>,
+    pub(super) configuration: Option<(Index, std::sync::Arc<Configuration>)>,
     pub(super) parent: Option<ClusterUuid>,
     is_restored: bool,
     init: Option<Init>,
@@ -115,7 +115,7 @@ impl World {
     /// The cluster of the node's log, also while the node does not know that its id is committed.
     pub(super) fn cluster_of(&self, at: usize) -> Option<ClusterUuid> {
         let node = &self.nodes[at];
-        let logged = || node.life.as_ref()?.replica.raft().roster().cluster_id();
+        let logged = || node.life.as_ref()?.replica.raft().configuration().cluster_id();
         node.volume.cluster.or_else(logged)
     }
 
@@ -142,7 +142,7 @@ impl World {
         let Some(life) = &self.nodes[at].life else { return };
         let (raft, id) = (life.replica.raft(), life.replica.membership().cluster_id());
         let (has_begun, committed, from) = (raft.has_begun(), raft.status().committed, life.committed);
-        let roster = raft.roster_at(committed).cloned();
+        let configuration = raft.configuration_at(committed).cloned();
         let map = life.replica.map();
         let digest = (map.applied_index() > life.applied && map.applied_index().0.is_multiple_of(16))
             .then(|| map.digest());
@@ -156,7 +156,7 @@ impl World {
         }
         self.note_run(at);
         let node = &mut self.nodes[at];
-        node.roster = node.life.as_ref().map(|life| life.replica.raft().roster().clone());
+        node.configuration = node.life.as_ref().map(|life| life.replica.raft().configuration().clone());
         let Some(id) = id else { return };
         let first = *node.volume.cluster.get_or_insert(id);
         assert!(first == id, "node {} was of cluster {first}, and is of cluster {id} now", node.id());
@@ -169,8 +169,8 @@ impl World {
         (cluster.parent, cluster.is_restored) =
             (cluster.parent.or(volume.parent), cluster.is_restored || volume.is_restored);
         cluster.init = cluster.init.take().or(volume.init);
-        if cluster.roster.as_ref().is_none_or(|(index, _)| *index < committed) {
-            cluster.roster = roster.map(|roster| (committed, roster));
+        if cluster.configuration.as_ref().is_none_or(|(index, _)| *index < committed) {
+            cluster.configuration = configuration.map(|configuration| (committed, configuration));
         }
         let differs =
             entries.into_iter().find(|(index, mark)| cluster.entries.entry(*index).or_insert(*mark) != mark);
@@ -192,9 +192,9 @@ impl World {
     fn note_beginning(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let Some(life) = &mut node.life else { return };
-        let roster = life.replica.raft().roster();
-        let has_bootstrapped = roster.level.has_static_membership();
-        life.run.has_bootstrapped_alone = has_bootstrapped && roster.members.len() == 1;
+        let configuration = life.replica.raft().configuration();
+        let has_bootstrapped = configuration.cluster_version.has_static_membership();
+        life.run.has_bootstrapped_alone = has_bootstrapped && configuration.members.len() == 1;
         let had_log = !self.ledger.had_log.insert(NodeId(node.config.id));
         node.volume.has_begun = true;
         node.volume.is_second_founder = has_bootstrapped && had_log;
@@ -287,7 +287,7 @@ impl World {
 
     fn excuse_cluster(&mut self, id: ClusterUuid) {
         if !std::mem::replace(&mut self.cluster(id).is_excused, true) {
-            self.wishes.story.push(format!("{:.2?} cluster {id} is excused", self.now));
+            self.admin_requests.story.push(format!("{:.2?} cluster {id} is excused", self.now));
             self.trace.sometimes("a stale directory took part unchecked, which excuses its cluster");
         }
     }
@@ -337,18 +337,21 @@ impl World {
     /// Whether all other voters are connected and sound, and the startup check of this run cannot have timed out.
     fn was_checked_by_all(&self, at: usize) -> bool {
         let node = &self.nodes[at];
-        let latest = self.cluster_of(at).and_then(|id| self.ledger.clusters.get(&id)?.roster.as_ref());
-        let (Some(life), Some((_, roster))) = (&node.life, latest) else { return false };
-        let others: Vec<_> =
-            roster.voters().chain(roster.outgoing()).filter(|voter| voter.id != node.id()).collect();
+        let latest = self.cluster_of(at).and_then(|id| self.ledger.clusters.get(&id)?.configuration.as_ref());
+        let (Some(life), Some((_, configuration))) = (&node.life, latest) else { return false };
+        let others: Vec<_> = configuration
+            .voters()
+            .chain(configuration.outgoing())
+            .filter(|voter| voter.id != node.id())
+            .collect();
         let is_sound = |other: usize| !self.is_stale(other) && self.nodes[other].volume.has_begun;
-        let is_there = |voter: &raftmap::raft::Seat| {
+        let is_there = |voter: &raftmap::raft::Incarnation| {
             self.connected_to(at, voter.id)
                 .is_some_and(|other| self.nodes[other].has_seat(*voter) && is_sound(other))
         };
         let is_early = node.clock(self.now) - node.ahead < self.setup.timing.election_max * 2
             && life.born > Duration::ZERO;
-        let knew_of_them = life.replica.raft().roster().voters().count() > 1;
+        let knew_of_them = life.replica.raft().configuration().voters().count() > 1;
         is_early && knew_of_them && !others.is_empty() && others.iter().all(is_there)
     }
 

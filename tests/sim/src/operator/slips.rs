@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap::node::replica::Input;
-use raftmap::raft::membership::request::Seeks;
+use raftmap::raft::membership::request::WantedRole;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 
@@ -124,7 +124,7 @@ impl World {
         let kinds = self.operator().slips.clone();
         let (slip, homes) = (self.nemesis.pick(&kinds), self.homes());
         let (one, some) = (self.nemesis.pick(&homes), self.some_homes());
-        self.wishes.story.push(format!("{:.2?} {slip:?} one {one} some {some:?}", self.now));
+        self.admin_requests.story.push(format!("{:.2?} {slip:?} one {one} some {some:?}", self.now));
         self.trace.sometimes("the operator made a mistake");
         self.ledger.ending.is_untouched &= slip == Slip::Init;
         match slip {
@@ -202,7 +202,8 @@ impl World {
         let node = &mut self.nodes[at];
         assert!(node.life.is_none(), "a volume is changed under a running node");
         self.ledger.forked.extend(volume.disk.filter(|_| volume.is_copy));
-        (node.disk, node.disk_id, node.shadow, node.roster) = (disk, volume.disk, Shadow::default(), None);
+        (node.disk, node.disk_id, node.shadow, node.configuration) =
+            (disk, volume.disk, Shadow::default(), None);
         node.volume = Volume { mounted: self.now, ..volume };
         (node.mishaps.since_life, node.refuses_to_start) = (node.lives + 1, false);
     }
@@ -231,7 +232,7 @@ impl World {
             return;
         }
         let Some((_, disk, volume)) = self.ledger.shelf[shelved].take() else { return };
-        self.wishes.story.push(format!("{:.2?} remount {at}", self.now));
+        self.admin_requests.story.push(format!("{:.2?} remount {at}", self.now));
         self.ledger.ending.is_untouched = false;
         self.stop(at);
         self.shelve(at);
@@ -312,7 +313,7 @@ impl World {
             return None;
         }
         let disk = ModelFs::new(self.disks.number());
-        let at = self.machine(self.nodes[like].id(), disk, Seeks::Vote { instead_of: None });
+        let at = self.machine(self.nodes[like].id(), disk, WantedRole::Vote { replacing: None });
         (self.nodes[at].config.peers, self.nodes[at].join) =
             (self.nodes[like].config.peers.clone(), self.nodes[like].join.clone());
         self.rename(at, &[(like, at)]);
@@ -398,7 +399,10 @@ impl World {
 
     fn grow_by_peers(&mut self) {
         let homes = self.homes();
-        let is_alone = self.nodes[homes[0]].roster.as_ref().is_some_and(|roster| roster.members.len() == 1);
+        let is_alone = self.nodes[homes[0]]
+            .configuration
+            .as_ref()
+            .is_some_and(|configuration| configuration.members.len() == 1);
         if is_alone {
             return self.restart(&homes[1..], |world, at| {
                 world.nodes[at].is_out = false;

@@ -58,28 +58,28 @@ impl World {
         let (node, peer) = (&self.nodes[at], &self.nodes[other]);
         let (Some(life), Some(theirs)) = (&node.life, &peer.life) else { return };
         let (raft, their_raft) = (life.replica.raft(), theirs.replica.raft());
-        let (roster, listed) = (raft.roster(), their_raft.roster().member(node.id()));
+        let (configuration, listed) = (raft.configuration(), their_raft.configuration().member(node.id()));
         let (ours, their_id) = (node.volume.cluster, peer.volume.cluster);
         let is_same = ours.is_some() && ours == their_id;
         let is_other = ours.is_some() && their_id.is_some() && !is_same;
-        let is_alone = roster.has_vote(node.seat())
-            && roster.voters().chain(roster.outgoing()).all(|voter| voter.id == node.id());
+        let is_alone = configuration.has_vote(node.incarnation())
+            && configuration.voters().chain(configuration.outgoing()).all(|voter| voter.id == node.id());
         let is_here = listed.and_then(|member| member.address.as_ref()?.socket()) == Some(address(at));
 
-        let lacks_founder = roster
+        let lacks_founder = configuration
             .disk_of(peer.id())
-            .is_some_and(|disk| disk == GONE || roster.level.has_static_membership());
+            .is_some_and(|disk| disk == GONE || configuration.cluster_version.has_static_membership());
         let never_met = node.disk_id.is_some_and(|disk| !self.ledger.has_met.contains(&(disk, peer.id())));
         let their_writes = their_id.and_then(|id| self.ledger.clusters[&id].acknowledged.first());
         let has_writes = their_writes.is_some_and(|first| *first <= theirs.replica.map().applied_index());
         let expects = listed.is_some() || theirs.line.0.contains_key(&node.config.id);
         let has_another_disk = listed.is_some_and(|member| Some(member.disk) != node.disk_id)
-            && their_raft.roster().level.has_dynamic_membership();
+            && their_raft.configuration().cluster_version.has_dynamic_membership();
         let end = |position: raftmap::storage::types::Position| (position.term, position.index);
-        let has_grown = their_raft.settled_roster().voters().count() > 1
-            && end(their_raft.roster_positions()[1]) > end(raft.roster_positions()[0]);
+        let has_grown = their_raft.settled_configuration().voters().count() > 1
+            && end(their_raft.configuration_positions()[1]) > end(raft.configuration_positions()[0]);
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
-        let is_at_a_voters = roster.voting().iter().any(|(id, voter)| {
+        let is_at_a_voters = configuration.voting().iter().any(|(id, voter)| {
             let logged = voter.address.as_ref().and_then(|address| address.socket());
             logged.or(life.line.0.get(&id.0).copied()) == Some(address(other))
         });
@@ -99,7 +99,7 @@ impl World {
                 is_same && is_alone && is_here && has_grown && node.volume.is_copy,
                 "a member of its grown cluster",
             ),
-            (is_successor && raft.is_in_roll_call(), "its cluster's successor"),
+            (is_successor && raft.is_in_startup_check(), "its cluster's successor"),
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
@@ -108,8 +108,9 @@ impl World {
         let original = self
             .connected_to(other, node.id())
             .filter(|first| *first != at && self.nodes[*first].disk_id == node.disk_id);
-        let is_second =
-            listed.is_some_and(|member| member.address.is_some()) && !is_here && roster.has_vote(peer.seat());
+        let is_second = listed.is_some_and(|member| member.address.is_some())
+            && !is_here
+            && configuration.has_vote(peer.incarnation());
         let is_heard = self.behind(at, peer.id()).is_none()
             && (is_same || self.cluster_of(at) == self.cluster_of(other));
         let refused_by = original
@@ -123,7 +124,7 @@ impl World {
             let verdict =
                 life.replica.membership().admission().judge(contact).map_err(|refusal| refusal.cause);
             let (now, at, other) = (self.now, address(at), address(other));
-            self.wishes.story.push(format!("{now:.2?} {at} meets {other}, {whom}: {verdict:?}"));
+            self.admin_requests.story.push(format!("{now:.2?} {at} meets {other}, {whom}: {verdict:?}"));
         }
 
         let Some(run) = self.nodes[at].life.as_mut().map(|life| &mut life.run) else { return };
@@ -150,10 +151,9 @@ impl World {
             "a copy takes the connection of node {}, whose first process is still connected",
             peer.id()
         );
-        let names_directories = peer
-            .life
-            .as_ref()
-            .is_some_and(|life| life.replica.raft().settled_roster().level.has_dynamic_membership());
+        let names_directories = peer.life.as_ref().is_some_and(|life| {
+            life.replica.raft().settled_configuration().cluster_version.has_dynamic_membership()
+        });
         if let Some(disk) = node.disk_id.filter(|_| peer.volume.has_begun) {
             self.ledger.has_met.insert((disk, peer.id()));
         }
@@ -240,7 +240,7 @@ impl World {
             life.is_dismissed || node.excuse.covers(why)
         };
         assert!(is_justified, "a node stops without a reason: node {id}: {why}");
-        self.wishes.story.push(format!("{:.2?} {} stops: {why:.90}", self.now, address(at)));
+        self.admin_requests.story.push(format!("{:.2?} {} stops: {why:.90}", self.now, address(at)));
         let is_dismissed = life.is_dismissed;
         self.hang_up_on_all(at);
         self.crash(at, Crash::Kill);
@@ -293,10 +293,12 @@ impl World {
         let found = Whereabouts { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
         let confirms = |leader: &usize| {
             let Some(life) = &self.nodes[*leader].life else { return false };
-            let (roster, cluster_id) = (life.replica.raft().roster(), life.replica.membership().cluster_id());
-            let address = roster.member(node.id()).and_then(|member| member.address.as_ref());
-            let listed = Whereabouts { disk: roster.disk_of(node.id()), address, cluster_id };
-            let agrees = roster.level.has_dynamic_membership() && check_repair(found, listed).is_ok();
+            let (configuration, cluster_id) =
+                (life.replica.raft().configuration(), life.replica.membership().cluster_id());
+            let address = configuration.member(node.id()).and_then(|member| member.address.as_ref());
+            let listed = Whereabouts { disk: configuration.disk_of(node.id()), address, cluster_id };
+            let agrees =
+                configuration.cluster_version.has_dynamic_membership() && check_repair(found, listed).is_ok();
             self.leads(*leader) && self.answers(*leader) && agrees
         };
         let Some(leader) = (0..self.nodes.len()).find(confirms) else {

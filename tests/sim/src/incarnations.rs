@@ -1,0 +1,86 @@
+//! Who counts: the majorities of configurations, looked up on the disks themselves. A disk that is gone had what it
+//! had, and what it acknowledged was true.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use raftmap::raft::Incarnation;
+use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
+use raftmap::storage::types::Index;
+
+use crate::node::Node;
+use crate::shadow::{Log, Mark};
+
+/// Disks that are gone, with what they held.
+pub type Lost = Vec<(Incarnation, Log)>;
+
+/// Whether `incarnation`, as a configuration names it, is this one.
+pub fn is(incarnation: Incarnation, one: Incarnation) -> bool {
+    incarnation.id == one.id && (incarnation.disk == ANY_DISK || incarnation.disk == one.disk)
+}
+
+/// Whether the majorities of one of these configurations hold this entry. A leader may have appended the next configuration
+/// since the one by which it counted.
+pub fn hold(
+    nodes: &[Node],
+    lost: &Lost,
+    configurations: &[&Arc<Configuration>],
+    index: Index,
+    mark: Mark,
+) -> bool {
+    let holds = |incarnation: Incarnation| {
+        nodes.iter().any(|node| node.has_seat(incarnation) && node.shadow.durable.holds(index, mark))
+            || lost.iter().any(|(gone, log)| is(incarnation, *gone) && log.holds(index, mark))
+    };
+    configurations.iter().any(|configuration| configuration.agrees(holds))
+}
+
+/// Committed configurations, in order: a disk that one of them dropped is named by none that follows. One that was
+/// never filled has no history, and cannot be told from a new one.
+#[derive(Debug, Default)]
+pub struct Configurations {
+    newest: Option<(Index, Arc<Configuration>)>,
+    dropped: BTreeSet<Incarnation>,
+}
+
+impl Configurations {
+    pub fn newest(&self) -> Option<&Arc<Configuration>> {
+        self.newest.as_ref().map(|(_, configuration)| configuration)
+    }
+
+    /// This one is in force at a committed entry.
+    pub fn committed(
+        &mut self,
+        nodes: &[Node],
+        index: Index,
+        configuration: &Arc<Configuration>,
+    ) -> Result<(), String> {
+        if self.newest.as_ref().is_some_and(|(at, newest)| *at >= index || **newest == **configuration) {
+            return Ok(());
+        }
+        let incarnations = |configuration: &Configuration| -> BTreeSet<Incarnation> {
+            let members =
+                configuration.members.iter().map(|(id, member)| Incarnation { id: *id, disk: member.disk });
+            members
+                .chain(configuration.outgoing())
+                .filter(|incarnation| incarnation.disk != ANY_DISK)
+                .collect()
+        };
+        let named = incarnations(configuration);
+        if let Some((_, before)) = &self.newest {
+            let is_empty = |incarnation: Incarnation| {
+                nodes.iter().any(|node| node.has_seat(incarnation) && node.shadow.durable.last() == Index(0))
+            };
+            self.dropped.extend(
+                incarnations(before).difference(&named).filter(|incarnation| !is_empty(**incarnation)),
+            );
+        }
+        self.newest = Some((index, configuration.clone()));
+        match named.intersection(&self.dropped).next() {
+            None => Ok(()),
+            Some(incarnation) => {
+                Err(format!("{incarnation:?} was out, and the configuration at {index} names it again"))
+            }
+        }
+    }
+}
