@@ -16,6 +16,8 @@ use crate::clerk::ConnectOptions;
 use crate::clerk::connection::link::{Connector, Handed, Link, Listener};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::servers::Cause;
+#[doc(hidden)]
+pub use crate::compat::in_admin::*;
 use crate::wire::WireError;
 use crate::wire::client::{Answer, Ask, Metrics, NodeStatus, Request, Response};
 use crate::wire::cluster::ClusterInfo;

@@ -115,6 +115,7 @@ pub extern crate raftmap_storage as storage;
 
 pub mod admin;
 pub mod backup;
+mod compat;
 mod config;
 mod local;
 #[cfg(feature = "mapreduce")]
@@ -153,6 +154,8 @@ pub use crate::clerk::{
     Attempt, Change, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Event, Lease, Lock,
     MemberError, Mirror, Pending, Reads, Registration, Update, View, Watch, Written,
 };
+#[doc(hidden)]
+pub use crate::compat::*;
 pub use crate::config::{
     ConfigError, Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, NodeConfig, Timing,
 };

@@ -78,6 +78,7 @@ pub enum Error {
     #[error("this cluster cannot do that yet: {0}")]
     Unsupported(String),
     /// A transaction's conditions were met, and a step could not be done. Nothing has changed.
+    #[doc(alias("Aborted"))]
     #[error("the transaction was not done: {0}")]
     Undone(Aborted),
     /// Others changed what [`Clerk::transact`](crate::Clerk::transact) had read, again and again until its deadline.

@@ -40,7 +40,7 @@ pub enum MemberError {
     LastVoter,
     /// Some members run a version that cannot do this. Upgrade them.
     #[error(
-        "nothing was changed: too old for a change of members: upgrade node {} first, or take --speak 1 away",
+        "nothing was changed: too old for a change of members: upgrade node {} first, or take --max-protocol 1 away",
         ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
     )]
     Older {

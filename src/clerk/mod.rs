@@ -73,6 +73,7 @@ const NO_CALL: CallId = CallId(0);
 ///
 /// A `tokio::time::timeout` around a write throws its `Pending` away: whether the write happened is then
 /// lost. Give the clerk a [deadline](Self::with_deadline) instead.
+#[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {
     shared: Arc<Shared>,

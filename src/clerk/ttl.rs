@@ -45,6 +45,7 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
+    #[doc(alias("put_with_ttl", "setex"))]
     pub async fn put_for(
         &self,
         key: impl AsRef<[u8]>,
@@ -69,6 +70,7 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
+    #[doc(alias("expire", "renew_ttl"))]
     pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
         Ok(self.done(Transaction::new().touch(key, ttl)).await?.1 == 1)
     }

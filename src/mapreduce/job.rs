@@ -43,6 +43,7 @@ pub struct Job {
     pub split: u64,
     /// A task whose worker is silent for this long is given to somebody else; at least half a second. Default
     /// 10 s.
+    #[doc(alias("task_timeout"))]
     pub patience: Duration,
 }
 

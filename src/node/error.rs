@@ -93,6 +93,7 @@ pub enum StartError {
         "this log was begun on other terms, which cannot change: it has [{ours}], the configuration says [{asked}]; \
          start the node with what its log has"
     )]
+    #[doc(alias("SettingsMismatch"))]
     OtherTerms {
         /// The log's.
         ours: String,

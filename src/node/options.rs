@@ -75,7 +75,7 @@ pub enum OptionsError {
         address: SocketAddr,
     },
     /// Members cannot change by protocol 1. Let this node speak 2, and the others, too.
-    #[error("a node joins a cluster by protocol 2, and this one is to speak 1 alone: use --speak 2")]
+    #[error("a node joins a cluster by protocol 2, and this one is to speak 1 alone: use --max-protocol 2")]
     JoinsByTwo,
     /// A protocol that this version does not speak.
     #[error("protocol {asked} is not spoken here: 1 to {newest} are")]

@@ -107,6 +107,7 @@ impl<F: Fs> std::fmt::Debug for Found<F> {
 #[non_exhaustive]
 pub struct Restored {
     /// How often this cluster was begun anew. Members of different eras refuse each other.
+    #[doc(alias("epoch"))]
     pub era: u32,
     /// Where its log begins.
     pub index: u64,

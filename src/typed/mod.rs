@@ -87,6 +87,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     }
 
     /// Stores `value` for a time.
+    #[doc(alias("put_with_ttl", "setex"))]
     pub async fn put_for(&self, key: &K, value: &V, life: Duration) -> Result<u64> {
         let key = self.key(key);
         Ok(self.clerk.put_for(&key, encode(&key, value)?, life).await?)

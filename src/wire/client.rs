@@ -65,6 +65,7 @@ pub struct Welcome {
     /// The node.
     pub node: NodeId,
     /// How often its log was restored; 0 also where it has none yet, or does not tell.
+    #[doc(alias("epoch"))]
     pub era: u32,
     /// Its cluster id.
     pub cluster: NodeCluster,

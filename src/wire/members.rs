@@ -21,8 +21,10 @@ pub struct Members {
     /// Who leads, as far as that one knows.
     pub leader: Option<u64>,
     /// The protocol that every member understands. At 1 members cannot change: upgrade them first.
+    #[doc(alias("cluster_version"))]
     pub level: u16,
     /// Counts the times that the cluster was restored from a copy.
+    #[doc(alias("epoch"))]
     pub era: u32,
     /// Drawn at random when members could first change: logs with different ones have nothing in common. Zeros at
     /// level 1.

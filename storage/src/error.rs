@@ -12,6 +12,7 @@ pub const ADVICE: &str = "keep the directory as it is and do not empty it: start
                           this member is filled anew; where there is none, see raftmap restore --help";
 
 /// Bytes that were durable once and are not what was written, and where they are.
+#[doc(alias("Corruption"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The file.

@@ -25,6 +25,7 @@ pub struct NodeId(pub u64);
 pub struct ClusterId(pub [u8; 16]);
 
 /// One log directory, drawn at random when it is made: a wiped or replaced disk shows a new one.
+#[doc(alias("DataDirectoryId"))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DiskId(pub [u8; 16]);
 

@@ -122,7 +122,7 @@ async fn ended(cluster: &mut Cluster, id: u64) -> ExitStatus {
 
 /// Three founders of five that there will be.
 async fn three() -> Cluster {
-    let mut cluster = Cluster::prepare(5, &["--speak", "2", "--max-raft-state", "64KiB"]);
+    let mut cluster = Cluster::prepare(5, &["--max-protocol", "2", "--max-raft-state", "64KiB"]);
     cluster.founders = vec![1, 2, 3];
     for id in 1..=3 {
         cluster.spawn(id);
@@ -533,7 +533,7 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
 /// After a power cut node 2 has lost a write that only node 1 shares, and node 1 is the last to boot.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
-    let mut cluster = Cluster::start(&["--roll-call", "10m"]).await;
+    let mut cluster = Cluster::start(&["--startup-wait", "10m"]).await;
     let clerk = cluster.clerk().with_deadline(PATIENCE);
     clerk.add("at level 2", 1).await.unwrap();
     cluster.wait_all_applied().await;
@@ -550,7 +550,7 @@ async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
     (2..=3).for_each(|id| cluster.spawn(id));
     let early = clerk.with_deadline(Duration::from_secs(4)).get("k").await;
     assert!(early.is_err(), "{early:?}");
-    assert!(shown(&cluster, cluster.addresses[&2])["waits_for"].to_string().contains("--roll-call"));
+    assert!(shown(&cluster, cluster.addresses[&2])["waits_for"].to_string().contains("--startup-wait"));
     cluster.spawn(1);
     assert_eq!(clerk.get("k").await.unwrap().unwrap().value, "acknowledged");
 }
@@ -587,7 +587,7 @@ async fn a_node_that_began_alone_is_filled_by_those_who_joined_it() {
 async fn a_living_member_is_exchanged_once_by_a_line_that_stays() {
     let mut cluster = three().await;
     let (clerk, writer) = (cluster.clerk(), Writer::start(cluster.clerk()));
-    let line = ["--instead-of", "3"];
+    let line = ["--replace", "3"];
     cluster.spawn_with(4, &line);
     wait(&cluster, &clerk, "node 3 exchanged", settled(&[1, 2, 4])).await;
     assert_eq!(ended(&mut cluster, 3).await.code(), Some(5), "{}", cluster.logs());
@@ -600,7 +600,7 @@ async fn a_living_member_is_exchanged_once_by_a_line_that_stays() {
     cluster.spawn_with(4, &line);
     let is_filled = |members: &Members| settled(&[1, 2, 3, 4])(members) && members.index > before.index;
     wait(&cluster, &clerk, "node 3 stays", is_filled).await;
-    says(&cluster, "node 3 stays: --instead-of").await;
+    says(&cluster, "node 3 stays: --replace").await;
     writer.check(&clerk).await;
 }
 
@@ -638,7 +638,7 @@ async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_at_level_1_does_not_claim_to_keep_a_stranger_out() {
-    let cluster = Cluster::start(&["--speak", "1"]).await;
+    let cluster = Cluster::start(&["--max-protocol", "1"]).await;
     let said = operate(&cluster, &["member", "remove", "7"]).code(0);
     assert!(said.text().starts_with("node 7 was no member; "), "{said:?}");
 }

@@ -33,7 +33,7 @@ fn damage(dir: &Path, index: u64) {
 /// One disk of three is gone, and the two others are damaged, each in another place.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
-    let mut cluster = Cluster::start(&["--speak", "2"]).await;
+    let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
     let clerk = cluster.clerk();
     let mut versions = BTreeMap::new();
     for number in 0..40 {
@@ -145,7 +145,7 @@ fn what_cannot_be_restored_is_said() {
 /// Node 1 is restored while the two others live on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
-    let mut cluster = Cluster::start(&["--speak", "2"]).await;
+    let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
     cluster.clerk().put("color", "green").await.unwrap();
     cluster.wait_all_applied().await;
     cluster.terminate(1).await;

@@ -10,7 +10,7 @@ use raftmap::Clerk;
 use super::cluster::{Cluster, PATIENCE};
 
 const FLAGS: [&str; 8] =
-    ["--speak", "2", "--heartbeat", "30ms", "--election-min", "150ms", "--election-max", "200ms"];
+    ["--max-protocol", "2", "--heartbeat", "30ms", "--election-min", "150ms", "--election-max", "200ms"];
 
 /// Asks without a pause until one voter may fail at level 2, and returns the leader.
 async fn until_one_may_fail(cluster: &Cluster, clerk: &Clerk) -> u64 {

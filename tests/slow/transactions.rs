@@ -95,7 +95,7 @@ async fn a_command_runs_while_its_lock_is_held() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_speak_protocol_1_refuse_them_and_say_so() {
-    let cluster = Cluster::start(&["--speak", "1"]).await;
+    let cluster = Cluster::start(&["--max-protocol", "1"]).await;
     let refused = cluster.call(&["add", "visits"]).code(4);
     assert!(refused.stderr.contains("protocol 1") && refused.stderr.contains("upgrade"), "{refused:?}");
     cluster.call(&["get", "visits"]).code(1);

@@ -81,6 +81,7 @@ impl Lease {
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
+    #[doc(alias("semaphore"))]
     pub async fn permit(&self, name: impl AsRef<[u8]>, permits: u32) -> Result<Lock> {
         if permits == 0 || permits > PERMITS_MAX {
             return Err(Error::TooLarge(format!("{permits} permits are outside of 1 to {PERMITS_MAX}")));
@@ -154,6 +155,7 @@ impl Held {
 
 impl Lock {
     /// Higher than that of everybody who held this lock before: for whatever it protects outside of the map.
+    #[doc(alias("fencing_token"))]
     pub fn token(&self) -> u64 {
         self.held.place.version
     }

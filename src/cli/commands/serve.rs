@@ -82,22 +82,22 @@ pub(crate) struct Args {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
     advertise: Option<Address>,
     /// When this node has its vote, that member loses its own and is out: a machine is exchanged
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
-    instead_of: Option<u64>,
+    #[arg(long, alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
+    replace: Option<u64>,
     /// Hold a copy for reads, and never have a vote
-    #[arg(long, requires = "join", conflicts_with = "instead_of")]
+    #[arg(long, requires = "join", conflicts_with = "replace")]
     learner: bool,
     /// Do not start from a damaged directory; otherwise the others fill it anew
     #[arg(long)]
     no_repair: bool,
     /// At a restart, wait this long for voters that are down: they may know that this disk has lost something.
     /// Otherwise, and at least, twice --election-max
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive)]
     startup_wait: Option<Duration>,
     /// Speak protocols up to this one; while one member is told 1, all may go back to the version before, and
     /// members cannot change
-    #[arg(long, value_name = "PROTOCOL")]
-    speak: Option<u32>,
+    #[arg(long, alias = "speak", value_name = "VERSION")]
+    max_protocol: Option<u32>,
     /// Bound of the log in bytes, at which the map is snapshotted; `never` keeps the whole log. Otherwise 64MiB,
     /// or half of the map where that is more
     #[arg(long, value_name = "SIZE", value_parser = size::parse_or_never)]
@@ -197,7 +197,7 @@ impl Args {
         if let Some(address) = self.advertise {
             options = options.advertise(address);
         }
-        if let Some(id) = self.instead_of {
+        if let Some(id) = self.replace {
             options = options.replacing(id);
         }
         if self.learner {
@@ -212,7 +212,7 @@ impl Args {
         if let Some(bytes) = self.memory {
             options = options.memory(bytes);
         }
-        if let Some(protocol) = self.speak {
+        if let Some(protocol) = self.max_protocol {
             options = options.max_protocol(protocol);
         }
         options.validate().map_err(|error| Failure::usage(chain(&error)))?;

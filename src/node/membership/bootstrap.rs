@@ -142,7 +142,7 @@ impl Membership {
             }
             Verdict::AwaitUpgrade { older } => tracing::warn!(
                 "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; to begin a new cluster \
-                 beside version 0.1.0, start it with --speak 1",
+                 beside version 0.1.0, start it with --max-protocol 1",
                 listed(&older)
             ),
         }

@@ -231,9 +231,7 @@ impl Membership {
                 && other != id
                 && has_vote(members, other)
             {
-                tracing::info!(
-                    "node {other} stays: --instead-of counts only where a node comes in as one more"
-                );
+                tracing::info!("node {other} stays: --replace counts only where a node comes in as one more");
             }
         }
     }

@@ -36,7 +36,7 @@ impl Replica {
         let (configuration, told) = (self.raft.configuration(), host.node_info());
         let startup_wait = || {
             format!(
-                "node {} takes no part before all voters have greeted it, or --roll-call is over",
+                "node {} takes no part before all voters have greeted it, or --startup-wait is over",
                 self.raft.status().id
             )
         };

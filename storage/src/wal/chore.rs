@@ -17,6 +17,7 @@ use crate::snapshot;
 use crate::types::{DiskId, Position};
 
 /// One piece of background work. Run it on any thread and hand the outcome to [`Wal::chore_done`].
+#[doc(alias("SegmentMaintenance"))]
 #[must_use]
 pub struct Chore<F: Fs> {
     fs: F,

@@ -191,7 +191,7 @@ impl Job {
     /// The same with its folder typed like this.
     pub(crate) fn command_to(&self, out: &str) -> Command {
         let mut run = raftmap(self.dir.path());
-        run.args(["mapreduce", "run", "--json", "--out", out, "--patience", self.patience]);
+        run.args(["mapreduce", "run", "--json", "--out", out, "--task-timeout", self.patience]);
         run.args(["--map", &self.map, "--reduce", &self.reduce, "--reducers", &self.reducers.to_string()]);
         run.args(&self.files).stdout(Stdio::piped()).stderr(Stdio::piped());
         run

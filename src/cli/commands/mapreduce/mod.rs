@@ -104,8 +104,8 @@ pub(crate) struct Run {
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse)]
     split: u64,
     /// Work of which nothing is heard for so long is given to somebody else
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive)]
-    patience: Duration,
+    #[arg(long, alias = "patience", value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive)]
+    task_timeout: Duration,
     #[command(flatten)]
     hands: Hands,
     /// Without servers, the job has a node of its own in OUT
@@ -203,7 +203,7 @@ impl Run {
     async fn run(self, style: Style) -> Outcome {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
-        (job.reducers, job.split, job.patience) = (self.reducers, self.split, self.patience);
+        (job.reducers, job.split, job.patience) = (self.reducers, self.split, self.task_timeout);
         let (view, program) = (View::new(), Program::commands(self.map, self.reduce));
         let mut workers = self.hands.workers(&view);
         if !self.cluster.servers.is_empty() {

@@ -47,6 +47,7 @@ pub struct Configuration {
     /// What every member must understand. Never goes back.
     pub cluster_version: Version,
     /// Counts the times that the cluster was restored from a copy.
+    #[doc(alias("epoch"))]
     pub era: u32,
     /// Drawn at random for each era: logs of different origins have nothing in common.
     pub origin: [u8; 32],

@@ -29,8 +29,7 @@ fn each_member_has_ttls_and_replies_in_its_snapshot_and_in_its_log_tail() {
         let ttl_count = u64::from_le_bytes(*content[TTL_COUNT_OFFSET..].first_chunk().unwrap());
         assert_eq!((content[0], ttl_count), (2, 4), "node {id}: format, and keys with a TTL");
         // Node 2's second data directory is a member before the snapshot, node 4's only after it.
-        let configuration: String =
-            snapshot.roster().iter().map(|byte| format!("{byte:02x}")).collect();
+        let configuration: String = snapshot.roster().iter().map(|byte| format!("{byte:02x}")).collect();
         let is_member = IDS.map(|member| configuration.contains(&written.members[&member]));
         assert_eq!(is_member, [true, true, false], "node {id}");
         for (place, wanted) in [("snapshot", true), ("tail", false)] {

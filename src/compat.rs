@@ -1,0 +1,69 @@
+//! The names that released versions have for items that were renamed since. They are hidden from the documentation, and cause no
+//! warning. `tests/released/face` compiles against each of them.
+
+#![allow(missing_docs, clippy::missing_errors_doc, reason = "the new names have the documentation")]
+
+use std::time::Duration;
+
+#[cfg(feature = "json")]
+pub use crate::TypedMirror as TypedFollower;
+pub use crate::{
+    AbortReason as Obstacle, Aborted as Undone, Metrics as Figures, Mirror as Follower, NodeInfo as About,
+    WithTtl as Living,
+};
+use crate::{Clerk, Keys, MemberError, Node, NodeOptions, Result};
+
+pub(crate) mod in_admin {
+    pub use crate::admin::{metrics as figures, node_info as about};
+}
+
+#[doc(hidden)]
+impl Clerk {
+    pub async fn follow(&self, keys: Keys) -> Result<Follower> {
+        self.mirror(keys).await
+    }
+
+    pub async fn lives(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Living>>> {
+        self.get_with_ttl(keys).await
+    }
+
+    pub async fn hand_over(&self, to: Option<u64>) -> Result<u64, MemberError> {
+        self.transfer_leadership(to).await
+    }
+}
+
+#[doc(hidden)]
+impl Node {
+    pub async fn figures(&self) -> Result<Figures> {
+        self.metrics().await
+    }
+}
+
+#[doc(hidden)]
+impl NodeOptions {
+    #[must_use]
+    pub fn instead_of(self, id: u64) -> Self {
+        self.replacing(id)
+    }
+
+    #[must_use]
+    pub fn roll_call(self, wait: Duration) -> Self {
+        self.startup_wait(wait)
+    }
+
+    #[must_use]
+    pub fn speak(self, protocol: u32) -> Self {
+        self.max_protocol(protocol)
+    }
+}
+
+#[cfg(feature = "json")]
+#[doc(hidden)]
+impl<K: crate::MapKey, V: serde::Serialize + serde::de::DeserializeOwned> crate::TypedMap<K, V> {
+    pub async fn follow(&self) -> Result<TypedFollower<K, V>, crate::TypedError> {
+        self.mirror().await
+    }
+}
