@@ -24,6 +24,38 @@ fn refused(line: &str) -> String {
     error.to_string()
 }
 
+/// Compares a text with its file in `tests/snapshots`. `UPDATE_EXPECT=1` rewrites the file instead.
+pub(crate) fn snapshot(name: &str, text: &str) {
+    expect_test::expect_file![format!("{}/tests/snapshots/{name}.txt", env!("CARGO_MANIFEST_DIR"))]
+        .assert_eq(text);
+}
+
+#[test]
+fn the_help_is_as_in_its_snapshots() {
+    fn help(command: &mut clap::Command) -> String {
+        let own = command.render_long_help().to_string();
+        let below = command.get_subcommands_mut().filter(|command| command.get_name() != "help");
+        below.fold(own, |all, command| format!("{all}\n{}\n{}", "=".repeat(100), help(command)))
+    }
+    let mut root = Cli::command();
+    root.build();
+    snapshot("help/raftmap", &root.render_long_help().to_string());
+    for command in root.get_subcommands_mut().filter(|command| command.get_name() != "help") {
+        let name = format!("help/{}", command.get_name());
+        // The values of variables are those of whoever runs the test.
+        let lines = help(command)
+            .lines()
+            .map(|line| match line.split_once("[env: ") {
+                Some((before, rest)) => {
+                    format!("{before}[env: {}]\n", rest.split(['=', ']']).next().unwrap_or_default())
+                }
+                None => format!("{}\n", line.trim_end()),
+            })
+            .collect::<String>();
+        snapshot(&name, &lines);
+    }
+}
+
 #[test]
 fn the_command_tree_is_sound() {
     Cli::command().debug_assert();
@@ -86,6 +118,7 @@ fn the_commands_of_the_help_are_understood() {
 
 #[test]
 fn a_refused_argument_is_named_with_what_would_do() {
+    let mut all = String::new();
     for (line, words) in [
         ("raftmap put k --servers 127.0.0.1:1", "<VALUE>"),
         ("raftmap get k --servers localhost", "`localhost` is no address"),
@@ -120,7 +153,9 @@ fn a_refused_argument_is_named_with_what_would_do() {
     ] {
         let message = refused(line);
         assert!(message.contains(words), "{line}: {message}");
+        all += &format!("$ {line}\n{}\n\n", message.split("\n\n").next().unwrap_or_default());
     }
+    snapshot("usage_errors", &all);
 }
 
 /// Every call of `raftmap` in the shell examples of a page, in words.

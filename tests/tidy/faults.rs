@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-/// Cases in the catalogue.
-const CASES: usize = 182;
 /// Of these so many must be automated.
 pub(crate) const AUTOMATED_MIN: usize = 158;
 
@@ -42,8 +40,8 @@ pub(crate) fn wrong(catalogue: &str, text: impl Fn(&str) -> Option<String>) -> V
     let rows = rows(catalogue);
     let cases: BTreeSet<&str> = rows.iter().map(|row| row.case).collect();
     let mut wrong = Vec::new();
-    if (rows.len(), cases.len()) != (CASES, CASES) {
-        wrong.push(format!("{} rows with {} cases, {CASES} wanted", rows.len(), cases.len()));
+    if rows.len() != cases.len() || !catalogue.contains(&format!(" {} cases,", cases.len())) {
+        wrong.push(format!("{} rows with {} cases: the first lines say otherwise", rows.len(), cases.len()));
     }
     let with = |status: &str| rows.iter().filter(|row| row.status == status).count();
     let (by_root, automated) = (with(BY_ROOT), with("automated") + with(BY_ROOT));

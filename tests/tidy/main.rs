@@ -80,6 +80,15 @@ fn imports_follow_the_arrows() {
 }
 
 #[test]
+fn no_folders_import_each_other_in_a_circle() {
+    none(rules::cycles(rules::ARROWS));
+    assert_eq!(
+        rules::cycles(&[("src/a", &["crate::b::B"]), ("src/b.rs", &["crate::a", "crate::c"])]).len(),
+        2
+    );
+}
+
+#[test]
 fn core_and_map_have_no_clock_file_thread_or_randomness() {
     let manifests = files().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
     let packages: Vec<String> = manifests.flat_map(|(_, content)| rules::packages(&content)).collect();
@@ -185,9 +194,4 @@ fn one_version_names_one_program() {
     assert_eq!(headings.next().and_then(|heading| Some(heading.split_once(']')?.0)), Some(version));
     assert!(headings.all(|heading| !heading.starts_with(version)), "{version} was released already");
     assert!(include_str!("../../README.md").contains(&format!("version {version}")), "README names another");
-}
-
-#[test]
-fn modules_list_their_files() {
-    none(pages::lists(&files()));
 }

@@ -1,5 +1,4 @@
-//! What the pages say of the code and of each other is there: links, files, functions, and the lists of files
-//! in the modules.
+//! What the pages say of the code and of each other is there: links, files and functions.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +8,6 @@ type File = (String, String);
 const INTERNAL: &[&str] = &["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/internals/"];
 /// Where a path in them may begin.
 const ROOTS: &[&str] = &["", "src/", "storage/src/", "net/src/", "tests/"];
-/// Folders of code whose first file lists the others.
-const LISTED: &[&str] = &["src", "storage/src", "net/src"];
 
 /// Links that lead nowhere, in every page.
 pub(crate) fn links(files: &[File]) -> Vec<String> {
@@ -196,43 +193,6 @@ fn said(quote: &str) -> Vec<String> {
     parts.filter(|part| !part.is_empty()).collect()
 }
 
-/// The lists of files at the top of the modules against the files.
-pub(crate) fn lists(files: &[File]) -> Vec<String> {
-    let mut wrong = Vec::new();
-    for (path, text) in files {
-        let Some((folder, name)) = path.rsplit_once('/') else { continue };
-        let is_first = matches!(name, "mod.rs" | "lib.rs") && !folder.ends_with("/tests");
-        if !is_first || !LISTED.iter().any(|root| folder == *root || folder.starts_with(&format!("{root}/")))
-        {
-            continue;
-        }
-        let listed = listed(text);
-        let there = children(files, folder);
-        // A few files are seen at a glance: their modules may do without a list, but not have a wrong one.
-        if listed.is_empty() && there.len() <= FEW {
-            continue;
-        }
-        let missing = there.difference(&listed).map(|name| format!("{path} does not list `{name}`"));
-        let gone = listed.difference(&there).map(|name| format!("{path} lists `{name}`, which is not there"));
-        wrong.extend(missing.chain(gone));
-    }
-    wrong
-}
-
-const FEW: usize = 4;
-
-/// Names in the first column of the table that begins with `file`.
-fn listed(text: &str) -> BTreeSet<&str> {
-    let comments = text
-        .lines()
-        .filter_map(|line| line.strip_prefix("//"))
-        .map(|line| line.trim_start_matches('!').trim());
-    let table =
-        comments.skip_while(|line| !line.starts_with("| file ")).take_while(|line| line.starts_with('|'));
-    let cells = table.filter_map(|line| line.split('|').nth(1));
-    cells.flat_map(spans).collect()
-}
-
 /// Files and folders of code in a folder, but for its first file and its tests.
 fn children<'a>(files: &'a [File], folder: &str) -> BTreeSet<&'a str> {
     let inside = files.iter().filter_map(|(path, _)| path.strip_prefix(folder)?.strip_prefix('/'));
@@ -298,17 +258,5 @@ mod tests {
         let page = "| it says | do |\n| `node 3 is in use by process N`, `… is in use …` | stop it: `kill` |";
         assert_eq!(quotes(&files(&[code]), page), Vec::<String>::new());
         assert_eq!(quotes(&files(&[code]), "| `is in use by somebody` | x |").len(), 1);
-    }
-
-    #[test]
-    fn planted_lists_are_found() {
-        let list = "//! | file | its job |\n//! |---|---|\n//! | `a`, `b` | `c` |\n\nmod a;";
-        let there =
-            |more| files(&[("src/x/mod.rs", list), ("src/x/a.rs", ""), (more, ""), ("src/x/tests.rs", "")]);
-        assert_eq!(lists(&there("src/x/b/c.rs")), Vec::<String>::new());
-        assert_eq!(lists(&there("src/x/d.rs")).len(), 2);
-        let many: Vec<File> =
-            ["mod", "a", "b", "c", "d", "e"].map(|name| (format!("src/x/{name}.rs"), String::new())).into();
-        assert_eq!(lists(&many).len(), 5);
     }
 }

@@ -43,7 +43,7 @@ fn within_any(path: &str, places: &[&str]) -> bool {
 }
 
 /// Who may import what of ours. The first place that holds a file counts; the crate's own name is `crate`.
-const ARROWS: &[(&str, &[&str])] = &[
+pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("src/codec.rs", &["crate::codec"]),
     ("src/check", &["crate::check"]),
     ("src/lines", &["crate::lines", "crate::check"]),
@@ -54,23 +54,9 @@ const ARROWS: &[(&str, &[&str])] = &[
         "src/config.rs",
         &["crate::config", "crate::kv::Limits", "crate::raft::entry::VOTERS_MAX", "raftmap_storage::types"],
     ),
-    (
-        "src/clerk/error.rs",
-        &["crate::error", "crate::clerk::ConnectError", "crate::clerk::Pending", "crate::kv", "crate::wire"],
-    ),
     // Its tests put every error of ours into words.
     ("src/clerk/error", &["crate", "raftmap_net", "raftmap_storage"]),
-    (
-        "src/clerk",
-        &[
-            "crate::clerk",
-            "crate::error",
-            "crate::kv",
-            "crate::wire",
-            "raftmap_net",
-            "raftmap_storage::types",
-        ],
-    ),
+    ("src/clerk", &["crate::clerk", "crate::kv", "crate::wire", "raftmap_net", "raftmap_storage::types"]),
     (
         "src/node",
         &[
@@ -79,7 +65,6 @@ const ARROWS: &[(&str, &[&str])] = &[
             "crate::clerk",
             "crate::codec",
             "crate::config",
-            "crate::error",
             "crate::kv",
             "crate::raft",
             "crate::wire",
@@ -88,15 +73,14 @@ const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/local.rs", &["crate::local", "crate::config", "crate::node"]),
-    ("src/admin", &["crate::admin", "crate::clerk", "crate::error", "crate::wire", "raftmap_storage::types"]),
-    ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::error", "crate::wire", "raftmap_net"]),
+    ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_storage::types"]),
+    ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::compat", "crate::wire", "raftmap_net"]),
     (
         "src/backup.rs",
         &[
             "crate::admin",
             "crate::backup",
             "crate::clerk",
-            "crate::error",
             "crate::kv",
             "crate::raft::configuration",
             "crate::wire",
@@ -112,7 +96,6 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "crate::restore",
             "crate::config",
-            "crate::error",
             "crate::kv",
             "crate::node",
             "crate::raft",
@@ -149,15 +132,15 @@ const ARROWS: &[(&str, &[&str])] = &[
             "crate::Error",
             "crate::Event",
             "crate::Keys",
-            "crate::Living",
-            "crate::Obstacle",
+            "crate::WithTtl",
+            "crate::AbortReason",
             "crate::Page",
             "crate::Reads",
             "crate::Result",
             "crate::Scan",
             "crate::Transacted",
             "crate::Transaction",
-            "crate::Undone",
+            "crate::Aborted",
             "crate::Watch",
             "raftmap_net",
         ],
@@ -170,13 +153,14 @@ const ARROWS: &[(&str, &[&str])] = &[
             "crate::Change",
             "crate::Clerk",
             "crate::Error",
-            "crate::Follower",
+            "crate::Mirror",
             "crate::Update",
             "crate::Keys",
             "crate::Scan",
             "crate::Versioned",
         ],
     ),
+    ("src/compat.rs", &["crate"]),
     ("src/lib.rs", &["crate", "raftmap_net", "raftmap_storage"]),
     ("src/main.rs", &["crate::cli"]),
     ("src/cli", &["crate::cli", "raftmap"]),
@@ -216,6 +200,27 @@ pub(crate) fn arrows(source: &Source) -> Vec<String> {
         .collect()
 }
 
+/// The folders of `src` that may import each other in a circle, by [`ARROWS`].
+pub(crate) fn cycles(arrows: &[(&str, &[&str])]) -> Vec<String> {
+    let folder = |place: &str| {
+        Some(
+            place.strip_prefix("src/").filter(|name| !name.contains('/'))?.trim_end_matches(".rs").to_owned(),
+        )
+    };
+    let imported = |path: &&str| Some(path.strip_prefix("crate::")?.split("::").next()?.to_owned());
+    let mut edges: Vec<(String, String)> = arrows
+        .iter()
+        .filter_map(|(place, allowed)| Some((folder(place)?, allowed)))
+        .flat_map(|(from, allowed)| allowed.iter().filter_map(imported).map(move |to| (from.clone(), to)))
+        .filter(|(from, to)| from != to)
+        .collect();
+    // An import of a folder that imports nothing is on no circle.
+    while let Some(at) = edges.iter().position(|(_, to)| edges.iter().all(|(from, _)| from != to)) {
+        edges.swap_remove(at);
+    }
+    edges.into_iter().map(|(from, to)| format!("{from} imports {to}, which leads into a circle")).collect()
+}
+
 /// Code without clock, file, thread, socket, randomness and async of its own.
 const PURE: &[&str] = &[
     "src/raft",
@@ -226,16 +231,13 @@ const PURE: &[&str] = &[
     "src/admin/init_plan.rs",
     "src/clerk/machine.rs",
     "src/clerk/machine",
-    "src/clerk/machine/servers.rs",
     "src/clerk/watch/cursor.rs",
     "src/clerk/lease/queue.rs",
-    "src/clerk/machine/sequences.rs",
     "src/node/log/writer.rs",
     "src/node/host.rs",
     "src/node/membership",
     "src/node/replica.rs",
     "src/node/replica",
-    "src/node/replica/pending.rs",
     "storage/src/random.rs",
     "storage/src/types.rs",
 ];

@@ -34,6 +34,36 @@ fn the_prefixes_of_refusals_are_golden() {
     assert_eq!(Error::TooLarge("a key of more than 4096 bytes".into()).limit(), Some(Limit::KeyLength));
 }
 
+#[tokio::test]
+async fn the_messages_are_as_in_their_snapshot() {
+    let (deadline, server, why) = (Duration::from_secs(5), ([10, 0, 0, 1], 7001).into(), || "WHY".to_owned());
+    let calls = [
+        Error::SessionExpired,
+        Error::NoAnswer { deadline },
+        Error::NotConnected { deadline, why: why() },
+        Error::NoLeader,
+        Error::LeaderUnreached { leader: 1, address: server, why: why() },
+        Error::RuntimeEnded,
+        Error::NoSpace,
+        Error::TooLarge(why()),
+        Error::Protocol(why()),
+        Error::Unsupported(why()),
+        Error::Contended,
+        Error::DeadlineExceeded { deadline },
+        Error::Released,
+        Error::Unreachable { server, why: why() },
+        Error::NotAllowed,
+        Error::Stopped,
+        Error::ClusterChanged,
+        Error::QuotaExceeded { used: 9, quota: 8 },
+    ];
+    let calls = calls.into_iter().chain(PASSING.map(|(limit, _)| Error::busy(limit)));
+    let messages =
+        calls.map(|error| error.to_string()).chain(caused().await.into_iter().map(|error| error.to_string()));
+    expect_test::expect_file!["../../../tests/snapshots/errors.txt"]
+        .assert_eq(&messages.map(|line| line + "\n").collect::<String>());
+}
+
 /// One of each that has a cause.
 async fn caused() -> Vec<Box<dyn AnyError>> {
     let refused = || io::Error::other("the disk is on fire");

@@ -314,14 +314,6 @@ mod tests {
     fn each_member_has_a_row_and_what_is_under_way_a_line() {
         let mut members = members(Some(0), &[MemberRole::Voter, MemberRole::Voter, MemberRole::Joining]);
         members.waits_for = Some("node 3: 812 MiB to come".into());
-        let list = list(&members, None);
-        let lines: Vec<&str> = list.lines().collect();
-        assert!(lines[1].starts_with("1   voter, leads") && lines[1].ends_with("now    0"), "{list}");
-        assert!(lines[2].ends_with("1 s ago   10") && lines[3].ends_with("never   20"), "{list}");
-        assert_eq!(
-            lines[4..],
-            ["of 2 voters none may fail", "under way: waiting for node 3: 812 MiB to come"],
-            "{list}"
-        );
+        crate::cli::tests::snapshot("member_list", &list(&members, None));
     }
 }

@@ -528,15 +528,7 @@ mod tests {
 
     #[test]
     fn a_row_for_each_server_also_for_one_that_is_silent() {
-        let table = table(&rows());
-        let lines: Vec<&str> = table.lines().collect();
-        assert_eq!(lines.len(), 4, "{table}");
-        assert!(lines[1].contains("127.0.0.1:7001") && lines[1].ends_with(" 0"), "{table}");
-        assert!(
-            lines[2].contains("2KiB") && lines[2].contains("3MiB") && lines[2].ends_with("400us   20"),
-            "{table}"
-        );
-        assert!(lines[3].starts_with("?   127.0.0.1:7003  unreachable"), "{table}");
+        crate::cli::tests::snapshot("status", &table(&rows()));
     }
 
     #[test]
