@@ -1,14 +1,14 @@
-//! What clients ask about the server when they connect.
+//! Server information that clients request when they connect.
 
 use super::commands::Command;
 use super::draft::Draft;
 use super::glob::Glob;
 use super::resp::{OK, Outcome, Reply, Version, number, refusal, upper};
 
-/// Libraries choose their commands by it: the version whose replies the tests compare with.
+/// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
 const LIKE: &str = "7.0.0";
 
-/// How a Redis is set up that behaves alike.
+/// The `CONFIG GET` values: the settings of a Redis server with equivalent behaviour.
 const SETTINGS: [(&str, &str); 7] = [
     ("appendfsync", "always"),
     ("appendonly", "yes"),

@@ -1,5 +1,4 @@
-//! Every command, how many words it takes, and who carries it out. A command on keys is a row here and a function in
-//! `strings`.
+//! The command table: each command's arity and handler. A command on keys has a row here and a function in `strings`.
 
 use std::ops::RangeInclusive;
 
@@ -11,13 +10,13 @@ use super::expiry::Unit;
 use super::resp::{Outcome, Refusal, Reply, WORD_BYTES, refusal, upper};
 use super::{about, strings};
 
-/// What a command does to a draft. It has as many arguments as its row says.
+/// Applies a command to a draft. The command's arity has been checked.
 pub(super) type Run = fn(&mut Draft, &Command) -> Outcome;
 
-/// Who carries a command out.
+/// Selects a command's handler.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
-    /// On some keys, or none: it may stand in a transaction.
+    /// Works on specific keys or on none, and is allowed inside `MULTI`.
     Drafted(Run),
     Dbsize,
     Keys,
@@ -37,10 +36,10 @@ pub(super) enum Kind {
     Quit,
 }
 
-/// A command that is known, with enough arguments.
+/// A known command with a valid number of arguments.
 #[derive(Debug)]
 pub(super) struct Command {
-    /// In capitals.
+    /// In upper case.
     pub(super) name: String,
     pub(super) args: Vec<Bytes>,
     pub(super) kind: Kind,
@@ -106,7 +105,7 @@ fn row(name: &str) -> Option<(RangeInclusive<usize>, Kind)> {
         "HELLO" => (0..=ANY, Kind::Hello),
         "CLIENT" => (1..=ANY, Kind::Client),
         "RESET" => (0..=0, Kind::Reset),
-        // A web page can make a browser send commands to loopback, behind the head of an HTTP request.
+        // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
         "QUIT" | "POST" | "HOST:" => (0..=ANY, Kind::Quit),
         _ => return None,
     })
@@ -130,7 +129,7 @@ impl Command {
         refusal(format!("wrong number of arguments for '{}' command", self.name.to_lowercase()))
     }
 
-    /// Bytes of memory that it holds, about.
+    /// The command's approximate memory usage in bytes.
     pub(super) fn memory(&self) -> usize {
         size_of::<Self>() + self.args.iter().map(|word| WORD_BYTES + word.len()).sum::<usize>()
     }

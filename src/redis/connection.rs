@@ -1,5 +1,5 @@
-//! One client's bytes in and out. Its commands run in order, and replies wait here while it is still sending: many
-//! clients read nothing before their whole pipeline has left.
+//! One connection's I/O loop. Commands run in order, and replies are buffered while the client is still sending, because many
+//! clients read nothing until they have sent their whole pipeline.
 
 use std::future::poll_fn;
 use std::io;
@@ -17,10 +17,10 @@ use super::resp::Parser;
 use super::session::Session;
 
 const READ_BYTES: usize = 16 << 10;
-/// How long a client has to take the replies of one turn before the next one adds to them.
+/// How long a client has to read one batch of replies before the next batch is produced.
 const READER_PAUSE: Duration = Duration::from_millis(50);
-/// How long a client that is closed has to take its last replies.
-const LAST_WORDS: Duration = Duration::from_secs(10);
+/// How long a closing connection waits for the client to read its last replies.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send {}
 
@@ -60,18 +60,18 @@ pub(super) async fn serve(
             event = session.subscriptions.next() => session.announce(event),
         }
         if is_in {
-            // `RESET` makes a stranger of it again.
+            // `RESET` logs the client out, and the login timeout then applies again.
             login_ends = Instant::now() + LOGIN;
         }
     }
-    let last_words = async {
+    let close = async {
         writer.write_all(&session.output).await?;
         writer.shutdown().await
     };
-    timeout(LAST_WORDS, last_words).await?
+    timeout(CLOSE_TIMEOUT, close).await?
 }
 
-/// Writes all of `output`, and may be left off at any time.
+/// Writes all of `output`. Cancel safe.
 fn send(
     context: &mut Context<'_>,
     writer: &mut (impl AsyncWrite + Unpin),
@@ -83,7 +83,7 @@ fn send(
             written => output.advance(written),
         }
     }
-    // The room of a large reply is not kept.
+    // Free the buffer, which a large reply may have grown.
     *output = BytesMut::new();
     Pin::new(writer).poll_flush(context)
 }

@@ -1,7 +1,7 @@
-//! Commands worked out on keys that were read at one point in time. What comes of it is a transaction whose
-//! conditions are those reads.
+//! Evaluates commands against keys that were read at one point in time. The result is a transaction conditional on those reads.
 //!
-//! No command says which keys it reads: it is run, the draft notes the keys that it lacked, and it is run again with them.
+//! Commands do not declare their keys: a command runs, the draft records the keys that were not read yet, and it runs again with
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use bytes::Bytes;
 
 use crate::{Condition, Transaction, WithTtl};
 
-/// Bytes that the commands of one draft may read and write, one after the other.
+/// The most bytes that the commands of one draft may read and write in total.
 const HANDLED_MAX: usize = 16 << 20;
 
-/// How long a value that is stored lives.
+/// The TTL of a written value. `AsItIs` keeps the key's current TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Life {
     Forever,
@@ -21,13 +21,13 @@ pub(super) enum Life {
     AsItIs,
 }
 
-/// See the module's description.
+/// The keys read so far, and the pending writes.
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     read: BTreeMap<Bytes, Option<WithTtl>>,
     /// `None`: removed.
     written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
-    /// Keys that were looked at without having been read: while there are any, nothing here counts.
+    /// Keys that were accessed but not read yet. While there are any, the draft's results are invalid.
     pub(super) lacks: BTreeSet<Bytes>,
     handled: usize,
 }
@@ -59,12 +59,12 @@ impl Draft {
         Some(value)
     }
 
-    /// What is left of a key's life; `None`: for ever, or it is absent.
+    /// A key's remaining TTL, or `None` if the key has no TTL or is absent.
     pub(super) fn left(&mut self, key: &Bytes) -> Option<Duration> {
         match self.written.get(key) {
             Some(None | Some((_, Life::Forever))) => None,
             Some(Some((_, Life::For(left)))) => Some(*left),
-            // It is there until an entry removes it.
+            // An expired key exists until a log entry removes it, so report at least 1 ms.
             Some(Some((_, Life::AsItIs))) | None => {
                 Some(self.stored(key)?.left?.max(Duration::from_millis(1)))
             }
@@ -81,7 +81,7 @@ impl Draft {
         self.written.insert(key.clone(), Some((value, ttl)));
     }
 
-    /// What was there.
+    /// Returns the previous value.
     pub(super) fn remove(&mut self, key: &Bytes) -> Option<Bytes> {
         let value = self.get(key)?;
         self.written.insert(key.clone(), None);

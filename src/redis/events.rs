@@ -1,4 +1,4 @@
-//! Subscriptions to keyspace events: a watch, told as messages on the channels that Redis has for them.
+//! Subscriptions to keyspace events: a watch whose changes are published on Redis's keyspace notification channels.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,21 @@ use crate::{Change, Clerk, Event, Keys, Watch};
 
 const BY_KEY: &[u8] = b"__keyspace@0__:";
 const BY_EVENT: &[u8] = b"__keyevent@0__:";
-/// Channels and patterns of one connection.
+/// The most channels and patterns per connection.
 const TOPICS_MAX: usize = 1_024;
 
-/// How channels are named.
+/// Whether a subscription names a channel or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
     Channel,
     Pattern,
 }
 
-/// Those of one connection.
+/// The subscriptions of one connection.
 #[derive(Default)]
 pub(super) struct Subscriptions {
     topics: BTreeMap<(Topic, Bytes), Glob>,
-    /// While there are any.
+    /// Set while there are subscriptions.
     watch: Option<Watch>,
 }
 
@@ -53,7 +53,7 @@ impl Subscriptions {
         Ok(names.iter().zip(patterns).map(add).collect())
     }
 
-    /// Without names: all of their kind.
+    /// With no names, removes all subscriptions of this kind.
     pub(super) fn remove(&mut self, topic: Topic, mut names: Vec<Bytes>) -> Vec<Reply> {
         if names.is_empty() {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
@@ -74,7 +74,7 @@ impl Subscriptions {
         Reply::Push(vec![Reply::text(verb), Reply::value(name), Reply::count(self.topics.len())])
     }
 
-    /// What the next entry has changed; `None`: something was missed. Without subscriptions it waits for ever.
+    /// The changes of the next log entry, or `None` if events were missed. Never returns without subscriptions.
     pub(super) async fn next(&mut self) -> Option<Vec<Change>> {
         let Some(watch) = &mut self.watch else { return std::future::pending().await };
         match watch.next().await.ok()? {
@@ -106,7 +106,7 @@ impl Subscriptions {
     }
 }
 
-/// Refuses what would be silent for ever.
+/// Rejects a channel or pattern that can never receive a message.
 fn checked(topic: Topic, name: &Bytes) -> Result<Glob, Refusal> {
     let pattern = Glob::new(name)?;
     let fits = |family: &[u8]| {

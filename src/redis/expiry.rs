@@ -1,12 +1,12 @@
-//! Times as commands name them. The one place of the product that looks at a date: a client names one, and this
-//! node's clock makes a length of time of it.
+//! TTL and expiry time arguments. This is the only place in raftmap that uses the calendar time: this node's clock converts a
+//! client's absolute expiry time into a TTL.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::commands::Command;
 use super::resp::{Refusal, number, refusal};
 
-/// By the options of `SET`: seconds or milliseconds, from now on or since 1970.
+/// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     Ex,
@@ -28,7 +28,7 @@ impl Unit {
         }
     }
 
-    /// How long it is until `time`; zero where that has passed.
+    /// The duration until `time`, or zero if it has passed.
     pub(super) fn until(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
         let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(i64::MAX);
         let from = match self {
@@ -41,7 +41,7 @@ impl Unit {
         Ok(Duration::from_millis(u64::try_from(left).unwrap_or(0)))
     }
 
-    /// The same, where only a time above 0 may be named.
+    /// Like `until`, but rejects a `time` that is not positive.
     pub(super) fn positive(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
         if number(time)? > 0 { self.until(time, command) } else { Err(invalid(command)) }
     }

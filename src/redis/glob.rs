@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::resp::{Refusal, refusal};
 
-/// A match takes as many steps as pattern and key have bytes, multiplied.
+/// The longest pattern. Matching takes up to pattern length times key length steps.
 const BYTES_MAX: usize = 1_024;
 
 #[derive(Debug)]
@@ -18,13 +18,13 @@ impl Glob {
         }
     }
 
-    /// What everything that matches begins with.
+    /// The literal prefix of every match.
     pub(super) fn prefix(&self) -> &[u8] {
         self.0.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default()
     }
 
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {
-        // Only the latest star is ever tried again, with one more byte.
+        // Backtrack only to the latest star, letting it consume one more byte.
         let (mut pattern, mut star) = (&self.0[..], None);
         loop {
             if let [b'*', rest @ ..] = pattern {
@@ -43,7 +43,7 @@ impl Glob {
     }
 }
 
-/// The rest of a pattern whose beginning stands for `byte`.
+/// If the pattern's first element matches `byte`, returns the rest of the pattern.
 fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     let (fits, rest) = match pattern {
         [] => return None,

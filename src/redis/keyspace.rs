@@ -11,18 +11,19 @@ use super::glob::Glob;
 use super::resp::{OK, Outcome, Refusal, Reply, integer, number, refusal, syntax, upper};
 use crate::{Clerk, Keys, Page, Scan, Transaction};
 
-/// Cursors that a listener knows: its latest ones.
+/// The number of most recent `SCAN` cursors that a listener remembers.
 const CURSORS_MAX: usize = 4_096;
-/// What `KEYS` tells at most.
+/// The most keys that `KEYS` returns.
 const KEYS_MAX: usize = 10_000;
 /// Keys that one transaction removes.
 const FLUSHED_AT_ONCE: u32 = 512;
 
-/// A cursor is a number for clients, and a key for the map: the first one's number, and the keys from there on.
+/// Maps numeric `SCAN` cursors to the keys to resume after: the oldest cursor's number, and the keys in cursor order.
 pub(super) struct Cursors(Mutex<(u64, VecDeque<Bytes>)>);
 
 impl Cursors {
-    /// Numbers begin at random, so that another node's cursor is refused. Every language has 53 bits.
+    /// Numbering starts at random, so that another node's cursor is rejected. Cursors fit in 53 bits, which every language can
+    /// represent.
     pub(super) fn new() -> Self {
         Self(Mutex::new((1 + (RandomState::new().hash_one(()) >> 12), VecDeque::new())))
     }

@@ -1,8 +1,7 @@
-//! A listener that speaks the Redis protocol, so that every language has a client. It holds **strings only**: no lists,
-//! hashes, sets, streams or scripts. Each command is linearizable at whichever node it arrives, and a write is answered
-//! once a majority has it on disk.
+//! A listener for the Redis protocol, so that every language has a client. It supports **strings only**: no lists, hashes, sets,
+//! streams or scripts. Each command is linearizable on any node, and a write is acknowledged once a quorum has it on disk.
 //!
-//! Exactly once ends here: a client that sends a command again after a timeout has sent two.
+//! Exactly-once semantics do not extend to this protocol: a command that a client resends after a timeout may be applied twice.
 //!
 //! ```
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -14,21 +13,21 @@
 //! # Ok(()) }
 //! ```
 
-// | file         | its job                                                    |
-// |--------------|------------------------------------------------------------|
-// | `resp`       | commands out of bytes, and replies into bytes              |
-// | `connection` | one client's bytes in and out                              |
-// | `places`     | how many connections there may be                          |
-// | `session`    | what a connection remembers: its login, `WATCH` and `MULTI` |
-// | `commands`   | every command, and who carries it out                      |
-// | `strings`    | what each command does to its keys                         |
-// | `expiry`     | times as commands name them                                |
-// | `draft`      | commands worked out on keys that were read                 |
-// | `store`      | reads those keys, and commits the draft                    |
-// | `keyspace`   | commands over all keys                                     |
-// | `events`     | subscriptions to changes                                   |
-// | `about`      | what clients ask about the server when they connect        |
-// | `glob`       | patterns of keys and channels                              |
+// | file         | purpose                                        |
+// |--------------|------------------------------------------------|
+// | `resp`       | command parsing and reply encoding             |
+// | `connection` | one connection's I/O loop                      |
+// | `places`     | connection limits                              |
+// | `session`    | per-connection state: login, `WATCH`, `MULTI`  |
+// | `commands`   | the command table                              |
+// | `strings`    | the commands on keys                           |
+// | `expiry`     | TTL and expiry time arguments                  |
+// | `draft`      | evaluates commands against keys that were read |
+// | `store`      | reads those keys, and commits the draft        |
+// | `keyspace`   | commands over all keys                         |
+// | `events`     | keyspace event subscriptions                   |
+// | `about`      | server information for connecting clients      |
+// | `glob`       | key and channel patterns                       |
 
 mod about;
 mod commands;
@@ -63,52 +62,52 @@ use self::session::Session;
 use self::store::Store;
 use crate::Clerk;
 
-/// How long a client has for its handshake, and again for its password.
+/// The timeout of the TLS handshake, and separately of authentication.
 const LOGIN: Duration = Duration::from_secs(10);
-/// Before the next try where a connection cannot be accepted, as for want of file descriptors.
+/// The backoff after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Where to listen, and for whom. Beyond loopback it takes TLS, and a password or client certificates.
+/// The listener's address and access control. A non-loopback address requires TLS, plus a password or client certificates.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
     /// A TCP address.
     pub address: SocketAddr,
-    /// A directory with `cert.pem` and `key.pem`. With a `ca.pem` in it, clients need certificates of that authority.
+    /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA (mTLS).
     pub tls: Option<PathBuf>,
     /// A file whose first line is the password of the user `default`.
     pub password_file: Option<PathBuf>,
 }
 
-/// Why nothing listens.
+/// Why the listener could not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ListenError {
-    /// Others could read and change the whole map. Name TLS files, and a password or an authority.
+    /// Any host that reaches the address could read and change the whole map. Configure TLS, and a password or a client CA.
     #[error(
         "{address} is not on loopback: the Redis protocol needs TLS there, and a password file or a ca.pem for clients"
     )]
     Unprotected {
-        /// Where it was to listen.
+        /// The requested address.
         address: SocketAddr,
     },
-    /// Put the file right.
+    /// The TLS files cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TcpTlsError),
-    /// Put the file right.
+    /// The password file cannot be read, or its first line is not a valid password.
     #[error("cannot read a password from {}", path.display())]
     Password {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
-    /// Name another address, or end who has this one.
-    #[error("cannot listen for clients of Redis on {address}")]
+    /// The address cannot be bound. Choose another one, or stop the process that uses it.
+    #[error("cannot listen for Redis clients on {address}")]
     Bind {
-        /// Where it was to listen.
+        /// The requested address.
         address: SocketAddr,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
 }
@@ -121,10 +120,9 @@ pub struct Listener {
     task: JoinHandle<()>,
 }
 
-/// Who gets in.
 struct Access {
     tls: Option<TcpTls>,
-    /// As it stands in its file, and without the blanks around it. Hashes are compared in constant time.
+    /// Hashes of the password as written in its file, and with whitespace trimmed. Hashes are compared in constant time.
     password: Option<[blake3::Hash; 2]>,
 }
 
@@ -136,12 +134,12 @@ struct Server {
 }
 
 impl Options {
-    /// Open to everybody who reaches `address`.
+    /// Options without TLS or a password: any client that reaches `address` has full access.
     pub fn new(address: SocketAddr) -> Self {
         Self { address, tls: None, password_file: None }
     }
 
-    /// Reads the files, and takes no address.
+    /// Checks the options and reads their files, without binding the address.
     ///
     /// # Errors
     /// As [`listen`].
@@ -173,7 +171,7 @@ fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     }
 }
 
-/// Serves the keys of `clerk` on the runtime around it: all of a node's, or those [`within`](Clerk::within) a prefix.
+/// Serves the keys of `clerk` on the current Tokio runtime: all of a node's keys, or those [`within`](Clerk::within) a prefix.
 ///
 /// # Errors
 /// See [`ListenError`].
@@ -186,7 +184,7 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
 }
 
 impl Listener {
-    /// Where it listens.
+    /// The bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -212,7 +210,7 @@ async fn accept(socket: TcpListener, server: Arc<Server>) {
                 connections.spawn(serve(stream, server.clone(), id, places.take(id)));
             }
             Err(error) => {
-                tracing::debug!(%error, "a client of Redis was not accepted");
+                tracing::debug!(%error, "cannot accept a Redis connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -232,9 +230,9 @@ async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, place: Place) {
     };
     let ended = tokio::select! {
         ended = served => ended,
-        () = evicted.notified() => Err(io::Error::other("it had not logged in, and made room for another")),
+        () = evicted.notified() => Err(io::Error::other("closed before login to make room for another connection")),
     };
     if let Err(error) = ended {
-        tracing::debug!(id, %error, "a connection of Redis has ended");
+        tracing::debug!(id, %error, "a Redis connection ended");
     }
 }

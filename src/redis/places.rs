@@ -1,8 +1,8 @@
-//! How many connections there may be, and which one makes room for the next.
+//! Connection limits and eviction.
 //!
-//! Each connection takes a file descriptor, and the node's log needs some too. So all connections together stay below the
-//! process's limit, less a reserve. At that bound the oldest connection that has not logged in is closed: connections without the
-//! password can keep neither the log nor a client with the password out.
+//! Each connection takes a file descriptor, and the node's write-ahead log needs some too, so connections stay below the
+//! process's limit minus a reserve. At that bound the oldest unauthenticated connection is closed. Unauthenticated connections
+//! therefore cannot starve the log or lock out a client that has the password.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,18 +11,18 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
-/// Clients that have logged in.
+/// The most authenticated clients.
 const CLIENTS_MAX: usize = 1_024;
-/// Descriptors left to the rest of the process at least; otherwise a quarter of them.
+/// A quarter of the file descriptors, and at least this many, are reserved for the rest of the process.
 const RESERVE_MIN: u64 = 64;
-/// Between two warnings.
+/// The minimum interval between warnings.
 const QUIET: Duration = Duration::from_secs(60);
 
 /// The connections of one listener.
 pub(super) struct Places {
-    /// Connections at once, logged in or not.
+    /// The most concurrent connections, authenticated or not.
     pub(super) connections_max: usize,
-    /// Fewer than that, so that a new connection can always be told why it is refused.
+    /// Below `connections_max`, so that a new connection can always be told why it is refused.
     clients_max: usize,
     taken: Mutex<Taken>,
 }
@@ -35,7 +35,7 @@ struct Taken {
     warned: Option<Instant>,
 }
 
-/// The place of one connection, which is free again once this is dropped.
+/// One connection's slot, released on drop.
 pub(super) struct Place {
     places: Arc<Places>,
     id: i64,
@@ -45,7 +45,7 @@ pub(super) struct Place {
 }
 
 impl Places {
-    /// As many as the process's limit on open files allows.
+    /// Derives the limits from the process's limit on open files.
     pub(super) fn new() -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let room = files.saturating_sub(RESERVE_MIN.max(files / 4));
@@ -59,7 +59,7 @@ impl Places {
         Self { connections_max, clients_max, taken: Mutex::default() }
     }
 
-    /// A place for a connection that has just been accepted. Ids rise.
+    /// Takes a slot for a newly accepted connection. Ids must increase.
     pub(super) fn take(self: &Arc<Self>, id: i64) -> Place {
         let evicted = Arc::new(Notify::new());
         self.taken().strangers.insert(id, evicted.clone());
@@ -90,7 +90,7 @@ impl Taken {
 }
 
 impl Place {
-    /// Counts the connection among the clients from now on. `false`: there are too many.
+    /// Counts the connection as an authenticated client. Returns `false` if the client limit is reached.
     pub(super) fn log_in(&mut self) -> bool {
         if self.is_client {
             return true;

@@ -1,33 +1,32 @@
-//! Commands out of bytes, and replies into bytes, in RESP2 and RESP3. No memory is given for a length that is only
-//! claimed.
+//! Command parsing and reply encoding for RESP2 and RESP3. No memory is allocated for a declared length before its bytes arrive.
 
 use std::fmt::{Display, Write};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// What a word counts for beside its bytes.
+/// The overhead charged for each word (command name or argument), in addition to its length.
 pub const WORD_BYTES: usize = 32;
-/// Bytes of a line, at most: a typed command, or a length.
+/// The longest line: an inline command, or a length header.
 const LINE_MAX: usize = 16 << 10;
 
-/// Why the rest of a connection cannot be understood.
+/// A protocol error, after which the rest of the connection's input cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Protocol error: {0}")]
 pub struct Malformed(&'static str);
 
 const TOO_LONG: Malformed = Malformed("the command is too long: a value has 1 MiB at most, a command 4 MiB");
 
-/// Reads one command after another, in whatever pieces they come.
+/// An incremental command parser. Input may arrive in arbitrary fragments.
 #[derive(Debug, Default)]
 pub struct Parser {
     words: Vec<Bytes>,
-    /// Words that the command under way still lacks.
+    /// The number of words still missing from the current command.
     missing: usize,
     bytes: usize,
 }
 
 impl Parser {
-    /// Takes the next command out of `input`, if it is whole: one word or more, of `bytes_max` together.
+    /// Removes the next command from `input` if it is complete: one or more words, of at most `bytes_max` bytes in total.
     ///
     /// # Errors
     /// See [`Malformed`].
@@ -72,7 +71,7 @@ impl Parser {
     }
 }
 
-/// The words of a typed line. `None`: a quote is not closed, or not at the end of its word.
+/// Splits an inline command into words. Returns `None` if a quote is not closed, or closes before the end of its word.
 fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     loop {
@@ -113,20 +112,19 @@ fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// A decimal number in its one spelling: no plus, no leading zero.
+/// Parses a decimal integer in canonical form: no plus sign, no leading zero.
 pub(super) fn integer(digits: &[u8]) -> Option<i64> {
     let is_plain = matches!(digits, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     str::from_utf8(digits).ok().filter(|_| is_plain)?.parse().ok()
 }
 
-/// In which version of the protocol a client wants its replies.
+/// The RESP version of a client's replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
     Two = 2,
     Three = 3,
 }
 
-/// What a client is told.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Status(&'static str),
@@ -136,21 +134,20 @@ pub(super) enum Reply {
     Nil,
     NilArray,
     Array(Vec<Reply>),
-    /// Names and values in turn.
+    /// Alternating names and values.
     Map(Vec<Reply>),
     Push(Vec<Reply>),
 }
 
-/// An error for the client, which begins with its kind.
+/// An error reply. The text starts with its error code, such as `ERR`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal(pub(super) String);
 
-/// How a command ends.
 pub(super) type Outcome = Result<Reply, Refusal>;
 
 pub(super) const OK: Reply = Reply::Status("OK");
 
-/// One of the kind `ERR`.
+/// An error reply with the code `ERR`.
 pub(super) fn refusal(words: impl Display) -> Refusal {
     Refusal(format!("ERR {words}"))
 }
@@ -167,7 +164,7 @@ pub(super) fn number(word: &[u8]) -> Result<i64, Refusal> {
     integer(word).ok_or_else(no_number)
 }
 
-/// A client's word, to compare or to quote: no more than its beginning.
+/// The first 64 bytes of a client's word in upper case, for comparing or quoting.
 pub(super) fn upper(word: &[u8]) -> String {
     String::from_utf8_lossy(word.get(..64).unwrap_or(word)).to_ascii_uppercase()
 }

@@ -1,5 +1,4 @@
-//! What a connection remembers: its login, its protocol, `WATCH` and `MULTI`. Each command goes from here to whoever
-//! carries it out.
+//! Per-connection state (login, protocol version, `WATCH` and `MULTI`), and the dispatch of commands to their handlers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,20 +13,19 @@ use super::store::Watched;
 use super::{Server, about, keyspace};
 use crate::{Change, Error};
 
-/// Bytes of a command, and of all that `MULTI` has queued.
+/// The size limit of one command, and of all commands queued by `MULTI`.
 const COMMAND_BYTES_MAX: usize = 4 << 20;
-/// Bytes of replies that a client has not read; beyond it, it is closed.
+/// The limit on unread reply bytes. Beyond it the connection is closed.
 const OUTPUT_MAX: usize = 32 << 20;
-/// Both, before the password.
+/// Replaces both limits above until the client has authenticated.
 const STRANGER_BYTES_MAX: usize = 16 << 10;
-/// Commands of a pipeline that share a transaction.
+/// The most pipelined commands that are batched into one transaction.
 const GATHERED_MAX: usize = 256;
 const WATCHED_MAX: usize = 512;
-/// Replies leave after so long, or so many bytes: a client that hears nothing sends its whole pipeline again.
+/// Replies are flushed after this time or `TURN_BYTES`, because a client that gets no reply resends its whole pipeline.
 const TURN: Duration = Duration::from_millis(100);
 const TURN_BYTES: usize = 1 << 20;
 
-/// See the module's description.
 pub(super) struct Session {
     server: Arc<Server>,
     id: i64,
@@ -36,10 +34,10 @@ pub(super) struct Session {
     version: Version,
     watched: Watched,
     multi: Option<Multi>,
-    /// Commands that were read, and are carried out one by one before more are.
+    /// Parsed commands to execute one by one before more input is parsed.
     singly: VecDeque<Result<Command, Refusal>>,
     pub(super) subscriptions: Subscriptions,
-    /// Replies that have not left yet.
+    /// Replies that have not been sent yet.
     pub(super) output: BytesMut,
 }
 
@@ -54,7 +52,7 @@ enum Standing {
 struct Multi {
     commands: Vec<Command>,
     bytes: usize,
-    /// A command was refused, so none is carried out.
+    /// A command was rejected, so `EXEC` aborts.
     is_spoiled: bool,
 }
 
@@ -84,7 +82,7 @@ impl Session {
         self.standing == Standing::In
     }
 
-    /// Carries out commands that `input` has whole, for one turn. Returns whether there may be more of them.
+    /// Executes the complete commands in `input` for one [`TURN`]. Returns whether more may remain.
     pub(super) async fn take(&mut self, parser: &mut Parser, input: &mut BytesMut) -> bool {
         let (mut gathered, replied) = (Vec::new(), self.output.len());
         let begun = Instant::now();
@@ -127,7 +125,7 @@ impl Session {
         is_plain && ["SET", "SETEX", "GET", "DEL"].contains(&command.name.as_str())
     }
 
-    /// In one transaction, and so by one sync; or one by one where that is refused.
+    /// Executes a batch in one transaction, and so with one fsync. If the transaction is rejected, the commands run one by one.
     async fn run_gathered(&mut self, commands: Vec<Command>) {
         if commands.len() > 1 {
             match self.server.store.together(&commands, &Watched::default()).await {
@@ -153,7 +151,7 @@ impl Session {
         }
     }
 
-    /// The command, if it is to be carried out now; `None`: it is queued.
+    /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
     fn admit(&mut self, command: Command) -> Result<Option<Command>, Refusal> {
         let (name, is_in, only_listens) = (&command.name, self.is_in(), self.only_listens());
         match (command.kind, &mut self.multi) {
@@ -177,7 +175,7 @@ impl Session {
         Ok(Some(command))
     }
 
-    /// In RESP2 nothing tells a reply from a message.
+    /// RESP2 cannot distinguish a reply from a pushed message, so a subscribed client is restricted.
     fn only_listens(&self) -> bool {
         self.version == Version::Two && !self.subscriptions.is_empty()
     }
@@ -232,7 +230,7 @@ impl Session {
             ..=WATCHED_MAX => clerk.get_many(&keys).await.map_err(Refusal::from),
             _ => Err(refusal(format!("a connection watches {WATCHED_MAX} keys at most"))),
         };
-        // An `EXEC` may be on its way already, and must not go unguarded: no key has this version.
+        // A pipelined `EXEC` may follow a failed `WATCH`, and must abort: no key has this version.
         let (_, found) = found.inspect_err(|_| _ = self.watched.versions.insert("-".into(), u64::MAX))?;
         for (key, found) in keys.into_iter().zip(found) {
             self.watched.versions.entry(key).or_insert(found.map_or(0, |found| found.version));
@@ -320,7 +318,7 @@ impl Session {
         }
     }
 
-    /// Tells of changes. Where some were missed the connection ends: there is no other way to say so.
+    /// Publishes changes. If events were missed, closes the connection, as the protocol has no other way to report a gap.
     pub(super) fn announce(&mut self, changes: Option<Vec<Change>>) {
         match changes {
             Some(changes) => {

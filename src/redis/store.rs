@@ -1,4 +1,4 @@
-//! Carries commands out on the map: reads what they look at, and commits their draft, again where others came between.
+//! Executes commands on the map with optimistic concurrency: reads their keys, commits their draft, and retries on conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::resp::{OK, Outcome, Refusal, Reply, no_number, refusal};
 use super::strings::{increment, overflow};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads, Transacted};
 
-/// Clients send a command again after two seconds or more, `INCR` too: they have their answer before.
+/// Clients resend a command, even `INCR`, after two seconds or more, so the reply must come sooner.
 const DEADLINE: Duration = Duration::from_millis(1_500);
-/// With less time left a commit is not begun: "not done" is worth more than "unknown".
+/// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
 const COMMIT_LEAST: Duration = Duration::from_millis(300);
 const TURNS: usize = 1_024;
 
@@ -24,14 +24,13 @@ const TURNS: usize = 1_024;
 pub(super) struct Watched {
     /// The versions that the keys had; 0: absent.
     pub(super) versions: BTreeMap<Bytes, u64>,
-    /// Bound to the cluster that gave them: in another one, equal versions do not mean equal values.
+    /// Pinned to the cluster that the versions came from: in another cluster, equal versions do not imply equal values.
     pub(super) clerk: Option<Clerk>,
 }
 
-/// See the module's description.
 pub(super) struct Store {
     pub(super) clerk: Clerk,
-    /// Clients of this node that read and write one key take turns, where all but one would have to begin again.
+    /// Striped locks that serialize this node's read-modify-write commands on one key. Otherwise all but one would have to retry.
     turns: Vec<Mutex<()>>,
 }
 
@@ -41,7 +40,7 @@ impl Store {
         Self { clerk, turns: (0..TURNS).map(|_| Mutex::new(())).collect() }
     }
 
-    /// One command. What the map does by one call of its own reads nothing first, and never has to begin again.
+    /// Executes one command. A command that maps to a single `Clerk` call needs no prior read and no retry.
     pub(super) async fn one(&self, command: &Command) -> Outcome {
         let clerk = &self.clerk;
         Ok(match (command.name.as_str(), &command.args[..]) {
@@ -58,7 +57,7 @@ impl Store {
         })
     }
 
-    /// All commands at one point in time. `None`: a watched key has changed, and nothing was done.
+    /// Executes the commands atomically. Returns `None`, with nothing applied, if a watched key has changed.
     pub(super) async fn together(
         &self,
         commands: &[Command],
@@ -105,7 +104,7 @@ impl Store {
 
 fn work_out(draft: &mut Draft, commands: &[Command]) -> crate::Result<Vec<Reply>> {
     let reply = |command: &Command| {
-        // Beside those a transaction holds `UNWATCH` alone, which does nothing there.
+        // The only other command in a transaction is `UNWATCH`, which does nothing there.
         let Kind::Drafted(run) = command.kind else { return Ok(OK) };
         let reply = run(draft, command).into();
         match draft.is_too_large() {

@@ -1,6 +1,7 @@
-//! What each command does to its keys. A command that is refused has changed nothing.
+//! The commands on keys. A command that returns an error has changed nothing.
 //!
-//! A new life is stored with its value, so that the key has a new version: `WATCH` and other drafts go by versions.
+//! Changing a TTL rewrites the value, so that the key gets a new version: `WATCH` and concurrent drafts detect changes by
+//! version.
 
 use bytes::Bytes;
 
@@ -9,7 +10,7 @@ use super::draft::{Draft, Life};
 use super::expiry::Unit;
 use super::resp::{OK, Outcome, Refusal, Reply, number, refusal, syntax, upper};
 
-/// The largest value of any cluster.
+/// The largest value that any cluster allows.
 const VALUE_MAX: usize = 1 << 20;
 
 pub(super) fn get(draft: &mut Draft, command: &Command) -> Outcome {
@@ -65,7 +66,7 @@ impl Only<'_> {
     }
 }
 
-/// Of options that exclude each other one is chosen, perhaps twice.
+/// Accepts only one of several mutually exclusive options. The same option may be repeated.
 fn choose<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), Refusal> {
     if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax()) }
 }
@@ -169,7 +170,7 @@ fn overwrite(draft: &mut Draft, key: &Bytes, old: &[u8], offset: usize, part: &[
     Ok(Reply::count(length))
 }
 
-/// What `INCR` and its kin add.
+/// The signed amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
 pub(super) fn increment(command: &Command) -> Result<i64, Refusal> {
     let by = command.args.get(1).map_or(Ok(1), |by| number(by))?;
     let by = if command.name.starts_with("DECR") { by.checked_neg() } else { Some(by) };

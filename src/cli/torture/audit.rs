@@ -1,10 +1,8 @@
-//! What is asked of a healed cluster at the end of each cycle: that it comes to rest with equal replicas,
-//! that every key reads as the cycle's history allows, that older keys are what they were, and that nobody
-//! grew beyond bounds.
+//! The checks on a healed cluster at the end of each cycle: it settles with equal replicas, every key reads as the cycle's
+//! history allows, keys of earlier cycles are unchanged, and no node exceeds its resource bounds.
 //!
-//! Keys of a cycle are written in that cycle alone. So each cycle is checked by itself and its history let
-//! go, while its keys stay for two more cycles, are read again, and are then removed: time goes on, memory
-//! and map do not.
+//! A cycle's keys are written only in that cycle, so each cycle is checked on its own and its history is then dropped. Its keys
+//! are read again for two more cycles and then deleted, so memory and the map stay bounded however long the run is.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -24,18 +22,17 @@ use super::ledger::{Ledger, Unwritable};
 use super::settings::{LOG_MAX, MEMORY_MAX, PAIR_BYTES, disk_max};
 use super::tally::{Problem, Tally};
 
-/// A full disk is asked again twice a second; its node may say so within this.
+/// The time allowed for a node to report free space again. A node retries a full disk twice a second.
 const ROOM_MAX: Duration = Duration::from_secs(5);
-/// Reading one key may take so long.
+/// The deadline for reading one key.
 const READ_MAX: Duration = Duration::from_secs(10);
-/// How often nodes are asked while something is waited for.
 const POLL: Duration = Duration::from_millis(50);
-/// Cycles whose keys stay.
+/// The number of past cycles whose keys are retained.
 const CYCLES_KEPT: usize = 2;
-/// Cycles whose keys are in use at a time: the one under way and those before it.
+/// The number of cycles with live keys: the current one and the retained ones.
 pub(crate) const CYCLES_OPEN: usize = CYCLES_KEPT + 1;
 
-/// The reader after each cycle, a client like others, and what it remembers of older cycles.
+/// An ordinary client that reads all keys after each cycle, and remembers the results of earlier cycles.
 pub(crate) struct Auditor {
     id: u32,
     number: u32,
@@ -43,26 +40,26 @@ pub(crate) struct Auditor {
     shared: Arc<Shared>,
     ledger: Ledger,
     older: VecDeque<BTreeMap<String, Outcome>>,
-    /// Most bytes that the keys and values of all cycles that are kept have had.
+    /// The peak total size of the keys and values of all retained cycles.
     map_bytes: u64,
 }
 
 impl Auditor {
-    /// With the number that follows on the clients'.
+    /// `id` is the next client id after the workload's clients.
     pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<Shared>, ledger: Ledger) -> Self {
         let (clerk, older) = (clerk.with_deadline(READ_MAX), VecDeque::new());
         Self { id, number: 0, clerk, shared, ledger, older, map_bytes: 0 }
     }
 
-    /// Most bytes that the map may have held between cycles.
+    /// An upper bound on the map's size between cycles.
     pub(crate) fn map_bytes(&self) -> u64 {
         self.map_bytes
     }
 
-    /// Reads every key of the cycle, checks its history, and looks at older keys.
+    /// Reads every key of the cycle, checks the cycle's history, and rereads the keys of earlier cycles.
     ///
     /// # Errors
-    /// What keeps it from looking, in words.
+    /// A read, the ledger or the checker failed.
     pub(crate) async fn audit(
         &mut self,
         mut history: History,
@@ -85,7 +82,7 @@ impl Auditor {
         checked.map_err(|error| format!("the check itself ended early: {error}"))
     }
 
-    /// Older keys were not written any more: each is what it was, version and all.
+    /// Checks that the keys of earlier cycles, which are no longer written, kept their values and versions.
     async fn look_back(&mut self, tally: &mut Tally) -> Result<(), Problem> {
         let older = std::mem::take(&mut self.older);
         for (name, before) in older.iter().flatten() {
@@ -100,10 +97,10 @@ impl Auditor {
         Ok(())
     }
 
-    /// Removes what was kept long enough.
+    /// Deletes the keys of cycles that are no longer retained.
     ///
     /// # Errors
-    /// A key could not be removed, in words.
+    /// A key could not be deleted.
     pub(crate) async fn sweep(&mut self) -> Result<(), Problem> {
         while self.older.len() > CYCLES_KEPT {
             for name in self.older.pop_front().unwrap_or_default().into_keys() {
@@ -124,7 +121,7 @@ impl Auditor {
         let written =
             self.ledger.written(|| lines::line(&operation, name.as_bytes(), value.as_deref())).await;
         written.map_err(ledger)?;
-        read.map_err(|error| format!("cannot read {name} although all is healed: {error}"))?;
+        read.map_err(|error| format!("cannot read {name} after healing: {error}"))?;
         Ok((operation, value.unwrap_or_default()))
     }
 
@@ -134,7 +131,7 @@ impl Auditor {
         let written = self.clerk.write(Command::Delete { key: name.to_owned().into() }).await;
         operation.outcome = answers::outcome(&written, self.shared.now());
         self.ledger.written(|| lines::line(&operation, name.as_bytes(), None)).await.map_err(ledger)?;
-        written.map(drop).map_err(|error| format!("cannot remove {name} although all is healed: {error}"))
+        written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
     }
 
     fn operation(&mut self, call: Call) -> Operation {
@@ -153,7 +150,7 @@ fn answer(outcome: Outcome) -> Option<check::Reply> {
     }
 }
 
-/// Of a key and its value in the map.
+/// The bytes that a key and its value take in the map.
 fn pair_bytes((key, outcome): (&String, &Outcome)) -> u64 {
     let value = match answer(*outcome) {
         Some(check::Reply::Found { value, .. }) => value.length(),
@@ -166,11 +163,11 @@ pub(crate) fn ledger(_: Unwritable) -> Problem {
     "the ledger cannot be written".into()
 }
 
-/// Waits until healed nodes have come to rest: one leader, room on all disks, equal replicas, one cluster
-/// id. A node that ended by itself is a problem that is known by now: the others are held to this without it.
+/// Waits until the healed nodes have settled: one leader, space on all disks, equal replicas, one cluster id. A node that exited
+/// unexpectedly has already been reported, and is left out.
 ///
 /// # Errors
-/// One of these did not come within `patience`, in words.
+/// One of these conditions did not hold in time.
 pub(crate) async fn come_to_rest(
     nodes: &mut Nodes,
     patience: Duration,
@@ -182,26 +179,26 @@ pub(crate) async fn come_to_rest(
     one_cluster(nodes, &[], tally).await
 }
 
-/// Holds the cluster id of every node but the `strangers` against the first one of the run.
+/// Checks that every node except `strangers` reports the run's first cluster id.
 ///
 /// # Errors
-/// A node has another one, in words.
+/// A node reports another cluster id.
 pub(crate) async fn one_cluster(nodes: &Nodes, strangers: &[u64], tally: &mut Tally) -> Result<(), Problem> {
     for (node, id) in nodes.cluster_ids().await.into_iter().filter(|(node, _)| !strangers.contains(node)) {
         let first = *tally.cluster_id.get_or_insert(id);
         if id != first {
             return Err(format!(
-                "a second cluster has begun: node {node} is of cluster {id}, not of {first}"
+                "a second cluster was bootstrapped: node {node} belongs to cluster {id}, not to {first}"
             ));
         }
     }
     Ok(())
 }
 
-/// Waits until all nodes that should run do, under one leader.
+/// Waits until all running nodes respond and there is a leader.
 ///
 /// # Errors
-/// They do not within `limit`.
+/// `limit` passed, or a node exited unexpectedly.
 pub(crate) async fn one_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64, Problem> {
     let begun = Instant::now();
     while begun.elapsed() < limit {
@@ -212,13 +209,13 @@ pub(crate) async fn one_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64
         }
         sleep(POLL).await;
     }
-    Err(format!("the nodes did not all come to one leader within {limit:?}"))
+    Err(format!("the nodes did not all agree on a leader within {limit:?}"))
 }
 
-/// Waits until every node answers and none calls its disk full any more.
+/// Waits until every running node responds and none reports a full disk.
 ///
 /// # Errors
-/// One still does after [`ROOM_MAX`], or says nothing.
+/// A node still reports a full disk or does not respond after [`ROOM_MAX`].
 async fn room_again(nodes: &Nodes) -> Result<(), Problem> {
     let begun = Instant::now();
     loop {
@@ -231,17 +228,17 @@ async fn room_again(nodes: &Nodes) -> Result<(), Problem> {
         }
         if begun.elapsed() >= ROOM_MAX {
             return Err(format!(
-                "nodes {full:?} call their disks full or say nothing, {ROOM_MAX:?} after they had room again"
+                "nodes {full:?} report a full disk or do not respond, {ROOM_MAX:?} after space was freed"
             ));
         }
         sleep(POLL).await;
     }
 }
 
-/// Waits until all nodes have applied the same entries, and compares what they made of them.
+/// Waits until all nodes have the same applied index, and compares their digests.
 ///
 /// # Errors
-/// They do not come to one index within `patience`, or differ there.
+/// The applied indexes do not converge within `patience`, or the digests differ.
 async fn equal_replicas(nodes: &mut Nodes, patience: Duration, tally: &mut Tally) -> Result<(), Problem> {
     let begun = Instant::now();
     let mut digests = BTreeMap::new();
@@ -254,10 +251,10 @@ async fn equal_replicas(nodes: &mut Nodes, patience: Duration, tally: &mut Tally
         }
         sleep(POLL).await;
     }
-    Err(format!("the replicas did not come to one index within {patience:?}: {}", words(&digests)))
+    Err(format!("the replicas did not reach the same applied index within {patience:?}: {}", words(&digests)))
 }
 
-/// [`None`]: they have not applied the same entries.
+/// Returns [`None`] if the applied indexes differ.
 fn are_equal(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> Option<bool> {
     let (applied, digest) = digests.values().next()?;
     let at_one = digests.values().all(|(index, _)| index == applied);
@@ -272,10 +269,10 @@ fn words(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> String {
     digests.iter().map(node).collect::<Vec<_>>().join(", ")
 }
 
-/// Holds what each node takes against its bounds.
+/// Checks each node's log, disk and memory usage against its bounds.
 ///
 /// # Errors
-/// Not all of them tell, or a directory cannot be measured.
+/// A node does not report its status, or a directory cannot be measured.
 pub(crate) async fn within_bounds(
     nodes: &Nodes,
     map_bytes: u64,
@@ -286,18 +283,18 @@ pub(crate) async fn within_bounds(
     for (id, status) in all_statuses(nodes, patience).await? {
         let log = status.raft_state_bytes;
         if !tally.log.holds(log, LOG_MAX) {
-            tally.problem(format!("node {id} keeps {log} bytes of log, {LOG_MAX} are the bound"));
+            tally.problem(format!("node {id} keeps {log} bytes of log, above the bound of {LOG_MAX}"));
         }
         let dir = nodes.directory(id);
         let disk =
             directory_bytes(&dir).map_err(|error| format!("cannot measure {}: {error}", dir.display()))?;
         let disk = disk.max(status.disk_bytes);
         if !tally.disk.holds(disk, disk_bound) {
-            tally.problem(format!("node {id} takes {disk} bytes of disk, {disk_bound} are the bound"));
+            tally.problem(format!("node {id} takes {disk} bytes of disk, above the bound of {disk_bound}"));
         }
         let Some(memory) = nodes.process(id).and_then(memory) else { continue };
         if !tally.memory.holds(memory, MEMORY_MAX) {
-            tally.problem(format!("node {id} took {memory} bytes of memory, {MEMORY_MAX} are the bound"));
+            tally.problem(format!("node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"));
         }
     }
     Ok(())
@@ -312,10 +309,10 @@ async fn all_statuses(nodes: &Nodes, patience: Duration) -> Result<BTreeMap<u64,
         }
         sleep(POLL).await;
     }
-    Err(format!("the nodes did not all tell their status within {patience:?}"))
+    Err(format!("the nodes did not all report their status within {patience:?}"))
 }
 
-/// Of all files in a directory; one that goes meanwhile takes nothing.
+/// The total size of a directory's files. A file that is deleted meanwhile counts as 0.
 fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for file in std::fs::read_dir(dir)? {
@@ -328,7 +325,7 @@ fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
     Ok(bytes)
 }
 
-/// Most memory that a process has held, where the system tells.
+/// A process's peak resident memory, if the system reports it.
 fn memory(process: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

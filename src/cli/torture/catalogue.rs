@@ -1,24 +1,24 @@
-//! The catalogue of faults: their kinds, as they can be asked for, and the sorts of each.
+//! The catalogue of faults: the kinds that `--faults` selects, and the variants ([`Sort`]) of each kind.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// What can be asked for.
+/// A value of `--faults`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Kind {
     /// SIGKILL and restart
     Kill,
     /// SIGSTOP and SIGCONT
     Stop,
-    /// Links cut, slow, lossy, doubling and reordering
+    /// Links that are cut, or that delay, drop, duplicate or reorder datagrams
     Partition,
-    /// A full disk, by a quota
+    /// A full disk, simulated by a quota
     Disk,
-    /// A member's directory emptied: the others fill it again
+    /// A member's data directory is emptied, and rebuilt from the other members
     Wipe,
-    /// A member's machine lost for good, and another one in its place
+    /// A member's machine is lost permanently, and replaced by a new one
     Replace,
-    /// An operator's mistakes with volumes, copies, addresses and command lines
+    /// Operator mistakes with volumes, copies, addresses and command lines
     Slip,
 }
 
@@ -27,13 +27,13 @@ impl Kind {
     pub(crate) const ALL: [Self; 7] =
         [Self::Kill, Self::Stop, Self::Partition, Self::Disk, Self::Wipe, Self::Replace, Self::Slip];
 
-    /// Whether a member loses its disk by it.
+    /// Whether this fault destroys a member's data directory.
     pub(crate) fn loses_disks(self) -> bool {
         matches!(self, Self::Wipe | Self::Replace)
     }
 
-    /// Whether one of the other kind waits for the end of one of this kind: each has its end, and nobody loses a
-    /// disk while another is lost or full.
+    /// Whether a fault of kind `other` must wait until one of this kind has ended. Faults of one kind never overlap, and no
+    /// member loses its data while another member's disk is lost or full.
     pub(crate) fn excludes(self, other: Self) -> bool {
         let is_of_disks = |kind: Self| kind == Self::Disk || kind.loses_disks();
         self == other || is_of_disks(self) && is_of_disks(other)
@@ -55,7 +55,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// All faults of a kind, told apart.
+/// A variant of a fault kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sort {
     KillOne,
@@ -88,7 +88,7 @@ pub(crate) enum Sort {
     Slip(Slip),
 }
 
-/// What an operator does by mistake, or in a hurry.
+/// An operator mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Slip {
     Unmounted,
@@ -134,7 +134,7 @@ impl Slip {
 }
 
 impl Sort {
-    /// All but the slips.
+    /// All variants except slips.
     const TIMED: [Self; 27] = [
         Self::KillOne,
         Self::KillLeader,
@@ -165,7 +165,7 @@ impl Sort {
         Self::ReplaceLeader,
     ];
 
-    /// Its kind, and its name among that kind.
+    /// The variant's kind, and its name within that kind.
     pub(crate) fn name(self) -> (Kind, &'static str) {
         match self {
             Self::KillOne => (Kind::Kill, "one"),
@@ -199,18 +199,17 @@ impl Sort {
         }
     }
 
-    /// Of its kind.
     pub(crate) fn kind(self) -> Kind {
         self.name().0
     }
 
-    /// All of these kinds that so many nodes can meet: a ring of three has everybody next to everybody.
+    /// All variants of `kinds` that apply to this many nodes. A ring of three is fully connected, so it is left out.
     pub(crate) fn of(kinds: &BTreeSet<Kind>, nodes: u64) -> Vec<Self> {
         let can_be = |sort: &Self| kinds.contains(&sort.kind()) && (*sort != Self::Ring || nodes > 3);
         Self::TIMED.into_iter().chain(Slip::ALL.map(Self::Slip)).filter(can_be).collect()
     }
 
-    /// Whether it is for whoever leads.
+    /// Whether this variant targets the leader.
     pub(crate) fn is_for_leader(self) -> bool {
         matches!(
             self,
@@ -225,13 +224,12 @@ impl Sort {
         )
     }
 
-    /// Whether it hits what its name says where `leader` leads.
+    /// Whether this variant can hit its target: a fault aimed at the leader needs a leader.
     pub(crate) fn hits(self, leader: Option<u64>) -> bool {
         leader.is_some() || !self.is_for_leader()
     }
 }
 
-/// Its kind and its name, as words.
 impl fmt::Display for Sort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name) = self.name();

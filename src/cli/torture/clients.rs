@@ -1,5 +1,5 @@
-//! The run's clients: each a clerk of its own with one operation under way. What each does and sees goes into
-//! the ledger as it happens, and into a history that is checked at the end of each cycle.
+//! The run's clients, each with its own `Clerk` and one operation in flight. Every operation goes to the ledger as it happens,
+//! and into a history that is checked at the end of the cycle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,49 +14,48 @@ use super::ledger::{Ledger, Unwritable};
 use super::screen::Screen;
 use crate::cli::random::Random;
 
-/// Keys that clients append to at a time.
+/// The number of keys that clients append to at a time (here called logs).
 const LOGS: u64 = 3;
 /// Keys that clients put to, compare and read in a cycle.
 const REGISTERS: u64 = 4;
-/// Keys that are removed too.
+/// Keys that clients also delete.
 const SLOTS: u64 = 2;
-/// A log goes on in its next part from about this many bytes on, so that reading it stays cheap.
+/// After about this many bytes a log continues under a new key, so that reading it stays cheap.
 const PART_BYTES: u64 = 2 * 1024;
-/// Bytes of a value that is put, usually, and while logs are to grow fast.
+/// The size of a put value: normally, and while the Raft logs should grow fast.
 const PUT_BYTES: (usize, usize) = (512, 6 * 1024);
-/// Operations a client writes down in a cycle at most; then it rests. Bounds memory, at some 100 bytes each.
+/// The most operations that a client issues per cycle. Bounds memory, at about 100 bytes each.
 const OPERATIONS_MAX: usize = 200_000;
-/// How long a call may take before it is unknown and has to be asked about.
+/// The deadline of a call. After it the outcome is unknown and must be resolved.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// After a refusal a client waits this long.
+/// A client's backoff after a failed operation.
 const AFTER_REFUSAL: Duration = Duration::from_millis(50);
-/// Between two operations of a client while clients go slowly.
+/// The pause between a client's operations in slow mode.
 const SLOW_PAUSE: Duration = Duration::from_millis(50);
 
 /// What clients and faults share.
 pub(crate) struct Shared {
-    /// Its clock is the run's.
+    /// Also provides the run's clock.
     pub(crate) screen: Screen,
-    /// Clients begin nothing after this, until they are asked again.
+    /// While set, clients start no operations.
     stop: AtomicBool,
-    /// Logs are to grow fast.
+    /// Clients put large values, so that the Raft logs grow fast.
     large: AtomicBool,
     /// Clients pause between operations.
     slow: AtomicBool,
-    /// Bytes sent to each log of this cycle: they say which part of it is in use.
+    /// Bytes appended to each log in this cycle, which select the key in use.
     logs: [AtomicU64; LOGS as usize],
-    /// Writes acknowledged so far, for the eye,
+    /// Acknowledged writes and answered reads so far, for the status line.
     pub(crate) acked: AtomicU64,
-    /// ... and reads answered.
     pub(crate) reads: AtomicU64,
-    /// Calls that found no end although everything was healed.
+    /// Calls whose outcome stayed unknown after healing.
     pub(crate) unresolved: AtomicU64,
-    /// What the auditor read and removed so far.
+    /// The auditor's reads and deletes so far.
     pub(crate) audited: AtomicU64,
 }
 
 impl Shared {
-    /// Its clock begins now.
+    /// Starts the run's clock.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             screen: Screen::new(),
@@ -71,17 +70,16 @@ impl Shared {
         })
     }
 
-    /// Now, by the run's clock.
+    /// Nanoseconds since the start of the run.
     pub(crate) fn now(&self) -> u64 {
         u64::try_from(self.screen.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Lets clients begin nothing more.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Lets a new cycle begin, with keys of its own.
+    /// Starts a new cycle, which has its own keys.
     pub(crate) fn begin(&self) {
         for log in &self.logs {
             log.store(0, Ordering::Relaxed);
@@ -89,13 +87,11 @@ impl Shared {
         self.stop.store(false, Ordering::Relaxed);
     }
 
-    /// Lets values be large from now on, or not.
     pub(crate) fn ask_for_large(&self, large: bool) {
         self.large.store(large, Ordering::Relaxed);
     }
 
-    /// Lets clients go slowly from now on, or not. Slips mostly wait, and need clients that are still at work
-    /// at their end.
+    /// Switches slow mode on or off. Slips mostly wait, and clients must not use up [`OPERATIONS_MAX`] before a slip ends.
     pub(crate) fn go_slowly(&self, slow: bool) {
         self.slow.store(slow, Ordering::Relaxed);
     }
@@ -113,7 +109,6 @@ impl Shared {
     }
 }
 
-/// One client.
 pub(crate) struct Client {
     id: u32,
     clerk: Clerk,
@@ -126,23 +121,20 @@ pub(crate) struct Client {
 
 /// What a client did in a cycle.
 pub(crate) struct Work {
-    /// To go on with.
+    /// Handed back for the next cycle.
     pub(crate) client: Client,
-    /// Everything it did.
     pub(crate) history: History,
-    /// Whether the ledger took all of it.
+    /// Whether every operation reached the ledger.
     pub(crate) written: Result<(), Unwritable>,
 }
 
 impl Client {
-    /// Client `id` of the run with this seed.
     pub(crate) fn new(id: u32, seed: u64, clerk: Clerk, shared: Arc<Shared>, ledger: Ledger) -> Self {
         let clerk = clerk.with_deadline(DEADLINE);
         Self { id, clerk, random: Random::branch(seed, id.into()), shared, ledger, number: 0 }
     }
 
-    /// Works on the keys of a cycle until it is told to stop, and asks about unknown outcomes until
-    /// `patience` after that.
+    /// Works on the cycle's keys until told to stop. Unknown outcomes are resolved for up to `patience` after that.
     pub(crate) async fn work(mut self, cycle: u64, patience: Duration) -> Work {
         let mut history = History::default();
         let mut written = Ok(());
@@ -159,9 +151,9 @@ impl Client {
         Work { client: self, history, written }
     }
 
-    /// Gives its session back, as far as somebody takes it.
+    /// Closes the client's session, best effort.
     pub(crate) async fn close(self) {
-        // A session that cannot be given back in time expires by itself.
+        // A session that cannot be closed in time expires.
         let _expires = self.clerk.with_deadline(Duration::from_millis(500)).close_session().await;
     }
 
@@ -205,7 +197,7 @@ impl Client {
             0..3 => put(key, token),
             3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), Call::Delete),
             5..7 => {
-                // Only where it is absent: whether somebody else was first is told.
+                // Put if absent: the reply shows whether another client was first.
                 let call = Call::Compare { version: 0, value: Content::of(token.as_bytes()) };
                 let command =
                     Command::CompareAndPut { key: key.clone().into(), version: 0, value: token.into() };
@@ -263,7 +255,7 @@ impl Client {
         }
     }
 
-    /// How a write ended, after having found out: until long after it was told to stop.
+    /// A write's outcome. An unknown outcome is retried until `patience` after the client was told to stop.
     async fn outcome(&self, result: raftmap::Result<Written>, patience: Duration) -> Outcome {
         let mut stopped = None;
         let more = || {
@@ -291,7 +283,7 @@ pub(crate) fn prefix(cycle: u64) -> String {
     format!("cycle-{cycle:05}/")
 }
 
-/// The cycle of a key that begins with its [`prefix`]; 0 for any other.
+/// The cycle of a key that starts with a [`prefix`]; 0 for any other key.
 pub(crate) fn cycle_of(key: &[u8]) -> u64 {
     let key = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix("cycle-"));
     key.and_then(|key| key.split_once('/')?.0.parse().ok()).unwrap_or(0)

@@ -1,4 +1,4 @@
-//! Carries out a cycle's acts on real processes and links, and puts everything right again.
+//! Injects a cycle's planned faults into real processes and links, and heals them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -20,24 +20,24 @@ use super::settings::{BALLAST, DISK_QUOTA, NO_SPACE_EXIT};
 use super::tally::{Fall, Problem, Tally};
 use crate::cli::terminal::signals::Signal;
 
-/// How often it is looked whether a node ended by itself.
+/// The interval of checks for nodes that exited unexpectedly.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// A fault waits so long at a time for an earlier one of its kind that takes longer than planned.
+/// The retry interval of a fault that waits for an earlier one to end.
 const BUSY_AGAIN: Duration = Duration::from_millis(100);
 
-/// How often it is looked whether a node that is killed in recovery has its directory.
+/// The interval of checks whether a node to be killed during recovery has locked its data directory.
 const OPENED_AGAIN: Duration = Duration::from_millis(1);
 
-/// Nodes that may be busy, asleep or gone are asked so many times.
+/// Attempts to find the leader, as nodes may be busy, paused or down.
 const ASKED_MAX: usize = 3;
 
-/// ... and so many times whether their disks are full, after everything else was healed.
+/// Attempts to see the nodes report their full disks, after all other faults are healed.
 const FULL_ASKED_MAX: usize = 20;
-/// Time until a node is asked again whether its disk is full.
+/// The interval between queries whether a node's disk is full.
 const FULL_AGAIN: Duration = Duration::from_millis(500);
 
-/// Does to the cluster what the plan says.
+/// Executes the fault plan against the cluster.
 pub(crate) struct Faults<'a> {
     pub(crate) nodes: &'a mut Nodes,
     pub(crate) network: &'a mut Network,
@@ -45,24 +45,24 @@ pub(crate) struct Faults<'a> {
     pub(crate) tally: &'a mut Tally,
     /// The cycle's beginning.
     begun: Instant,
-    /// What is to be done when. Those of one time in the order in which they were put down.
+    /// Scheduled steps, ordered by time and then by insertion.
     steps: BTreeMap<(Instant, u64), Step>,
     planned: u64,
     /// Nodes whose disk is full now.
     full: BTreeSet<u64>,
-    /// Nodes that ended by themselves: they stay as they are, for whoever wants to know why.
+    /// Nodes that exited unexpectedly. They are not restarted, so that the cause can be investigated.
     given_up: BTreeSet<u64>,
-    /// Nodes that were started on a full disk: they may refuse, also a little later.
+    /// Nodes that were started on a full disk. They may refuse to start, possibly after a short delay.
     doubtful: BTreeSet<u64>,
-    /// The fault that filled them, and those of them that have not noticed yet.
+    /// The active disk fault, and the nodes that have not yet noticed their full disk.
     filled: Option<(Sort, BTreeSet<u64>)>,
-    /// The weather, and all datagrams before it.
+    /// The active network fault, and the datagram counts from before it.
     weather: Option<(Sort, Counts)>,
-    /// Since when somebody sleeps.
+    /// When the current pause (SIGSTOP) began.
     asleep: Option<Instant>,
-    /// Who lost its disk, and has no vote with another one yet.
+    /// The member that lost its data directory and is not a voter again yet.
     refill: Option<Refill>,
-    /// What goes on now: one fault of a kind at a time, or the end of one would end another.
+    /// The active fault kinds. One fault per kind runs at a time, because healing one would also heal the other.
     active: BTreeSet<Kind>,
 }
 
@@ -80,23 +80,22 @@ enum Step {
     Look,
 }
 
-/// A node that is killed in its recovery, over and over.
+/// A node that is killed repeatedly during its recovery.
 #[derive(Debug)]
 struct Recovering {
     node: u64,
-    /// How long each of its next lives goes on once it has its directory, the last one first.
+    /// How long each remaining start runs after locking the data directory, in reverse order.
     lives: Vec<Duration>,
-    /// A life has ended in recovery.
+    /// Whether a kill has interrupted a recovery.
     cut_short: bool,
 }
 
-/// Waits until then; `true`: somebody has said stop.
+/// Sleeps until `at`. Returns `true` early if a stop is requested.
 async fn stopped(stop: &mut watch::Receiver<Option<&'static str>>, at: Instant) -> bool {
     timeout_at(at, stop.wait_for(Option::is_some)).await.is_ok()
 }
 
 impl<'a> Faults<'a> {
-    /// Nothing is planned yet.
     pub(crate) fn new(
         nodes: &'a mut Nodes,
         network: &'a mut Network,
@@ -124,11 +123,11 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Carries out these acts, and whatever they bring with them, until `length` has passed or somebody says
-    /// stop. What was begun is not broken off: a signal on its way could arrive when all is healed.
+    /// Executes these acts and their follow-up steps until `length` has passed or a stop is requested. A step in progress is
+    /// never cancelled, because a signal in flight could arrive after healing.
     ///
     /// # Errors
-    /// A node ended by itself or could not be started or signalled: in words, and the run is over.
+    /// A node exited unexpectedly, or could not be started or signalled. This ends the run.
     pub(crate) async fn run(
         &mut self,
         acts: Vec<Act>,
@@ -152,7 +151,7 @@ impl<'a> Faults<'a> {
         self.look()
     }
 
-    /// Puts everything right: no full disk, no cut, nobody asleep, everybody up.
+    /// Heals all faults: frees the disks, restores the links, and resumes or restarts every node.
     ///
     /// # Errors
     /// As [`run`](Self::run).
@@ -162,7 +161,7 @@ impl<'a> Faults<'a> {
         self.wake(&self.nodes.ids())?;
         self.make_room(self.nodes.ids()).await?;
         self.look()?;
-        // Whether those still refuse is not waited for: they have room now.
+        // Restart these nodes instead of waiting to see whether they refuse to start: they have space now.
         let doubtful: Vec<u64> = std::mem::take(&mut self.doubtful).into_iter().collect();
         self.kill(&doubtful).await?;
         self.start(&self.nodes.ids())?;
@@ -174,7 +173,7 @@ impl<'a> Faults<'a> {
         self.steps.insert((at, self.planned), step);
     }
 
-    /// Sees who ended by itself. Only one that finds its disk full when it starts may.
+    /// Fails if a node exited unexpectedly. Only a node that started on a full disk may exit.
     fn look(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.ended_by_itself() {
             if !(self.doubtful.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT)) {
@@ -204,7 +203,7 @@ impl<'a> Faults<'a> {
                 Ok(())
             }
             Step::MakeRoom(nodes) => {
-                // A node that is cut off or asleep does not notice: its disk stays full until it does.
+                // A partitioned or paused node does not notice a full disk, so the disk stays full until the node does.
                 if !self.all_found_full(1).await {
                     self.plan(Instant::now() + FULL_AGAIN, Step::MakeRoom(nodes));
                     return Ok(());
@@ -244,16 +243,16 @@ impl<'a> Faults<'a> {
             return Ok(());
         }
         if !act.in_turn {
-            let leads = leader.map_or("nobody leads".into(), |leader| format!("{leader} leads"));
+            let leads = leader.map_or("no leader".into(), |leader| format!("{leader} leads"));
             self.shared.screen.tell(&format!("{act} ({leads})"));
-            // With another fault in its way a failover says nothing of failovers.
+            // A failover that overlaps another fault is not measured.
             let now = self.shared.now();
             self.tally.falls.iter_mut().for_each(|fall| fall.until = fall.until.min(now));
         }
         self.tally.begun += 1;
         let alone = self.active.is_empty();
         self.active.insert(act.sort.kind());
-        // As planned, but for the time that it took to find out who leads.
+        // End as planned, unless finding the leader left less than half of the duration.
         let end = (self.begun + act.at + act.lasts).max(Instant::now() + act.lasts / 2);
         match act.sort.kind() {
             Kind::Kill if act.sort == Sort::KillInRecovery => self.begin_recoveries(act).await,
@@ -269,8 +268,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Tries it again a little later. Those that come in turn after it are as late, or they would all follow
-    /// at once.
+    /// Retries the act a little later. Subsequent `in_turn` acts are delayed equally, or they would all run back to back.
     fn put_off(&mut self, act: Act) {
         if act.in_turn {
             let later = |((at, number), step)| match step {
@@ -327,7 +325,7 @@ impl<'a> Faults<'a> {
     }
 
     fn begin_weather(&mut self, act: &Act, leader: Option<u64>, end: Instant) {
-        // It counts once datagrams have met it.
+        // The fault counts once it has affected a datagram.
         self.weather = act.sort.hits(leader).then(|| (act.sort, self.network.counts()));
         match act.weather == Weather::default() {
             true => self.network.cut(act.cuts(leader)),
@@ -347,7 +345,7 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Good weather again.
+    /// Restores all links, and counts the network fault if it affected a datagram.
     fn calm(&mut self) {
         self.network.set(Weather::default());
         if let Some((sort, _)) = self.weather.take().filter(|(sort, before)| self.network.met(*sort, before))
@@ -356,7 +354,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// Nobody sleeps any more.
+    /// Sends SIGCONT to these nodes, and records the length of the pause.
     fn wake(&mut self, nodes: &[u64]) -> Result<(), Problem> {
         for id in nodes {
             self.signal(*id, Signal::CONT)?;
@@ -367,7 +365,7 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Who leads, as far as anybody answers.
+    /// The leader, according to the nodes that respond.
     async fn leader(&self) -> Option<u64> {
         for _ in 0..ASKED_MAX {
             if let Some(leader) = leader_of(&self.nodes.statuses().await) {
@@ -377,7 +375,7 @@ impl<'a> Faults<'a> {
         None
     }
 
-    /// Whether all whose disks are full have noticed by now: they say so themselves, or would not start.
+    /// Whether all nodes with a full disk have noticed it, by reporting it or by refusing to start.
     async fn all_found_full(&mut self, asked_max: usize) -> bool {
         for asked in 0..asked_max {
             if self.filled.is_none() {
@@ -393,7 +391,7 @@ impl<'a> Faults<'a> {
         self.filled.is_none()
     }
 
-    /// This node has no room. With the last one that was to have none, the fault has taken hold.
+    /// Records that a node noticed its full disk. The fault counts once all targeted nodes have.
     fn found_full(&mut self, node: u64) {
         let Some((sort, unnoticed)) = &mut self.filled else { return };
         unnoticed.remove(&node);
@@ -404,7 +402,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// It happened to whom it was meant for.
+    /// Counts the fault if it hit its intended target.
     fn count(&mut self, sort: Sort, leader: Option<u64>) {
         if sort.hits(leader) {
             self.took_hold(sort);
@@ -425,7 +423,7 @@ impl<'a> Faults<'a> {
         Ok(killed)
     }
 
-    /// One more life of a node that is killed in its recovery. The last one it keeps.
+    /// Restarts a node that is being killed during recovery. After the last start it stays up.
     fn next_life(&mut self, recovering: Recovering) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
         match recovering.lives.is_empty() {
@@ -435,8 +433,8 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Its time counts from when it has its directory, which a busy machine lets it have late. One that
-    /// refuses a full disk is gone.
+    /// Schedules the kill, timed from when the node locks its data directory, which can be late on a busy machine. A node that
+    /// refused a full disk has exited and is not waited for.
     fn await_recovery(&mut self, mut recovering: Recovering) {
         let now = Instant::now();
         if !self.nodes.has_opened(recovering.node) && self.nodes.runs(recovering.node) {
@@ -446,7 +444,7 @@ impl<'a> Faults<'a> {
         self.plan(now + after, Step::EndRecovery(recovering));
     }
 
-    /// It counts once a life has ended with its directory open and before the node listened.
+    /// Kills the node. The fault counts once a kill lands after the directory was locked and before the node listened.
     async fn end_recovery(&mut self, mut recovering: Recovering) -> Result<(), Problem> {
         let node = recovering.node;
         if self.nodes.runs(node) {
@@ -472,28 +470,28 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// `false`: it does not run.
+    /// Returns `false` if the node is not running.
     fn signal(&self, id: u64, signal: Signal) -> Result<bool, Problem> {
         let sent = self.nodes.signal(id, signal);
-        sent.map_err(|error| format!("cannot stop node {id}, or let it go on: {error}"))
+        sent.map_err(|error| format!("cannot pause or resume node {id}: {error}"))
     }
 
     /// Puts a file into a node's directory that takes up all of its quota.
     fn fill(&mut self, id: u64) -> Result<(), Problem> {
         let path = self.nodes.directory(id).join(BALLAST);
         let filled = File::create(&path).and_then(|file| file.set_len(DISK_QUOTA));
-        filled.map_err(|error| format!("cannot make {}: {error}", path.display()))?;
+        filled.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
         self.full.insert(id);
         Ok(())
     }
 
-    /// Takes it out again, once all have noticed, if they do.
+    /// Removes the ballast files, after a bounded wait for all nodes to notice their full disks.
     async fn make_room(&mut self, nodes: Vec<u64>) -> Result<(), Problem> {
         let full: Vec<u64> = nodes.into_iter().filter(|id| self.full.contains(id)).collect();
         if full.is_empty() {
             return Ok(());
         }
-        // With everything else healed it comes to that, unless nobody writes.
+        // With all other faults healed the nodes will notice, unless no client writes.
         if !self.all_found_full(FULL_ASKED_MAX).await {
             self.filled = None;
         }

@@ -1,7 +1,7 @@
-//! What the clients of `recipes` saw, and whether it can be true (pure).
+//! Checks the observations of the clients in `workloads` for consistency. Does no I/O.
 //!
-//! Every answer names its place in the log. Transfers are replayed in that order: each read, view and event must be
-//! the replay at its index, and the order must agree with real time. So no cycle of who saw whom is left to search for.
+//! Every response carries its log index. Transfers are replayed in log order: each read, view and event must equal the replayed
+//! state at its index, and the order must agree with real time. So no search for dependency cycles is needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,28 +12,28 @@ pub(super) const ACCOUNTS: usize = 4;
 
 pub(super) type Balances = [i64; ACCOUNTS];
 
-/// A transaction that was done.
+/// A committed transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
     pub(super) version: u64,
     pub(super) moved: Balances,
-    /// From its call to its answer, in nanoseconds of the run.
+    /// From invocation to response, in nanoseconds since the start of the run.
     pub(super) time: Range<u64>,
 }
 
-/// All accounts, as somebody was told of them.
+/// All account balances, as seen by one read, mirror or watch.
 #[derive(Clone, Debug)]
 pub(super) struct Sight {
     pub(super) by: &'static str,
     pub(super) index: u64,
     pub(super) balances: Balances,
-    /// It must have every transfer that was answered before this time,
+    /// The observation must include every transfer acknowledged before this time.
     pub(super) as_of: u64,
-    /// and everything up to this index.
+    /// The observation must include every entry up to this index.
     pub(super) at_least: u64,
 }
 
-/// A counter was read, and written with one more under a lock.
+/// One increment of the counter under the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Count {
     pub(super) version: u64,
@@ -41,20 +41,20 @@ pub(super) struct Count {
     pub(super) written: i64,
 }
 
-/// Of one cycle.
+/// The observations of one cycle.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Books {
     pub(super) transfers: Vec<Transfer>,
     pub(super) sights: Vec<Sight>,
-    /// The indexes that a watch told of, each with the one behind which it had missed nothing.
+    /// Each watch event as `previous..index`: the watch claims that nothing changed in between.
     pub(super) events: Vec<Range<u64>>,
     pub(super) counts: Vec<Count>,
-    /// Keys that were seen to go in time.
+    /// Keys that were seen to expire on time.
     pub(super) lives: u64,
 }
 
 impl Books {
-    /// How much there is to judge, by name.
+    /// The number of observations to check, by name.
     pub(super) fn sizes(&self) -> [(&'static str, u64); 5] {
         let [transfers, sights, events, counts] =
             [self.transfers.len(), self.sights.len(), self.events.len(), self.counts.len()]
@@ -68,7 +68,7 @@ impl Books {
         ]
     }
 
-    /// The first thing that cannot be true.
+    /// Returns the first violation.
     pub(super) fn judge(mut self) -> Result<(), Problem> {
         self.transfers.sort_by_key(|transfer| transfer.version);
         self.counts.sort();
@@ -78,14 +78,14 @@ impl Books {
             let next = states.range(after + 1..).next().map(|(version, _)| version);
             if next != Some(told) {
                 return Err(format!(
-                    "behind {after} a watch told of {told}, and the next transaction is {next:?}"
+                    "after index {after} a watch reported index {told}, but the next transaction is {next:?}"
                 ));
             }
         }
         let mut before = Count { version: 0, token: 0, written: 0 };
         for count in self.counts {
             if count.written != before.written + 1 || count.token <= before.token {
-                return Err(format!("two held a lock, or its token fell: {before:?}, then {count:?}"));
+                return Err(format!("two clients held a lock at once, or its fencing token did not increase: {before:?}, then {count:?}"));
             }
             before = count;
         }
@@ -98,7 +98,7 @@ impl Books {
             balances.iter_mut().zip(transfer.moved).for_each(|(balance, by)| *balance += by);
             if states.insert(transfer.version, balances).is_some() || transfer.time.end < called {
                 return Err(format!(
-                    "{transfer:?} has another's place, or stands behind one that was called after its end"
+                    "{transfer:?} shares its version with another transfer, or is ordered after one that started after its end"
                 ));
             }
             called = called.max(transfer.time.start);
@@ -116,7 +116,7 @@ impl Books {
         }
         let answered = self.transfers.iter().rev().find(|transfer| transfer.time.end < *as_of);
         match answered.map_or(0, |transfer| transfer.version).max(*at_least) {
-            due if due > *index => Err(format!("{by} is stale: it read at {index}, and had to find {due}")),
+            due if due > *index => Err(format!("{by} is stale: it read at index {index}, but had to include index {due}")),
             _ => Ok(()),
         }
     }
@@ -155,7 +155,7 @@ mod tests {
         check("after its end", |books| books.transfers[1].time = 1..9);
         check("a watch", |books| books.events[0] = 2..8);
         check("a watch", |books| books.events[1] = 5..5);
-        check("two held", |books| books.counts[1].written = 1);
-        check("token fell", |books| books.counts[1].token = 2);
+        check("two clients held", |books| books.counts[1].written = 1);
+        check("token did not increase", |books| books.counts[1].token = 2);
     }
 }

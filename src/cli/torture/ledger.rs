@@ -1,14 +1,12 @@
-//! The ledger of a run: every operation, as lines of JSON, on a disk outside of the nodes' directories.
+//! The ledger: every operation of a run as JSON lines, in a file outside the nodes' directories.
 //!
-//! The rule: a write is sent only once its line, without an outcome, is synced. A second line with its
-//! outcome follows, and is synced soon after. So whatever ends this process or its machine, every value that
-//! a node may hold is in the ledger; what can be missing is the outcome of the last operations, and one that
-//! is missing counts as unknown, which is weaker but never wrong. A read changes nothing, so its one line
-//! comes with its outcome.
+//! A write is sent only after its first line, which has no outcome, is synced. A second line with the outcome follows and is
+//! synced soon after. So even if this process or its machine crashes, every value that a node may hold is in the ledger. The last
+//! outcomes may be missing and then count as unknown, which is weaker but never wrong. A read changes nothing, so it has one
+//! line, with its outcome.
 //!
-//! One thread writes. Lines that come while it syncs share the next sync. A device or a pipe has no disk to
-//! sync to: there a line is as good as synced once it is written. Where nobody wants a ledger, nothing is
-//! written.
+//! One thread writes, and lines that arrive during a sync share the next sync. A device or a pipe cannot be synced, so there a
+//! line counts as synced once written. If no ledger is requested, nothing is written.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -17,14 +15,14 @@ use std::thread::JoinHandle;
 
 use tokio::sync::{mpsc, oneshot};
 
-/// Lines that wait to be written; whoever brings one more waits.
+/// The capacity of the line queue. Senders wait while it is full.
 const WAITING_MAX: usize = 4_096;
 
-/// The ledger's file cannot be written to: its thread knows why.
+/// The ledger file cannot be written. [`LedgerThread::finish`] returns the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Unwritable;
 
-/// Writes lines, if anybody wants them. Cheap to clone.
+/// A handle for appending lines. The default discards them. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger(Option<mpsc::Sender<Entry>>);
 
@@ -34,22 +32,22 @@ struct Entry {
     synced: Option<oneshot::Sender<()>>,
 }
 
-/// The thread that writes, if one does.
+/// The writer thread, if there is a ledger.
 #[derive(Debug, Default)]
 pub(crate) struct LedgerThread(Option<JoinHandle<io::Result<()>>>);
 
 impl Ledger {
-    /// A new ledger at `path`, where there must be nothing yet.
+    /// Creates a ledger at `path`, which must not exist.
     pub(crate) fn create(path: &Path) -> io::Result<(Self, LedgerThread)> {
         let file = OpenOptions::new().create_new(true).append(true).open(path)?;
-        // Its name, too, is to be there after a power cut.
+        // Sync the directory, so that the file's name survives a power cut.
         if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
             File::open(dir)?.sync_all()?;
         }
         Self::in_file(file)
     }
 
-    /// A new ledger in what is open already.
+    /// Creates a ledger in an open file.
     pub(crate) fn in_file(file: File) -> io::Result<(Self, LedgerThread)> {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         let syncs = file.metadata()?.is_file();
@@ -58,7 +56,7 @@ impl Ledger {
         Ok((Self(Some(sender)), LedgerThread(Some(thread))))
     }
 
-    /// Returns once the line is on the disk.
+    /// Appends a line and waits until it is synced.
     pub(crate) async fn synced(&self, line: impl FnOnce() -> String) -> Result<(), Unwritable> {
         let Some(thread) = &self.0 else { return Ok(()) };
         let (sender, done) = oneshot::channel();
@@ -66,7 +64,7 @@ impl Ledger {
         done.await.map_err(|_| Unwritable)
     }
 
-    /// Returns once the line is sure to be written next, and synced with it.
+    /// Queues a line without waiting for its write and sync.
     pub(crate) async fn written(&self, line: impl FnOnce() -> String) -> Result<(), Unwritable> {
         let Some(thread) = &self.0 else { return Ok(()) };
         thread.send(Entry { line: line(), synced: None }).await.map_err(|_| Unwritable)
@@ -74,16 +72,15 @@ impl Ledger {
 }
 
 impl LedgerThread {
-    /// Waits until everything is written and synced. Every [`Ledger`] must be gone by then.
+    /// Waits until all lines are written and synced. Every [`Ledger`] must have been dropped.
     pub(crate) fn finish(self) -> io::Result<()> {
         let Some(thread) = self.0 else { return Ok(()) };
         thread.join().unwrap_or_else(|_| Err(io::Error::other("the ledger's thread panicked")))
     }
 }
 
-/// Writes until nobody can bring a line any more. After an error nothing more is taken: a later sync would
-/// vouch for bytes that it does not know of. That is so before those who wait are told: none of them brings
-/// another line.
+/// Writes until all senders are dropped. After an error no more lines are accepted, because a later sync would not cover the
+/// failed bytes. The channel closes before the waiters are notified, so that they cannot queue another line.
 fn write(file: File, syncs: bool, mut lines: mpsc::Receiver<Entry>) -> io::Result<()> {
     let mut waiting = Vec::new();
     let written = write_all(file, syncs, &mut lines, &mut waiting);
@@ -111,7 +108,7 @@ fn write_all(
         }
         text.clear();
         for synced in waiting.drain(..) {
-            // Whoever waited may have been told to stop meanwhile.
+            // The waiter may have been cancelled.
             let _gone = synced.send(());
         }
     }

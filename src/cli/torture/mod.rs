@@ -1,6 +1,6 @@
-//! `raftmap torture`: the user's own proof. Real nodes on real disks are killed, stopped, cut off and filled
-//! up under load, healed and checked, over and over, and everything that clients did is in a ledger that
-//! anyone can check again.
+//! `raftmap torture`: fault injection that users can run themselves. Real nodes under load are killed, paused, partitioned and
+//! run out of disk space, then healed and checked, in cycles. Every client operation goes to a history file (the ledger) that can
+//! be rechecked.
 
 mod audit;
 pub(crate) mod catalogue;
@@ -41,34 +41,34 @@ use super::terminal::signals;
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
-/// Once everything is healed, nodes, replicas and calls have this long to come to rest.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The kinds of faults of a run that names none.
+/// After healing, the time allowed for nodes, replicas and pending calls to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The fault kinds used without `--faults`.
 const USUAL: [Kind; 4] = [Kind::Kill, Kind::Stop, Kind::Partition, Kind::Disk];
-/// From this length on such a run has slips as well: one of them may take longer than a shorter run.
+/// Without `--faults`, runs of at least this length also include slips. One slip may take longer than a shorter run.
 const SLIPS_FROM: Duration = Duration::from_secs(60);
-/// The ledger's name below the run's directory.
+/// The ledger's default file name in the run's directory.
 const HISTORY: &str = "history.jsonl";
 
 const HELP: &str = "\
-Cycles of 20 to 50 s: faults drawn from the seed, then everything is healed and checked: one leader, equal replicas,
-every call resolved, memory and disk within bounds, and nothing that clients saw contradicts a map that does every
-acknowledged write exactly once, in an order that respects real time. Needs no privileges: links are cut, slow,
-lossy, one-way, doubling and reordering by UDP relays of its own, disks fill up by `serve --disk-quota`. With `wipe`
-and `replace` members lose their disks or machines for good, one at a time, and the others fill an empty one.
+Runs cycles of 20 to 50 s. Each injects faults chosen by the seed, heals them, and checks: one leader, equal replicas,
+every call resolved, memory and disk within bounds, and a linearizable history in which every acknowledged write took
+effect exactly once. Needs no privileges: built-in UDP relays cut links (also one way) and delay, drop, duplicate and
+reorder datagrams, and `serve --disk-quota` makes disks full. With `wipe` and `replace`, one member at a time loses its
+data directory or its machine permanently, and is rebuilt from the others.
 
-With `slip` each cycle begins with an operator's mistake: volumes that are not mounted, `init` once more, copies that
-run elsewhere, and others. Its time comes on top. Alone, `slip` makes all ten in each cycle, which takes over a minute.
-An even seed starts the cluster with --join and `init`, an odd one with --peers.
+With `slip`, each cycle starts with an operator mistake: unmounted volumes, a repeated `init`, clones running elsewhere,
+and others. This adds to the run time. With `slip` alone, each cycle plays all ten mistakes, which takes over a minute.
+An even seed bootstraps the cluster with --join and `init`, an odd one with --peers.
 
-Every operation is in the ledger (--history): a write before it is sent, synced. `raftmap check FILE` checks it again.
-Without --history it lies beside the nodes' directories, and goes with them where all is well and no --dir is given.
+Every operation is recorded in the ledger (--history); a write is synced there before it is sent. `raftmap check FILE`
+rechecks a ledger. By default it is next to the nodes' directories, and deleted with them if a run without --dir passes.
 
-Several runs add up in the file of --tally: each writes the sums anew at its end, after an interrupt too, and takes the
-seed after the highest so far.
+--tally sums up several runs: each updates the file when it ends, also after an interrupt, and uses the seed after the
+highest so far.
 
-Exit codes: 0 all is well, every kind of fault took hold, and in a run of some ten minutes or more every sort of each;
-1 not, and the data is kept. SIGINT heals, checks and reports; a second one ends at once.
+Exit codes: 0 all checks passed and every fault kind took effect (in a run of about ten minutes or more, every variant);
+1 otherwise, and the data is kept. SIGINT heals, checks and reports; a second SIGINT exits at once.
 
 Examples:
   raftmap torture
@@ -78,39 +78,35 @@ Examples:
   raftmap torture --faults slip --minutes 1
   for run in 1 2 3; do raftmap torture --minutes 30 --tally tally.json; done";
 
-/// Run a cluster under every fault that needs no privileges, and check that nothing is lost, doubled or
-/// stale.
+/// Run a cluster under every fault that needs no privileges, and check for lost or duplicated writes and stale reads.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// Nodes: 3 or 5
+    /// Number of nodes: 3 or 5
     #[arg(long, default_value_t = 3, value_parser = parse_nodes)]
     nodes: u64,
-    /// How long; fractions are understood
+    /// Duration in minutes; fractions are allowed
     #[arg(long, value_name = "N", default_value = "2", value_parser = parse_minutes)]
     minutes: Duration,
-    /// Clients, each with one operation under way
+    /// Number of clients, each with one operation in flight
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
-    /// What is done to the nodes; otherwise kill, stop, partition and disk, and in a run of a minute or more slip
+    /// Faults to inject. Default: kill, stop, partition and disk, plus slip in a run of a minute or more
     #[arg(long, value_parser = kinds(), value_delimiter = ',')]
     faults: Vec<Option<Kind>>,
-    /// The ledger, a new file outside of the nodes' directories; otherwise beside them, and kept only if they
-    /// are
+    /// Write the ledger to this new file, outside the nodes' directories. Default: next to them, and kept only if they are
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Sums of several runs: this one adds to them; the file is made where there is none
+    /// Add this run's results to the totals in this file, which is created if missing
     #[arg(long, value_name = "FILE")]
     tally: Option<PathBuf>,
-    /// Decides which faults hit whom and what clients do; drawn and printed where neither it nor a tally
-    /// gives it
+    /// Seed for faults and client operations. Default: the next seed of --tally, or else a random one, which is printed
     #[arg(long)]
     seed: Option<u64>,
-    /// Empty directory for the nodes' data and logs, always kept; otherwise a temporary one, kept only if a
-    /// check fails
+    /// Empty directory for the nodes' data and logs, always kept. Default: a temporary one, kept only if a check fails
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Keep the data also where all is well
+    /// Keep the data even if the run passes
     #[arg(long)]
     keep: bool,
 }
@@ -123,7 +119,7 @@ fn parse_nodes(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A week is longer than anybody waits; a quarter of a minute holds one fault of each kind.
+/// From just long enough for one fault of each kind up to a week.
 const MINUTES: std::ops::RangeInclusive<f64> = 0.2..=10_080.0;
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
@@ -131,10 +127,10 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
     let minutes = text.parse::<f64>().ok().filter(|minutes| MINUTES.contains(minutes));
     minutes
         .map(|minutes| Duration::from_secs_f64(minutes * 60.0))
-        .ok_or_else(|| format!("`{text}` is no number from {least} to {most}"))
+        .ok_or_else(|| format!("`{text}` is not a number from {least} to {most}"))
 }
 
-/// A kind of fault, or the empty item behind a comma.
+/// Parses a fault kind, or the empty item after a comma.
 fn kinds() -> impl TypedValueParser<Value = Option<Kind>> {
     let values =
         Kind::ALL.iter().filter_map(ValueEnum::to_possible_value).chain([PossibleValue::new("").hide(true)]);
@@ -161,7 +157,7 @@ impl Args {
         let Some(path) = &self.history else { return Ok(place.path().join(HISTORY)) };
         if path.exists() {
             let words = format!(
-                "--history {} exists: name a new file, a ledger is never written over",
+                "--history {} exists: name a new file, a ledger is never overwritten",
                 path.display()
             );
             return Err(Failure::usage(words));
@@ -169,17 +165,17 @@ impl Args {
         Ok(path.clone())
     }
 
-    /// The one asked for, the one that the runs before lead to, or any.
+    /// The seed from `--seed`, else the tally's next seed, else a random one.
     fn seed(&self) -> Result<u64, Failure> {
         let Some(path) = &self.tally else { return Ok(self.seed.unwrap_or_else(fresh_seed)) };
         let totals = Totals::load(path).map_err(Failure::usage)?;
-        // What cannot be written is better known now than after the run.
+        // Detect an unwritable tally file now rather than after the run.
         totals.save(path).map_err(Failure::usage)?;
         Ok(self.seed.or(totals.next_seed()).unwrap_or_else(fresh_seed))
     }
 }
 
-/// Plays, reports, and keeps the data where something is wrong.
+/// Runs the test, prints the report, and keeps the data on failure.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let asked = args.asked()?;
     let place = Place::new(args.dir.as_deref(), "raftmap-torture-")?;
@@ -200,24 +196,24 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     Ok(if report.passed() { Exit::Done } else { Exit::No })
 }
 
-/// A run, until it is over, healed and checked, or somebody asks twice for its end.
+/// Runs until the test is finished, healed and checked, or until a second stop signal arrives.
 async fn play(mut report: Report, load: Duration, dir: &Path, history: &Path) -> Result<Report, Failure> {
     let ledger = match Ledger::create(history) {
         Ok(ledger) => ledger,
         Err(error) => {
-            report.tally.problem(format!("cannot make the ledger {}: {error}", history.display()));
+            report.tally.problem(format!("cannot create the ledger {}: {error}", history.display()));
             return Ok(report);
         }
     };
     let (dir, history) = (dir.to_owned(), Some(history.to_owned()));
-    let course = Course { dir, load, kill_every: None, patience: PATIENCE, ledger: history };
+    let course = Course { dir, load, kill_every: None, patience: SETTLE_TIMEOUT, ledger: history };
     let (stop, stopped) = watch::channel(None);
     let signal = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
     let mut play = Play::new(report, course, ledger, stopped);
     let signals = async {
         let name = signal.await;
         let again = signals::asked_to_stop();
-        output::note(&format!("raftmap: {name}: healing, checking and reporting; once more ends it at once"));
+        output::note(&format!("raftmap: {name}: healing, checking and reporting; a second signal exits at once"));
         stop.send_replace(Some(name));
         match again {
             Ok(again) => again.await,
@@ -226,7 +222,7 @@ async fn play(mut report: Report, load: Duration, dir: &Path, history: &Path) ->
     };
     let cut_off = tokio::select! {
         () = play.run() => None,
-        name = signals => Some(format!("stopped by a second {name}: what it had left to check was not checked")),
+        name = signals => Some(format!("stopped by a second {name}: the remaining checks were skipped")),
     };
     let mut report = play.end().await;
     if let Some(words) = cut_off {

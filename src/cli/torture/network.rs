@@ -1,7 +1,7 @@
-//! The links of a run: one relay before each node, for all who are told to reach it there. It tells the others by
-//! the addresses that they send from, so each way from node to node has its own weather.
+//! Network faults. Each node is reached through a UDP relay, which identifies senders by source address, so every directed link
+//! has its own [`Weather`] (delay, loss, duplication, reordering).
 //!
-//! They have a thread of their own: what clients and checkers compute must not delay a datagram.
+//! The relays run on their own thread, so that clients and checkers cannot delay a datagram.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,23 +16,23 @@ use crate::cli::random::Random;
 
 const ANY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// All relays of a run; none where links are to be left alone.
+/// All relays of a run. There are none if the run injects no network faults.
 pub(crate) struct Network {
-    /// By whom it leads to.
+    /// By target node.
     relays: BTreeMap<u64, Relay>,
-    /// What relays that are gone have done.
+    /// The counts of relays that were replaced.
     gone: Counts,
-    /// Ways that are cut, each from a node to another.
+    /// The directed links that are cut, as `(from, to)`.
     cuts: BTreeSet<(u64, u64)>,
-    /// Of all others, those of clients too.
+    /// The conditions on all other links, including the clients'.
     weather: Weather,
-    /// The relays'; gone only with the network.
+    /// Runs the relays. Taken only on drop.
     runtime: Option<Runtime>,
     dice: Random,
 }
 
 impl Network {
-    /// Every node is reached as it is.
+    /// A network without relays.
     pub(crate) fn direct() -> Self {
         Self {
             relays: BTreeMap::new(),
@@ -44,7 +44,7 @@ impl Network {
         }
     }
 
-    /// A relay before each of the `nodes`, who are told to use them.
+    /// Puts a relay in front of each node, and configures the nodes to use the relays.
     pub(crate) async fn between(nodes: &mut Nodes, seed: u64) -> io::Result<Self> {
         let dice = Random::branch(seed, u64::MAX - 1);
         let runtime = Builder::new_multi_thread()
@@ -61,10 +61,10 @@ impl Network {
         Ok(network)
     }
 
-    /// A node begins anew: it is told where all are by now. The others are told nothing.
+    /// Gives a node that restarts empty the current addresses, and a new relay if it moved. The other nodes are not updated.
     ///
     /// # Errors
-    /// There is no port for another relay.
+    /// No port is free for another relay.
     pub(crate) async fn begin_anew(&mut self, nodes: &mut Nodes, id: u64) -> io::Result<()> {
         if self.runtime.is_some() && self.relays.get(&id).map(Relay::target) != nodes.address(id) {
             self.lead_to(nodes, id).await?;
@@ -73,7 +73,7 @@ impl Network {
         Ok(())
     }
 
-    /// Puts a relay before a node where it is.
+    /// Puts a relay in front of the node's current address.
     async fn lead_to(&mut self, nodes: &Nodes, id: u64) -> io::Result<()> {
         let (Some(runtime), Some(target)) = (&self.runtime, nodes.address(id)) else { return Ok(()) };
         let bound = runtime.handle().spawn(Relay::bind(ANY, target, self.dice.next())).await;
@@ -87,7 +87,7 @@ impl Network {
         Ok(())
     }
 
-    /// Tells a node where all are, from its next start on.
+    /// Gives a node all current addresses, effective from its next start.
     pub(crate) fn tell(&self, nodes: &mut Nodes, id: u64) {
         for other in nodes.ids() {
             let relay = self.relays.get(&other).map(Relay::address);
@@ -97,7 +97,7 @@ impl Network {
         }
     }
 
-    /// The nodes' addresses as clients are told them.
+    /// The addresses for clients to use.
     pub(crate) fn addresses(&self, nodes: &Nodes) -> Vec<SocketAddr> {
         match self.relays.is_empty() {
             true => nodes.addresses(),
@@ -105,13 +105,13 @@ impl Network {
         }
     }
 
-    /// Cuts these ways, each from a node to another; all others are as they should be.
+    /// Cuts these directed links, and restores all others.
     pub(crate) fn cut(&mut self, cuts: BTreeSet<(u64, u64)>) {
         (self.cuts, self.weather) = (cuts, Weather::default());
         self.apply();
     }
 
-    /// Gives all links this weather, those of clients too.
+    /// Applies these conditions to all links, including the clients'.
     pub(crate) fn set(&mut self, weather: Weather) {
         (self.cuts, self.weather) = (BTreeSet::new(), weather);
         self.apply();
@@ -122,14 +122,14 @@ impl Network {
         for (to, relay) in &self.relays {
             relay.set_there(self.weather);
             relay.set_back(self.weather);
-            // A connection that somebody else began carries both directions too.
+            // A connection carries both directions, whichever node opened it.
             for (from, other) in self.relays.iter().filter(|(from, _)| *from != to) {
                 relay.set_apart(other.target(), way(*from, *to), way(*to, *from));
             }
         }
     }
 
-    /// Whether datagrams have met this fault since `before`.
+    /// Whether this fault has affected any datagram since `before`.
     pub(crate) fn met(&self, sort: Sort, before: &Counts) -> bool {
         let now = self.counts();
         let cut = now.cut > before.cut;
@@ -145,7 +145,7 @@ impl Network {
         }
     }
 
-    /// What became of all datagrams together.
+    /// The datagram counts of all relays, summed.
     pub(crate) fn counts(&self) -> Counts {
         let mut sum = self.gone;
         for relay in self.relays.values() {
@@ -159,7 +159,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // A runtime may not be waited for where others run.
+        // Dropping a runtime blocks, which is not allowed inside another runtime.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -1,5 +1,5 @@
-//! Which faults hit whom, when and for how long. From a seed, so that a run can be asked for again; only who
-//! leads is found out when the time has come.
+//! The fault plan: which faults hit which nodes, when and for how long. It is derived from a seed, so that a run can be repeated.
+//! Only the leader's identity is determined at injection time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,19 +13,17 @@ use crate::cli::random::Random;
 /// One fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Act {
-    /// What.
     pub(crate) sort: Sort,
-    /// All nodes in an order drawn for it: whom it hits first.
+    /// All nodes in random order. The first ones are the victims.
     pub(crate) order: Vec<u64>,
-    /// When it begins, counted from its cycle's beginning.
+    /// The start time, relative to the start of the cycle.
     pub(crate) at: Duration,
-    /// How long it lasts.
     pub(crate) lasts: Duration,
-    /// Of all links, where that is the fault.
+    /// The conditions on all links, for faults that degrade the network.
     pub(crate) weather: Weather,
-    /// Kills in recovery: how long each life goes on once it has its directory.
+    /// For kills during recovery: how long each start runs after locking the data directory.
     pub(crate) lives: Vec<Duration>,
-    /// It waits for a leader, and the next one for its victim, until that has caught up.
+    /// Whether the act waits for a leader, and the next act waits until this act's victim has caught up.
     pub(crate) in_turn: bool,
 }
 
@@ -36,27 +34,27 @@ impl fmt::Display for Act {
 }
 
 impl Act {
-    /// The nodes that it hits, where `leader` leads. Where nobody does, the first one stands for the leader.
+    /// The nodes that this act hits. If there is no leader, the first node in `order` stands in for it.
     pub(crate) fn victims(&self, leader: Option<u64>) -> Vec<u64> {
         let leads = leader.or(self.order.first().copied());
         let (order, majority) = (self.order.iter().copied(), self.order.len() / 2 + 1);
         match self.sort {
             sort if sort.is_for_leader() => leads.into_iter().collect(),
             Sort::KillMajority | Sort::StopMajority => order.take(majority).collect(),
-            // A leader that is full takes no more writes, and the others' disks would never fill.
+            // A leader with a full disk accepts no more writes, so the other disks would never fill.
             Sort::FullMajority => order.filter(|node| Some(*node) != leads).take(majority).collect(),
             Sort::KillAll => order.collect(),
             _ => order.take(1).collect(),
         }
     }
 
-    /// The links that it cuts, each from a node to another.
+    /// The directed links that this act cuts, as `(from, to)`.
     pub(crate) fn cuts(&self, leader: Option<u64>) -> BTreeSet<(u64, u64)> {
         let (order, victims) = (&self.order, self.victims(leader));
         let victim = |node: &u64| victims.contains(node);
         let place = |node: &u64| order.iter().position(|other| other == node).unwrap_or(0);
         let half = order.len() / 2;
-        // The first one is the bridge; the others are two sides.
+        // The first node is the bridge; the others form two sides.
         let side = |node: &u64| (place(node) > 0).then(|| place(node) > half);
         let cut = |from: &u64, to: &u64| match self.sort {
             Sort::Isolate | Sort::IsolateLeader => victim(from) || victim(to),
@@ -75,25 +73,24 @@ impl Act {
     }
 }
 
-/// The plan of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     random: Random,
     nodes: Vec<u64>,
     sorts: Vec<Sort>,
-    /// What is to come before any sort comes again. The last is next.
+    /// The variants to draw, last first, before any variant repeats.
     bag: Vec<Sort>,
-    /// Nothing of that, but kills at an interval.
+    /// Set if the plan has only periodic kills.
     beat: Option<Beat>,
-    /// Where slips were asked for.
+    /// Set if slips were requested.
     slips: Option<Slips>,
 }
 
-/// Slips are drawn apart, so that a seed gives the same other faults with and without them.
+/// Slips have their own random stream, so that a seed gives the same other faults with and without them.
 #[derive(Clone, Debug)]
 struct Slips {
     random: Random,
-    /// What is to come before any slip comes again. The last is next.
+    /// The slips to draw, last first, before any slip repeats.
     bag: Vec<Slip>,
 }
 
@@ -106,25 +103,24 @@ impl Slips {
     }
 }
 
-/// One node is killed after the other.
+/// The schedule of periodic kills.
 #[derive(Clone, Debug)]
 struct Beat {
     every: Duration,
-    /// Until the next kill, from a cycle's beginning.
+    /// The time of the next kill, relative to the start of the cycle.
     next: Duration,
 }
 
-/// Longest time that a process is stopped, or anything else lasts.
+/// The longest duration of any fault.
 const LASTS_MAX: Duration = Duration::from_secs(10);
-/// A node that is killed in its turn stays down at most this long, whatever the interval.
+/// The longest downtime after a periodic kill, whatever the interval.
 const DOWN_MAX: Duration = Duration::from_secs(3);
-/// No node is back sooner: a shorter interval would only make the plan long.
+/// The shortest kill interval. No node restarts faster, so a shorter one would only make the plan long.
 const EVERY_MIN: Duration = Duration::from_millis(50);
-/// Faults go on for about this long before everything is healed and checked.
+/// The approximate range of a cycle's length: faults run for this long before healing and checks.
 const CYCLE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(40));
 
 impl Plan {
-    /// The plan of `seed` for these nodes and kinds.
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<Kind>) -> Self {
         let mut sorts = Sort::of(kinds, nodes.len() as u64);
         sorts.retain(|sort| sort.kind() != Kind::Slip);
@@ -133,7 +129,7 @@ impl Plan {
         let random = Random::branch(seed, u64::MAX);
         let mut plan = Self { random, nodes, sorts, bag: Vec::new(), beat: None, slips };
         plan.refill();
-        // A short run, too, begins with one of each kind.
+        // Start with one fault of each kind, so that even a short run covers all kinds.
         let mut first = BTreeMap::new();
         plan.bag.retain(|sort| match first.contains_key(&sort.kind()) {
             true => true,
@@ -143,31 +139,29 @@ impl Plan {
         plan
     }
 
-    /// A plan of kills alone, one `every` so often, the leader at least every other time.
+    /// A plan with only kills, at the interval `every`. At least every other kill hits the leader.
     pub(crate) fn of_kills(seed: u64, nodes: Vec<u64>, every: Duration) -> Self {
         let every = every.max(EVERY_MIN);
         Self { beat: Some(Beat { every, next: every }), ..Self::new(seed, nodes, &BTreeSet::new()) }
     }
 
-    /// Whether there is nothing but slips.
     pub(crate) fn has_only_slips(&self) -> bool {
         self.slips.is_some() && self.sorts.is_empty()
     }
 
-    /// The slips that the next cycle begins with, each with all nodes in the order in which it hits them: one slip,
-    /// or all of them where there are no other faults.
+    /// The slips that start the next cycle, each with its order of nodes: one slip, or all of them if there are no other faults.
     pub(crate) fn slips(&mut self) -> Vec<(Slip, Vec<u64>)> {
         let count = if self.has_only_slips() { Slip::ALL.len() } else { 1 };
         (0..count).filter_map(|_| self.slips.as_mut()?.next(&self.nodes)).collect()
     }
 
-    /// The acts of the next cycle, of which at most `left` is to come, and how long the cycle takes.
+    /// The acts and the length of the next cycle. `left` is the run's remaining time.
     pub(crate) fn cycle(&mut self, left: Duration) -> (Vec<Act>, Duration) {
         if self.has_only_slips() {
             return (Vec::new(), Duration::ZERO);
         }
         let length = self.between(CYCLE.0, CYCLE.1);
-        // A rest that is too short for a cycle of its own belongs to this one.
+        // A remainder that is too short for its own cycle is added to this one.
         let length = if left < length + CYCLE.0 / 2 { left } else { length };
         let acts = match self.beat.take() {
             Some(beat) => self.kills(beat, length),
@@ -176,14 +170,14 @@ impl Plan {
         (acts, length)
     }
 
-    /// Each cycle begins with the leader, whatever the last one came to.
+    /// Every cycle starts by killing the leader, however the previous cycle ended.
     fn kills(&mut self, mut beat: Beat, length: Duration) -> Vec<Act> {
         let mut acts = Vec::new();
         for sort in [Sort::KillLeader, Sort::KillOne].into_iter().cycle() {
             if beat.next >= length {
                 break;
             }
-            // Shorter than an election now and then, longer most of the time.
+            // The downtime is sometimes shorter than an election, but usually longer.
             let tenth = beat.every.min(DOWN_MAX * 2) / 10;
             let lasts = self.between(tenth, tenth * 5);
             acts.push(Act { in_turn: true, ..self.act(sort, beat.next, lasts) });
@@ -207,7 +201,7 @@ impl Plan {
             let lasts = self.lasts(sort, length).min(length - at);
             free.insert(sort.kind(), at + lasts);
             acts.push(self.act(sort, at, lasts));
-            // One in three meets the next one while it lasts.
+            // One fault in three overlaps the next.
             clock = match self.random.below(3) {
                 0 => at + lasts / 2,
                 _ => at + lasts + self.between(length / 100, length / 30),
@@ -228,7 +222,7 @@ impl Plan {
         Act { sort, order, at, lasts, weather, lives, in_turn: false }
     }
 
-    /// A fifth of the cycle at most; a stopped process may sleep for a third of it.
+    /// Draws a fault's duration: between 1/200 and 1/3 of the cycle, depending on its kind.
     fn lasts(&mut self, sort: Sort, length: Duration) -> Duration {
         let (least, most) = match sort.kind() {
             Kind::Kill => (length / 200, length / 10),
@@ -246,7 +240,7 @@ impl Plan {
         let mut per_mille = |least: u64, most: u64| (least + self.random.below(most - least)) as u16;
         let (lost, doubled, held) = (per_mille(20, 300), per_mille(50, 500), per_mille(50, 500));
         let (delay, jitter) = (millis(&mut self.random, 60), millis(&mut self.random, 30));
-        // From hardly anything to more than an election timeout, each order of magnitude as likely.
+        // From almost no delay to more than an election timeout, with each order of magnitude equally likely.
         let most = [10, 100, 1_000][self.random.below(3) as usize];
         let slow = millis(&mut self.random, most);
         let calm = Weather::default();
@@ -292,7 +286,7 @@ fn shuffled<T: Clone>(random: &mut Random, items: &[T]) -> Vec<T> {
     items
 }
 
-/// A node that is killed in recovery has its directory for this long at most.
+/// The longest time between locking the data directory and a kill during recovery.
 const RECOVERY: Duration = Duration::from_millis(25);
 
 #[cfg(test)]

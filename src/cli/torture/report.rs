@@ -1,4 +1,4 @@
-//! What a run came to: counted, judged, and said in a few lines or in one JSON object.
+//! The result of a run: whether it passed, and its report as text or as one JSON object.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -13,13 +13,11 @@ use super::cluster::nodes::Line;
 use super::tally::{Most, Tally};
 use super::totals::Totals;
 
-/// A cycle that acknowledged less than this proves little; more than one in ten of them, and the run does not
-/// count.
+/// A cycle with fewer acknowledged operations is idle. A run fails if more than one in ten of its cycles are idle.
 pub(crate) const ACKNOWLEDGED_MIN: u64 = 50;
-/// After so many faults for each sort there is, a sort that never took hold is missing, and the run does not
-/// count.
+/// Once this many faults per variant have been started, a variant that never took effect fails the run.
 pub(crate) const ROUNDS_ENOUGH: u64 = 6;
-/// A run and what it came to.
+/// A run's parameters and results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
     pub(crate) seed: u64,
@@ -31,23 +29,23 @@ pub(crate) struct Report {
     pub(crate) ran: Duration,
     pub(crate) tally: Tally,
     pub(crate) datagrams: Counts,
-    /// Whether it came to its end: everything asked for was done and looked at.
+    /// Whether the run finished all requested faults and checks.
     pub(crate) complete: bool,
-    /// The ledger, where it was kept.
+    /// The ledger's path, if it was kept.
     pub(crate) history: Option<PathBuf>,
-    /// The data, where it was kept.
+    /// The directory with the nodes' data, if it was kept.
     pub(crate) kept: Option<PathBuf>,
-    /// This run and those before it, where they are added up.
+    /// The totals including this run, with `--tally`.
     pub(crate) totals: Option<Totals>,
 }
 
 impl Report {
-    /// Whether everything was done and checked, nothing is wrong, and there was something to check.
+    /// Whether the run is clean and exercised enough to be conclusive.
     pub(crate) fn passed(&self) -> bool {
         self.is_clean() && self.says_nothing().is_none()
     }
 
-    /// Whether everything was done and checked, and nothing is wrong.
+    /// Whether the run is complete and found no problem.
     pub(crate) fn is_clean(&self) -> bool {
         let tally = &self.tally;
         self.complete
@@ -57,7 +55,6 @@ impl Report {
             && tally.changed_later == 0
     }
 
-    /// Why it did not pass, in a few words.
     pub(crate) fn why_not_passed(&self) -> Option<String> {
         if self.passed() {
             return None;
@@ -66,17 +63,17 @@ impl Report {
         Some(problem.or_else(|| self.says_nothing()).unwrap_or_else(|| "see its report".into()))
     }
 
-    /// Why this run would prove nothing even if nothing is wrong: what did not happen cannot have failed.
+    /// Why the run is inconclusive even if it found no problem: too few faults took effect, or too little was checked.
     pub(crate) fn says_nothing(&self) -> Option<String> {
         let tally = &self.tally;
         if let Some(kind) = self.asked.iter().find(|kind| tally.fired_of(**kind) == 0) {
-            return Some(format!("no fault of the kind `{}` took hold", kind));
+            return Some(format!("no fault of the kind `{}` took effect", kind));
         }
         if let Some(sort) = self.never_fired().into_iter().find(|sort| self.had_its_rounds(sort.kind())) {
-            return Some(format!("`{sort}` never took hold in {} faults", tally.begun));
+            return Some(format!("`{sort}` never took effect in {} faults", tally.begun));
         }
         if tally.cycles == 0 {
-            return Some("no cycle came to its check".into());
+            return Some("no cycle was checked".into());
         }
         if tally.idle_cycles * 10 > tally.cycles {
             let (idle, cycles) = (tally.idle_cycles, tally.cycles);
@@ -87,23 +84,23 @@ impl Report {
         self.is_unsure()
     }
 
-    /// Why its checks prove too little.
+    /// A message if too many checks were inconclusive.
     pub(crate) fn is_unsure(&self) -> Option<String> {
         let checks = &self.tally.checks;
         checks.too_many_unknown().then(|| {
             let (unknown, checks) = (checks.unknown(), checks.all());
-            format!("{unknown} of {checks} checks came to no end, more than one in a thousand of a kind")
+            format!("{unknown} of {checks} checks were inconclusive, more than one in a thousand of a kind")
         })
     }
 
-    /// Every sort that can be, and never was.
+    /// The applicable variants that never took effect.
     fn never_fired(&self) -> Vec<Sort> {
         let mut sorts = Sort::of(&self.asked, self.nodes);
         sorts.retain(|sort| self.tally.fired_by(*sort) == 0);
         sorts
     }
 
-    /// Whether there were faults enough for every sort of this kind. Slips need one round: none can miss.
+    /// Whether enough faults ran to expect every variant of this kind. Slips cannot miss, so one round is enough for them.
     fn had_its_rounds(&self, kind: Kind) -> bool {
         let slips = self.tally.fired_of(Kind::Slip);
         if kind == Kind::Slip {
@@ -113,7 +110,7 @@ impl Report {
         self.tally.begun >= slips + ROUNDS_ENOUGH * sorts.count() as u64
     }
 
-    /// Each sort of a kind that can be, and how often it was.
+    /// Each applicable variant of a kind, and how often it took effect.
     fn fired(&self, kind: Kind) -> Vec<(&'static str, u64)> {
         let sorts = Sort::of(&[kind].into(), self.nodes).into_iter();
         let sorts = sorts.filter(|_| self.asked.contains(&kind));
@@ -124,7 +121,6 @@ impl Report {
         (self.tally.operations() as f64 / self.ran.as_secs_f64().max(0.001)).round() as u64
     }
 
-    /// One object.
     pub(crate) fn json(&self) -> Value {
         let parts = [self.run_json(), self.faults_json(), self.operations_json(), self.findings_json()];
         let members = parts.into_iter().filter_map(|part| match part {
@@ -290,13 +286,13 @@ impl Report {
         let (changed, verified) = (tally.changed_later, tally.verified);
         writeln!(
             text,
-            "            {checks} checks, {unknown} without end; {again} older keys read again, {changed} changed"
+            "            {checks} checks, {unknown} inconclusive; {again} keys of earlier cycles read again, {changed} changed"
         )?;
         let unresolved = tally.unresolved;
-        writeln!(text, "            {verified} logs verified offline, {unresolved} calls without an end")?;
+        writeln!(text, "            {verified} logs verified offline, {unresolved} calls unresolved")?;
         match tally.ledger_operations {
-            Some(count) => writeln!(text, "            the whole ledger, {count} operations"),
-            None => writeln!(text, "            not the whole ledger"),
+            Some(count) => writeln!(text, "            the whole ledger was checked, {count} operations"),
+            None => writeln!(text, "            the whole ledger was not checked"),
         }
     }
 }
@@ -380,7 +376,7 @@ mod tests {
         not_passed(|report| _ = report.tally.found.insert("lost", 1), "1 lost");
         not_passed(|report| _ = report.tally.found.insert("torn read", 2), "2 other findings");
         not_passed(|report| report.tally.problem("replicas differ".into()), "replicas differ");
-        not_passed(|report| report.tally.unresolved = 1, "1 calls without an end");
+        not_passed(|report| report.tally.unresolved = 1, "1 calls unresolved");
         not_passed(|report| report.tally.changed_later = 1, "1 changed");
         not_passed(|report| report.complete = false, "");
     }
@@ -393,12 +389,12 @@ mod tests {
             (Sort::Storm, "partition"),
             (Sort::FullOne, "disk"),
         ] {
-            let words = format!("no fault of the kind `{kind}` took hold");
+            let words = format!("no fault of the kind `{kind}` took effect");
             not_passed(|report| _ = report.tally.fired.remove(&sort), &words);
         }
-        not_passed(|report| report.tally.cycles = 0, "no cycle came to its check");
+        not_passed(|report| report.tally.cycles = 0, "no cycle was checked");
         not_passed(|report| report.tally.idle_cycles = 3, "3 of 20 cycles acknowledged fewer than 50");
-        not_passed(|report| report.tally.checks.answers.unknown = 6, "6 of 5000 checks came to no end");
+        not_passed(|report| report.tally.checks.answers.unknown = 6, "6 of 5000 checks were inconclusive");
     }
 
     #[test]
@@ -408,7 +404,7 @@ mod tests {
             let fired = all.iter().filter(|sort| *sort != missing).map(|sort| (*sort, 1)).collect();
             let enough = ROUNDS_ENOUGH * all.len() as u64;
             let tally = Tally { begun: enough, fired, ..well().tally };
-            let words = format!("`{missing}` never took hold in {enough} faults");
+            let words = format!("`{missing}` never took effect in {enough} faults");
             not_passed(|report| report.tally = tally.clone(), &words);
             let short = Report { tally: Tally { begun: enough - 1, ..tally }, ..well() };
             assert!(short.passed(), "{missing} was not to be expected yet");
@@ -424,8 +420,8 @@ mod tests {
             report.asked.insert(Kind::Slip);
             report.tally.fired.insert(Sort::Slip(Slip::Unmounted), count);
         };
-        not_passed(|report| with(report, 0), "no fault of the kind `slip` took hold");
-        not_passed(|report| with(report, 10), "`slip init again` never took hold");
+        not_passed(|report| with(report, 0), "no fault of the kind `slip` took effect");
+        not_passed(|report| with(report, 10), "`slip init again` never took effect");
         let mut short = well();
         with(&mut short, 1);
         assert!(short.passed(), "{short}");

@@ -1,4 +1,4 @@
-//! A run from beginning to end: cycles of faults, healing and check, and a last look at what is on the disks.
+//! Drives a run: cycles of faults, healing and checks, then an offline verification of the data directories.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -31,54 +31,53 @@ use super::tally::{Problem, Tally};
 use super::workloads::Recipes;
 use crate::cli::exit::chain;
 
-/// However patient a run is: its first leader, and calls whose outcome is unknown once all is healed, have
-/// this long.
+/// Caps `Course::patience` for the first leader election, and for resolving unknown outcomes after healing.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
 
-/// A ledger with more operations is checked cycle by cycle, for each takes some hundred bytes of memory.
+/// A ledger with more operations is checked cycle by cycle, because each operation takes a few hundred bytes of memory.
 const AT_ONCE_MAX: u64 = 5_000_000;
 
-/// How a run goes.
+/// The parameters of a run.
 pub(crate) struct Course {
     /// Where the nodes' directories are.
     pub(crate) dir: PathBuf,
-    /// Faults under load go on for this long.
+    /// How long faults are injected under load.
     pub(crate) load: Duration,
-    /// Kills alone, one so often, and what is checked meanwhile takes its time from the load's. Otherwise
-    /// faults of the kinds asked for, and as many of them however long a check takes.
+    /// If set, the only faults are kills at this interval, and time spent on checks counts towards `load`. Otherwise the
+    /// requested fault kinds run, and checks do not reduce their number.
     pub(crate) kill_every: Option<Duration>,
-    /// Nodes, replicas and calls have this long each to come to rest once everything is healed.
+    /// After healing, the time allowed for each of nodes, replicas and pending calls to settle.
     pub(crate) patience: Duration,
-    /// Where the ledger can be read again, if it is to be checked as a whole.
+    /// The ledger's path, if the whole ledger is to be checked at the end.
     pub(crate) ledger: Option<PathBuf>,
 }
 
-/// A run, and what is known of it so far.
+/// A run in progress.
 pub(crate) struct Play {
     course: Course,
     shared: Arc<Shared>,
-    /// Until there are clients to write into it.
+    /// Taken when the run starts.
     ledger: Option<(Ledger, LedgerThread)>,
     report: Report,
-    /// Tells the reason once it is to stop early.
+    /// Receives the reason for an early stop.
     stop: watch::Receiver<Option<&'static str>>,
     begun: Instant,
     nodes: Option<Nodes>,
     network: Option<Network>,
 }
 
-/// What goes on from cycle to cycle.
+/// The state that carries over from cycle to cycle.
 struct Workload {
     shared: Arc<Shared>,
     clients: Vec<Client>,
-    /// For transactions, followers and locks.
+    /// The clients for transactions, mirrors and locks.
     builders: [Clerk; 2],
     auditor: Auditor,
     plan: Plan,
 }
 
 impl Play {
-    /// A run that begins now, of which `report` knows what was asked for.
+    /// Starts the run's clock. `report` holds the requested parameters.
     pub(crate) fn new(
         report: Report,
         course: Course,
@@ -89,7 +88,7 @@ impl Play {
         Self { course, shared, ledger: Some(ledger), report, stop, begun, nodes: None, network: None }
     }
 
-    /// Plays. What goes wrong ends it, and stands in the report.
+    /// Executes the run. An error ends it and is recorded in the report.
     pub(crate) async fn run(&mut self) {
         match self.phases().await {
             Ok(()) => self.report.complete = true,
@@ -97,7 +96,7 @@ impl Play {
         }
     }
 
-    /// Ends all nodes and gives the report, also of a run that was cut off.
+    /// Kills all nodes and returns the report, even if the run was cancelled.
     pub(crate) async fn end(mut self) -> Report {
         self.shared.screen.clear();
         if let Some(nodes) = &mut self.nodes {
@@ -141,7 +140,7 @@ impl Play {
         ended.and(written)
     }
 
-    /// Cycle after cycle, until the time is over or somebody says stop.
+    /// Runs cycles until the time is up or a stop is requested.
     async fn cycles(&mut self, mut workload: Workload) -> Result<(), Problem> {
         let (begun, mut left) = (Instant::now(), self.course.load);
         for cycle in 1.. {
@@ -167,8 +166,8 @@ impl Play {
         Ok(())
     }
 
-    /// Faults under load, healing, and what all of it came to. One thing that is wrong hides no other: a
-    /// majority may be well, and what clients saw of it is worth a check.
+    /// One cycle: faults under load, healing, and checks. A failure does not skip the other checks, because a majority may still
+    /// be healthy and the clients' history is still worth checking.
     async fn cycle(
         &mut self,
         workload: &mut Workload,
@@ -184,7 +183,7 @@ impl Play {
         let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
         let stopping = async {
             tokio::time::sleep(length).await;
-            // Kills leave clients nothing to do later; a disk is only found full where somebody writes.
+            // After kills, clients can stop on time. Other runs need writes during healing, or a node never notices a full disk.
             if ends {
                 shared.stop();
             }
@@ -197,7 +196,7 @@ impl Play {
         };
         shared.stop();
         let since = Instant::now();
-        screen.now("healed; unknown outcomes are asked about, and all of it is checked");
+        screen.now("healed; resolving unknown outcomes and checking");
         let tally = &mut self.report.tally;
         tally.load += begun.elapsed().min(length);
         let healed = tally.went_well(healed);
@@ -209,11 +208,11 @@ impl Play {
         screen.tell(&format!("cycle {cycle}: {acknowledged} operations, {}", words(&verdict)));
         match healed && built && rested && verdict.is_clean() {
             true => Ok(()),
-            false => Err(format!("cycle {cycle} found what must not be")),
+            false => Err(format!("cycle {cycle} failed its checks")),
         }
     }
 
-    /// Carries out the slips and then the acts, until they are over or somebody says stop, and puts everything right.
+    /// Plays the slips and then the acts, until they are done or a stop is requested, and heals all faults.
     async fn strike_and_heal(
         &mut self,
         slips: Vec<(Slip, Vec<u64>)>,
@@ -245,7 +244,7 @@ impl Play {
         books.judge()
     }
 
-    /// Counts a cycle's operations, and says how many were acknowledged.
+    /// Counts a cycle's operations, and returns how many were acknowledged.
     fn count(&mut self, history: &History) -> u64 {
         let tally = &mut self.report.tally;
         let before = tally.acknowledged();
@@ -256,8 +255,7 @@ impl Play {
         acknowledged
     }
 
-    /// What is asked of a healed cluster: whether it came to rest within its bounds, and what its clients
-    /// saw.
+    /// Checks the healed cluster and its resource bounds. Returns whether it settled, and the verdict on the clients' history.
     async fn judge(
         &mut self,
         auditor: &mut Auditor,
@@ -278,7 +276,7 @@ impl Play {
         Ok((rested, verdict))
     }
 
-    /// Checks the whole run once more, from what is in its ledger: across cycles, and that it is all there.
+    /// Rechecks the whole run from its ledger: consistency across cycles, and that no operation is missing.
     async fn check_ledger(&mut self) {
         let Some(path) = self.course.ledger.clone() else { return };
         let tally = &mut self.report.tally;
@@ -290,7 +288,7 @@ impl Play {
         }
     }
 
-    /// Ends all nodes and reads what they left on their disks.
+    /// Kills all nodes and verifies their data directories offline.
     async fn verify(&mut self) {
         let Some(nodes) = &mut self.nodes else { return };
         nodes.kill_all().await;
@@ -306,7 +304,7 @@ impl Play {
     }
 }
 
-/// Starts all nodes with the run's command line, and says who leads.
+/// Starts all nodes with the run's command line, and returns the leader's id.
 async fn bootstrap(nodes: &mut Nodes, report: &mut Report, limit: Duration) -> Result<u64, Problem> {
     nodes.set_line(&nodes.ids(), report.line);
     for id in nodes.ids() {
@@ -324,12 +322,11 @@ async fn bootstrap(nodes: &mut Nodes, report: &mut Report, limit: Duration) -> R
     Ok(leader)
 }
 
-/// Reads the ledger as anybody can, and checks it.
+/// Reads the ledger from its file and checks it.
 fn check(ledger: &Path, at_once: bool) -> Result<Verdict, Problem> {
     let cannot = |error: &dyn std::fmt::Display| format!("the ledger {}: {error}", ledger.display());
     let file = BufReader::new(File::open(ledger).map_err(|error| cannot(&error))?);
-    // Its keys are a cycle's own, so only what is said of places in the log is then not held against other
-    // cycles.
+    // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { cycle_of(key) };
     let mut verdict = Verdict::default();
     lines::read_parts(file, part, CYCLES_OPEN, |history| verdict += raftmap::check::check(&history))
@@ -341,7 +338,7 @@ fn words(verdict: &Verdict) -> &'static str {
     if verdict.is_clean() { "nothing is wrong" } else { "SOMETHING IS WRONG" }
 }
 
-/// What a cycle needs of a run, borrowed part by part.
+/// Borrows the parts of a run that a cycle needs, separately.
 fn running<'a>(
     nodes: &'a mut Option<Nodes>,
     network: &'a mut Option<Network>,
@@ -354,13 +351,13 @@ fn running<'a>(
 }
 
 impl Workload {
-    /// Lets all clients work on the keys of a cycle.
+    /// Starts all clients on the cycle's keys.
     fn begin(&mut self, cycle: u64, patience: Duration) -> Vec<JoinHandle<Work>> {
         self.shared.begin();
         self.clients.drain(..).map(|client| tokio::spawn(client.work(cycle, patience))).collect()
     }
 
-    /// Waits for what they did. They have been told to stop.
+    /// Joins the clients, which have been told to stop, and merges their histories.
     async fn collect(&mut self, working: Vec<JoinHandle<Work>>) -> Result<History, Problem> {
         let mut history = History::default();
         for work in working {

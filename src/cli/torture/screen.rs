@@ -1,5 +1,4 @@
-//! What a person sees while it runs, all on standard error: a line that keeps changing, and above it what was
-//! just done.
+//! Progress output on stderr: a live status line, with a log of events above it.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -8,7 +7,6 @@ use super::clients::Shared;
 use crate::cli::terminal::output;
 use crate::cli::terminal::stderr::Live;
 
-/// The line changes this often.
 const REFRESH: Duration = Duration::from_millis(100);
 
 /// The screen, and the run's clock.
@@ -19,28 +17,27 @@ pub(crate) struct Screen {
 }
 
 impl Screen {
-    /// The clock begins now.
+    /// Starts the clock.
     pub(crate) fn new() -> Self {
         Self { started: Instant::now(), live: Live::new() }
     }
 
-    /// Since the beginning.
     pub(crate) fn elapsed(self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Tells what was just done, with the time since the beginning.
+    /// Prints an event with the elapsed time.
     pub(crate) fn tell(self, words: &str) {
         self.live.clear();
         output::note(&format!("{:9.2} s  {words}", self.elapsed().as_secs_f64()));
     }
 
-    /// Says what goes on right now.
+    /// Sets the status line.
     pub(crate) fn now(self, words: &str) {
         self.live.show(words);
     }
 
-    /// Keeps the line up to date for as long as it is polled: of `load` so much was `over` when that began.
+    /// Updates the status line for as long as it is polled. `over` is the part of `load` that had elapsed before this call.
     pub(crate) async fn follow<T>(self, shared: &Shared, over: Duration, load: Duration) -> T {
         let done = || (shared.acked.load(Ordering::Relaxed), shared.reads.load(Ordering::Relaxed));
         let (begun, mut last, mut before) = (Instant::now(), Instant::now(), done());
@@ -54,7 +51,6 @@ impl Screen {
         }
     }
 
-    /// Takes the line away.
     pub(crate) fn clear(self) {
         self.live.clear();
     }

@@ -1,47 +1,43 @@
-//! How the nodes of a run are set up: small, so that logs wrap, snapshots are taken and disks fill within
-//! seconds. And what a node may take then.
+//! The nodes' settings and resource bounds. Limits are small, so that log compaction, snapshots and full disks occur within
+//! seconds.
 
 use raftmap::storage::segment_bytes;
 
-/// What each node is told besides its place.
+/// Extra `serve` arguments for every node.
 pub(crate) const SERVE: [&str; 6] =
     ["--max-raft-state", "256KiB", "--limit-value", "16KiB", "--disk-quota", "64MiB"];
 
-/// In bytes: the log's bound,
+/// The values in [`SERVE`], in bytes.
 const MAX_RAFT_STATE: u64 = 256 << 10;
-/// ... the largest value,
 const VALUE_MAX: u64 = 16 << 10;
-/// ... and the quota.
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
 
-/// A file in a node's directory that takes up its quota.
+/// The file that uses up the quota of a node's data directory.
 pub(crate) const BALLAST: &str = "ballast";
-/// How a node ends that finds its disk full when it starts.
+/// The exit code of a node that starts on a full disk.
 pub(crate) const NO_SPACE_EXIT: i32 = 5;
 
-/// The largest entry in the log: a value, and some for its key, its session and its frame.
+/// The largest log entry: a value, plus room for its key, session and framing.
 const ENTRY_MAX: u64 = VALUE_MAX + 4_096;
-/// Most that the log above the latest snapshot may have: at twice its bound no more entries are taken, and
-/// one may have passed that.
+/// The bound on the log after the latest snapshot. A node takes no more entries at twice `--max-raft-state`; one may overshoot.
 pub(crate) const LOG_MAX: u64 = 2 * MAX_RAFT_STATE + ENTRY_MAX;
-/// Segments beyond twice the log's bound. A snapshot is due at four: only whole ones go. Then one being
-/// written, one spare, one spare of an earlier life, and one being made.
+/// Segments allowed beyond twice `--max-raft-state`. A snapshot is due at four, as only whole segments are deleted. The other
+/// four: the active one, a spare, a spare from before a restart, and one being created.
 const MORE_SEGMENTS: u64 = 4 + 4;
-/// Snapshots: the one in force, the one before it, and one being written or arriving.
+/// Snapshots on disk: the current one, the previous one, and one being written or received.
 const SNAPSHOTS: u64 = 3;
-/// A snapshot has besides what is read after a cycle: sessions, and values that were large in between.
+/// Snapshot bytes beyond what the audit reads after a cycle: sessions, and values that were temporarily large.
 const MORE_MAP: u64 = 128 << 10;
-/// ... and around each key and value.
+/// Snapshot overhead per key-value pair.
 pub(crate) const PAIR_BYTES: u64 = 64;
 
-/// Most that a node's directory may hold while nobody fills it, where keys and values of all cycles that are
-/// kept have never been more than `map_bytes` together.
+/// The bound on a data directory without ballast, if the keys and values of all retained cycles never exceeded `map_bytes`.
 pub(crate) fn disk_max(map_bytes: u64) -> u64 {
     let segment = segment_bytes(Some(MAX_RAFT_STATE), ENTRY_MAX as u32);
     2 * MAX_RAFT_STATE + MORE_SEGMENTS * segment + SNAPSHOTS * (map_bytes + MORE_MAP)
 }
 
-/// Most memory that a node's process may have held: several times what it usually takes, 40 MB.
+/// The bound on a node's peak memory: several times the usual 40 MB.
 pub(crate) const MEMORY_MAX: u64 = 128 << 20;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! An operator's slips, each as a short script on real processes while the run's clients work.
+//! Slips: operator mistakes, each played as a short script on real processes while the clients keep working.
 //!
-//! A slip begins and ends with a whole cluster, and meets no other fault: beside a partition, or with `--peers` on a
-//! majority of empty data directories, the product does not promise that nothing is lost. Each script waits for evidence
-//! that its slip took hold, so it either counts or fails the run. What clients saw is checked with the rest of the cycle.
+//! A slip starts and ends with a healthy cluster and overlaps no other fault: during a partition, or with `--peers` on a majority
+//! of empty data directories, raftmap does not promise that no write is lost. Each script waits for evidence that its slip took
+//! effect, so it either counts or fails the run. The clients' history is checked with the rest of the cycle.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,17 +18,17 @@ use super::tally::Problem;
 
 mod stage;
 
-/// How long a slip stays in place once it has taken hold. A refused node dials several times in it.
+/// How long a slip stays in place after taking effect. A rejected node dials several times in this period.
 const HOLD: Duration = Duration::from_secs(2);
-/// Longer than a node waits before it acts on silence: 5 s until a majority bootstraps, or a node among strangers stops.
+/// Longer than a node's 5 s wait before a majority bootstraps, or before it stops because its peers are of another cluster.
 const HOLD_LONG: Duration = Duration::from_secs(6);
-/// Written to the cluster before it is copied, and where it has moved to.
+/// Written to the run's own cluster, before it is copied and after it has moved.
 const OWN_KEY: &str = "slips/own";
 /// Written to copies and other clusters only.
 const ALIEN_KEY: &str = "slips/alien";
 
 impl Stage<'_> {
-    /// `order` has all nodes, and those that are hit come first.
+    /// Plays one slip. `order` lists all nodes, the affected ones first.
     async fn script(&mut self, slip: Slip, order: &[u64]) -> Result<(), Problem> {
         let (minority, majority) = (order.len() / 2, order.len() / 2 + 1);
         let first = |count: usize| order.get(..count).unwrap_or(order);
@@ -46,7 +46,7 @@ impl Stage<'_> {
         }
     }
 
-    /// After a power cut a majority boots without its volumes, and the others boot late. `init` runs all the while.
+    /// After a power cut a majority boots without its volumes, and the other nodes boot late. `init` runs throughout.
     async fn unmounted(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
         self.kill(all).await?;
         self.unmount(majority).await?;
@@ -62,7 +62,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// `init` runs twice at once on a cluster that serves.
+    /// Two `init` calls run concurrently against a live cluster.
     async fn init_again(&mut self) -> Result<(), Problem> {
         let (one, other) = tokio::join!(self.nodes.init(self.patience), self.nodes.init(self.patience));
         for found in [one, other] {
@@ -98,7 +98,7 @@ impl Stage<'_> {
         copies.set_line(all, self.line);
         self.start_beside(&mut copies, all).await?;
         let clerk = clerk_of(&copies)?.with_deadline(HOLD);
-        // Copies that have met their originals stand back, and need not serve.
+        // Copies that have contacted their originals may refuse to serve, so the put may fail.
         let (_served, held) = tokio::join!(clerk.put(ALIEN_KEY, "copy"), self.hold_undisturbed(HOLD));
         held?;
         stop_copies(copies).await
@@ -133,7 +133,7 @@ impl Stage<'_> {
         let before = self.contents(minority)?;
         self.start_strangers(minority)?;
         let is_refused = |stage: &Self, id: &u64| stage.nodes.has_said(*id, "another cluster");
-        self.until("the strangers are refused", async |stage| {
+        self.until("the other cluster's nodes are refused", async |stage| {
             minority.iter().all(|id| is_refused(stage, id))
         })
         .await?;
@@ -206,7 +206,7 @@ impl Stage<'_> {
             let may_fail = async |stage: &mut Self| {
                 stage.members().await.is_some_and(|members| members.tolerates > Some(0))
             };
-            self.until("another voter may fail", may_fail).await?;
+            self.until("the cluster tolerates another failure", may_fail).await?;
             self.kill(&[*id]).await?;
             remove(&self.nodes.directory(*id))?;
             self.start(&[*id])?;
@@ -230,7 +230,7 @@ fn clerk_of(nodes: &Nodes) -> Result<Clerk, Problem> {
     Clerk::connect(&nodes.addresses(), &ConnectOptions::default()).map_err(cannot("connect"))
 }
 
-/// Ends copies. Meeting their originals must not have harmed them either.
+/// Kills the copies, and fails if contact with the originals made one of them exit or quarantine its log.
 async fn stop_copies(mut copies: Nodes) -> Result<(), Problem> {
     let ended = copies.ended_by_itself();
     copies.kill_all().await;

@@ -1,4 +1,4 @@
-//! Everything that is counted while a run goes on.
+//! The counters and findings of a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,90 +8,86 @@ use raftmap::check::{Checks, History, Operation, Outcome, Verdict};
 
 use super::catalogue::{Kind, Sort};
 
-/// Problems kept in words, and as many findings.
+/// The most problem messages that are kept, and the most finding messages.
 const PROBLEMS_MAX: usize = 50;
 
-/// What keeps a run from passing, in words for its report. Nobody acts on it but whoever reads that.
+/// A reason why a run fails, as text for the report. No code interprets it.
 pub(crate) type Problem = String;
 
-/// The end of a leader by SIGKILL while nothing else went on, in nanoseconds of the run.
+/// A SIGKILL of the leader while no other fault was active. Times are nanoseconds since the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fall {
     /// Just before the signal was sent.
     pub(crate) before: u64,
-    /// The process was gone then.
+    /// When the process had exited.
     pub(crate) after: u64,
-    /// The next fault began, which may have been in the way of a successor.
+    /// When the next fault began, which may have delayed the election.
     pub(crate) until: u64,
 }
 
-/// Everything that is counted while it runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tally {
-    /// Cycles of faults, healing and check that came to their end.
+    /// Completed cycles of faults, healing and checks.
     pub(crate) cycles: u64,
-    /// Those of them with too little to check.
+    /// Cycles with too few acknowledged operations to check.
     pub(crate) idle_cycles: u64,
-    /// How long clients had to work.
+    /// The total time under load.
     pub(crate) load: Duration,
-    /// Faults that were begun, as planned or as far as could be.
+    /// Faults that were started, fully or in part.
     pub(crate) begun: u64,
-    /// Those that took hold, by sort: everybody was hit who was to be, what is for the leader hit a leader,
-    /// nodes noticed that their disks are full, datagrams met the weather, a node died in its recovery.
+    /// Faults that took effect, by variant: all intended nodes were hit, a leader fault hit a leader, nodes noticed their full
+    /// disks, datagrams were affected, or a node died during recovery.
     pub(crate) fired: BTreeMap<Sort, u64>,
-    /// SIGKILLs,
     pub(crate) processes_killed: u64,
-    /// ... and those that hit whoever led.
     pub(crate) leaders_killed: u64,
-    /// Nodes started again.
     pub(crate) restarts: u64,
-    /// Starts that a node refused because its disk was full, as it should.
+    /// Starts that a node correctly refused because its disk was full.
     pub(crate) refused_starts: u64,
-    /// How long processes were stopped.
+    /// How long processes were paused.
     pub(crate) pauses: Vec<Duration>,
-    /// Leaders' ends of this cycle.
+    /// The leader kills of this cycle.
     pub(crate) falls: Vec<Fall>,
-    /// From the end of a leader, with no other fault about, to the next acknowledged write.
+    /// Times from a leader kill, with no other fault active, to the next acknowledged write.
     pub(crate) failovers: Vec<Duration>,
-    /// Whether all replicas were equal when they were last compared, if they were.
+    /// Whether all replicas were equal at the last comparison, if there was one.
     pub(crate) replicas_equal: Option<bool>,
-    /// The first cluster id that a node told. No member may ever tell another one.
+    /// The first cluster id that a node reported. No member may ever report another.
     pub(crate) cluster_id: Option<ClusterUuid>,
-    /// From healing to equal replicas.
+    /// Times from healing to equal replicas.
     pub(crate) converged: Vec<Duration>,
-    /// Operations by their end.
+    /// Operations by outcome.
     pub(crate) acknowledged_writes: u64,
     pub(crate) answered_reads: u64,
     pub(crate) unanswered_reads: u64,
     pub(crate) unknown: u64,
     pub(crate) refused: u64,
-    /// Calls without an end although everything was healed.
+    /// Calls whose outcome stayed unknown after healing.
     pub(crate) unresolved: u64,
-    /// What was judged of transactions, followers, locks and lives, by name.
+    /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
-    /// Of all histories.
+    /// Summed over all histories.
     pub(crate) checks: Checks,
     pub(crate) found: BTreeMap<&'static str, u64>,
-    /// Keys of older cycles that were read again, and those that had changed.
+    /// Keys of earlier cycles that were read again, and how many of them had changed.
     pub(crate) read_again: u64,
     pub(crate) changed_later: u64,
-    /// Operations in the ledger when all of it was checked at the end, as `raftmap check` does it, if it was.
+    /// The operations in the ledger, if the whole ledger was checked at the end as by `raftmap check`.
     pub(crate) ledger_operations: Option<u64>,
     /// The auditor's own reads and removals, which are in the ledger too.
     pub(crate) audited: u64,
     /// Directories that were verified offline.
     pub(crate) verified: u64,
-    /// Bytes of a node's log above its latest snapshot, of its directory, and of its memory.
+    /// Peak bytes of a node's log after its latest snapshot, of its data directory, and of its memory.
     pub(crate) log: Most,
     pub(crate) disk: Most,
     pub(crate) memory: Most,
-    /// What checkers found, in words; the first ones.
+    /// The first findings of the checkers.
     pub(crate) examples: Vec<String>,
-    /// What else went wrong, in words; the first ones.
+    /// The first other problems.
     pub(crate) problems: Vec<Problem>,
 }
 
-/// The most that a node was seen to take, and its bound.
+/// The peak usage seen on any node, and its bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Most {
     pub(crate) bytes: u64,
@@ -99,7 +95,7 @@ pub(crate) struct Most {
 }
 
 impl Most {
-    /// Takes in what a node takes, and says whether that is within the bound.
+    /// Records a measurement, and returns whether it is within the bound.
     pub(crate) fn holds(&mut self, bytes: u64, bound: u64) -> bool {
         *self = Self { bytes: self.bytes.max(bytes), bound: self.bound.max(bound) };
         bytes <= bound
@@ -107,19 +103,18 @@ impl Most {
 }
 
 impl Tally {
-    /// One more thing that is wrong.
     pub(crate) fn problem(&mut self, problem: Problem) {
         if self.problems.len() < PROBLEMS_MAX {
             self.problems.push(problem);
         }
     }
 
-    /// Takes in how something ended; `true`: well.
+    /// Records the problem, if any. Returns whether `ended` is `Ok`.
     pub(crate) fn went_well(&mut self, ended: Result<(), Problem>) -> bool {
         ended.map_err(|problem| self.problem(problem)).is_ok()
     }
 
-    /// What went wrong, findings first.
+    /// All failure messages, findings first.
     pub(crate) fn words(&self) -> Vec<&str> {
         self.examples.iter().chain(&self.problems).map(String::as_str).collect()
     }
@@ -144,7 +139,7 @@ impl Tally {
         }
     }
 
-    /// Takes in what a cycle's check found.
+    /// Records the verdict of one cycle.
     pub(crate) fn judge(&mut self, verdict: &Verdict) {
         self.checks += verdict.checks;
         for (kind, count) in by_kind(verdict) {
@@ -157,8 +152,8 @@ impl Tally {
         }
     }
 
-    /// Takes in what the check of the whole ledger found. It has the operations of all cycles once more: only
-    /// what it finds besides counts besides.
+    /// Records the verdict on the whole ledger. It covers every cycle's operations again, so only additional findings are
+    /// counted.
     pub(crate) fn judge_ledger(&mut self, verdict: &Verdict) {
         self.ledger_operations = Some(verdict.operations);
         for (kind, count) in by_kind(verdict) {
@@ -171,7 +166,7 @@ impl Tally {
         let checks = verdict.checks;
         if checks.too_many_unknown() {
             let (unknown, checks) = (checks.unknown(), checks.all());
-            self.problem(format!("the ledger: {unknown} of {checks} checks came to no end"));
+            self.problem(format!("the ledger: {unknown} of {checks} checks were inconclusive"));
         }
         let (held, done) = (verdict.operations, self.operations() + self.audited);
         if held != done {
@@ -184,17 +179,17 @@ impl Tally {
         self.acknowledged_writes + self.answered_reads
     }
 
-    /// All that clients did.
+    /// All client operations.
     pub(crate) fn operations(&self) -> u64 {
         self.acknowledged() + self.unanswered_reads + self.unknown + self.refused
     }
 
-    /// How often a sort took hold.
+    /// How often a variant took effect.
     pub(crate) fn fired_by(&self, sort: Sort) -> u64 {
         self.fired.get(&sort).copied().unwrap_or(0)
     }
 
-    /// ... and all sorts of a kind.
+    /// How often any variant of a kind took effect.
     pub(crate) fn fired_of(&self, kind: Kind) -> u64 {
         self.fired.iter().filter(|(sort, _)| sort.kind() == kind).map(|(_, count)| count).sum()
     }
@@ -205,7 +200,8 @@ impl Tally {
     }
 }
 
-/// How often the checker that found most of a kind found it: all of them look at the same operations.
+/// For each kind of finding, the highest count of any checker. The checkers examine the same operations, so counts are not
+/// summed.
 fn by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
     let mut found = BTreeMap::new();
     for (kind, count) in verdict.findings().into_iter().flat_map(|(_, findings)| findings.kinds()) {
@@ -215,7 +211,7 @@ fn by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
     found
 }
 
-/// From each leader's end to the first acknowledgement of a write that was sent after it was gone.
+/// The time from each leader kill to the first acknowledgement of a write that was sent after the leader had exited.
 fn failovers(falls: &[Fall], history: &History) -> Vec<Duration> {
     let acked = |write: &&Operation| write.is_write() && write.reply().is_some();
     let next = |fall: &Fall| {

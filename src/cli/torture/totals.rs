@@ -1,4 +1,4 @@
-//! What several runs came to together: the file of `--tally`, to which each run adds.
+//! Totals over several runs: the `--tally` file, to which each run adds its results.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,21 +13,21 @@ use super::catalogue::Kind;
 use super::report::Report;
 use super::tally::Problem;
 
-/// Runs that did not pass are named up to this many.
+/// The most failed runs that are listed.
 const NAMED_MAX: usize = 100;
 
 /// Sums of all runs so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Totals {
-    /// The next run's, where none is asked for.
+    /// The seed of the next run, unless `--seed` is given.
     next_seed: u64,
     runs: u64,
     passed: u64,
     seconds: u64,
     cycles: u64,
     processes_killed: u64,
-    /// Faults that took hold, by kind and name.
+    /// Faults that took effect, by kind and variant.
     faults: BTreeMap<String, BTreeMap<String, u64>>,
     operations: u64,
     acknowledged: u64,
@@ -43,35 +43,35 @@ pub(crate) struct Totals {
     others: u64,
     changed_later: u64,
     problems: u64,
-    /// The first runs that did not pass, by seed, and why.
+    /// The first failed runs: seed and reason.
     not_passed: BTreeMap<u64, String>,
 }
 
 impl Totals {
-    /// What stands in the file; nothing where there is none.
+    /// Reads the file. A missing file gives empty totals.
     ///
     /// # Errors
-    /// It cannot be read or understood, in words.
+    /// The file cannot be read or parsed.
     pub(crate) fn load(path: &Path) -> Result<Self, Problem> {
         match std::fs::read(path) {
             Ok(text) => serde_json::from_slice(&text)
-                .map_err(|error| format!("{} is no tally: {error}; name another file", path.display())),
+                .map_err(|error| format!("{} is not a tally file: {error}; name another file", path.display())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(format!("cannot read the tally {}: {error}", path.display())),
         }
     }
 
-    /// Writes the file: it is the old one or the new one, whatever happens meanwhile.
+    /// Replaces the file atomically.
     ///
     /// # Errors
-    /// It cannot be written, in words.
+    /// The file cannot be written.
     pub(crate) fn save(&self, path: &Path) -> Result<(), Problem> {
         let saved = serde_json::to_string_pretty(self).map_err(io::Error::other);
         let saved = saved.and_then(|text| replace(path, format!("{text}\n").as_bytes()));
         saved.map_err(|error| format!("cannot write the tally {}: {error}", path.display()))
     }
 
-    /// Adds a run to what stands in the file now.
+    /// Adds a run to the file's current contents.
     ///
     /// # Errors
     /// As [`load`](Self::load) and [`save`](Self::save).
@@ -82,7 +82,7 @@ impl Totals {
         Ok(totals)
     }
 
-    /// The seed to go on with; none before the first run.
+    /// Returns `None` before the first run.
     pub(crate) fn next_seed(&self) -> Option<u64> {
         (self.runs > 0).then_some(self.next_seed)
     }
@@ -125,7 +125,6 @@ impl Totals {
     }
 }
 
-/// Two lines.
 impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
@@ -150,7 +149,7 @@ impl fmt::Display for Totals {
     }
 }
 
-/// Synced under a temporary name first.
+/// Writes and syncs a temporary file, then renames it to `path`.
 fn replace(path: &Path, text: &[u8]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let fresh = OsFs.temp(dir)?;
@@ -223,7 +222,7 @@ mod tests {
         std::fs::write(&path, "mine").expect("written");
         let refused = Totals::add_to(&path, &report(1)).expect_err("no tally");
         assert!(
-            refused.contains("notes.txt is no tally") && refused.contains("name another file"),
+            refused.contains("notes.txt is not a tally file") && refused.contains("name another file"),
             "{refused}"
         );
         assert_eq!(std::fs::read(&path).expect("readable"), b"mine");

@@ -1,6 +1,5 @@
-//! What people build with the map, beside the plain clients and through the same faults: transfers, reads on any
-//! member, a follower, a watch, a lock, permits, a registration and keys that go by themselves. What they
-//! see goes into `books`.
+//! Application workloads that run alongside the plain clients, under the same faults: transfers, reads on any member, a mirror, a
+//! watch, a lock, a semaphore, a registration and keys with a TTL. Their observations are recorded in [`Books`].
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,14 +14,14 @@ use crate::cli::random::Random;
 
 const NAMES: [&str; ACCOUNTS] = ["account/0", "account/1", "account/2", "account/3"];
 const PAUSE: Duration = Duration::from_millis(25);
-/// Of a call, a lease and a key.
+/// The deadline of a call, and the TTL of a lease or a key.
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The clients of one cycle.
 pub(super) struct Recipes {
     clerks: [Clerk; 2],
     shared: Arc<Shared>,
-    /// What a healed cluster is given.
+    /// The time allowed for the workloads to finish after healing.
     patience: Duration,
     books: Mutex<Books>,
 }
@@ -34,7 +33,7 @@ impl Recipes {
         Self { clerks, shared, patience, books: Mutex::default() }
     }
 
-    /// Works until the clients are told to stop and all is healed, and clears its keys away.
+    /// Runs until the clients are told to stop and the cluster is healed, then deletes its keys.
     pub(super) async fn work(self, seed: u64) -> Result<Books, Problem> {
         let [one, other] = &self.clerks;
         let all = async {
@@ -63,7 +62,7 @@ impl Recipes {
         };
         tokio::select! {
             ended = all => ended?,
-            () = late => return Err("all is healed, and a transaction, a follower, a watch, a registration or a key's life has found no end".into()),
+            () = late => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
         }
         Ok(std::mem::take(&mut *self.books()))
     }
@@ -84,13 +83,13 @@ impl Recipes {
         Ok(())
     }
 
-    /// Whether the accounts could be read.
+    /// Reads all accounts and records the result. Returns whether the read succeeded.
     async fn look(&self, clerk: &Clerk, reads: Reads) -> bool {
         let (now, at_least) = (self.shared.now(), clerk.seen());
         let (by, as_of) = match reads {
-            Reads::Newest => ("a read of the newest state", now),
-            Reads::Within(age) => ("a read within a time", now.saturating_sub(age.as_nanos() as u64)),
-            _ => ("a read in a client's own order", 0),
+            Reads::Newest => ("a linearizable read", now),
+            Reads::Within(age) => ("a bounded-staleness read", now.saturating_sub(age.as_nanos() as u64)),
+            _ => ("a read-your-writes read", 0),
         };
         let Ok((index, found)) = clerk.with_reads(reads).get_many(NAMES).await else {
             sleep(PAUSE).await;
@@ -101,7 +100,7 @@ impl Recipes {
         true
     }
 
-    /// At whichever member is nearest.
+    /// Mirrors the accounts from the nearest member.
     async fn follow(&self, clerk: &Clerk) -> Result<(), Problem> {
         let nearby = clerk.with_reads(Reads::Own);
         let Some(follower) = self.begin(|| nearby.mirror(Keys::prefix("account/"))).await else {
@@ -112,7 +111,7 @@ impl Recipes {
             let view = follower.view();
             if view.index() != at_least {
                 let (index, balances) = (view.index(), NAMES.map(|key| number(view.get(key))));
-                self.books().sights.push(Sight { by: "a follower", index, balances, as_of: 0, at_least });
+                self.books().sights.push(Sight { by: "a mirror", index, balances, as_of: 0, at_least });
                 at_least = index;
             }
         }
@@ -147,7 +146,7 @@ impl Recipes {
         Ok(())
     }
 
-    /// Nothing but the lock keeps the counter right.
+    /// Increments a counter by read and write, so that only the lock prevents lost updates.
     async fn lock(&self, clerk: &Clerk) -> Result<(), Problem> {
         let Some(lease) = self.begin(|| clerk.lease(SECOND)).await else { return Ok(()) };
         while self.goes_on().await {
@@ -159,27 +158,27 @@ impl Recipes {
             if let Some(version) = self.commit(clerk, store).await? {
                 self.books().counts.push(Count { version, token: lock.token(), written });
             }
-            let _goes_by_itself = lock.release().await;
+            let _expires = lock.release().await;
         }
         Ok(())
     }
 
-    /// Three want one of two.
+    /// One of three contenders for a semaphore with two permits.
     async fn permit(&self, clerk: &Clerk) -> Result<(), Problem> {
         let Some(lease) = self.begin(|| clerk.lease(SECOND)).await else { return Ok(()) };
         while self.goes_on().await {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
             let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
             if line.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
-                return Err(format!("a third of two permits was given, with token {}", permit.token()));
+                return Err(format!("a semaphore with two permits granted a third, with token {}", permit.token()));
             }
             sleep(PAUSE * 8).await;
-            let _goes_by_itself = permit.release().await;
+            let _expires = permit.release().await;
         }
         Ok(())
     }
 
-    /// Whatever has taken its key away, it comes back.
+    /// Deletes a registration's key repeatedly, and waits for it to be recreated.
     async fn register(&self, clerk: &Clerk) -> Result<(), Problem> {
         let Some(here) = self.begin(|| clerk.register("here", "", SECOND)).await else { return Ok(()) };
         while self.goes_on().await {
@@ -188,7 +187,7 @@ impl Recipes {
                 sleep(PAUSE * 4).await;
             }
         }
-        let _goes_by_itself = here.end().await;
+        let _expires = here.end().await;
         Ok(())
     }
 
@@ -204,7 +203,7 @@ impl Recipes {
             // Log time counts whole milliseconds.
             if called.elapsed() + Duration::from_millis(1) < SECOND {
                 return Err(format!(
-                    "a key that was to live for {SECOND:?} was gone after {:?}",
+                    "a key with a TTL of {SECOND:?} expired after {:?}",
                     called.elapsed()
                 ));
             }
@@ -213,7 +212,7 @@ impl Recipes {
         Ok(())
     }
 
-    /// Its version; `None`: definitely not done. Asks until that is known.
+    /// Returns the transaction's version, or `None` if it definitely was not applied. Retries until the outcome is known.
     async fn commit(&self, clerk: &Clerk, transaction: Transaction) -> Result<Option<u64>, Problem> {
         let mut result = clerk.commit(transaction).await;
         loop {
@@ -228,7 +227,7 @@ impl Recipes {
         }
     }
 
-    /// Tries until it succeeds, or the cycle is over.
+    /// Retries `begin` until it succeeds or the cycle is over.
     async fn begin<T, F: Future<Output = raftmap::Result<T>>>(&self, begin: impl Fn() -> F) -> Option<T> {
         while self.goes_on().await {
             if let Ok(begun) = begin().await {
@@ -252,7 +251,7 @@ impl Recipes {
     }
 }
 
-/// An absent key counts as 0, and what is no number as one that no sum comes to.
+/// An absent key counts as 0. A non-numeric value counts as `i64::MIN`, which no sum reaches.
 fn number(found: Option<&Versioned>) -> i64 {
     found.map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap_or(i64::MIN))
 }

@@ -1,4 +1,4 @@
-//! What the map answers, in the checkers' words.
+//! Converts the map's responses into the checkers' types.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftmap::check::{Content, Outcome, Reply};
 use raftmap::{Command, Error, Pending, Reply as Answer, Versioned, Written};
 
-/// What a command writes.
+/// The value that a command writes.
 pub(crate) fn written(command: &Command) -> Option<Bytes> {
     match command {
         Command::Put { value, .. } | Command::Append { value, .. } | Command::CompareAndPut { value, .. } => {
@@ -16,7 +16,7 @@ pub(crate) fn written(command: &Command) -> Option<Bytes> {
     }
 }
 
-/// How a write ended. One of which nobody knows may be done yet, or never.
+/// A write's outcome. An unknown write may take effect later, or never.
 pub(crate) fn outcome(result: &raftmap::Result<Written>, returned_ns: u64) -> Outcome {
     match result {
         Ok(Written { index, reply }) => match stored(reply) {
@@ -24,13 +24,13 @@ pub(crate) fn outcome(result: &raftmap::Result<Written>, returned_ns: u64) -> Ou
             None => Outcome::Refused { returned_ns },
         },
         Err(Error::Unknown(_) | Error::SessionExpired) => Outcome::Unknown,
-        // Every other error promises that it was not done, and the check holds it to that.
+        // Every other error guarantees that the write was not applied, and the checkers verify that.
         Err(_) => Outcome::Refused { returned_ns },
     }
 }
 
-/// Asks about a write under its own number until somebody knows, each time for as long as `patience` gives,
-/// or until it gives no more. Whatever else is said does not undo that the write was sent: that is an expired
+/// Retries a write under its original request id until its outcome is known. `patience` returns each attempt's timeout, or `None`
+/// to give up. Any other error leaves the outcome unknown, since the write was already sent, and is reported as an expired
 /// session.
 pub(crate) async fn resolve(
     mut pending: Pending,
@@ -46,7 +46,7 @@ pub(crate) async fn resolve(
     Err(Error::Unknown(pending))
 }
 
-/// What came of a write; [`None`]: it is over a limit, and was not done.
+/// A write's reply, or [`None`] if the write exceeded a limit and was not applied.
 fn stored(answer: &Answer) -> Option<Reply> {
     match answer {
         Answer::Put { version } | Answer::Append { version, .. } | Answer::Swapped { version } => {
@@ -58,7 +58,7 @@ fn stored(answer: &Answer) -> Option<Reply> {
     }
 }
 
-/// What a read saw.
+/// A read's reply.
 pub(crate) fn found(found: Option<&Versioned>) -> Reply {
     match found {
         Some(found) => Reply::Found { version: found.version, value: Content::of(&found.value) },

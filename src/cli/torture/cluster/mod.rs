@@ -1,4 +1,4 @@
-//! What runs on real nodes have in common.
+//! Shared support for commands that run real node processes.
 
 pub(crate) mod answers;
 pub(crate) mod nodes;

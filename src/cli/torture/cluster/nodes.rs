@@ -1,8 +1,7 @@
-//! A run's nodes: child processes of this one, each a `raftmap serve` on loopback with a directory of its
-//! own.
+//! A run's nodes: child processes that each run `raftmap serve` on loopback, with their own data directory.
 //!
-//! They end when this process does, however it ends: each holds a pipe to it as standard input and stops when
-//! that closes. On the way down in good order they are killed.
+//! The nodes exit with this process, however it ends: each has a pipe as stdin and stops when that closes. An orderly shutdown
+//! kills them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -21,22 +20,21 @@ use crate::cli::commands::status;
 use crate::cli::random::{Random, fresh_seed};
 use crate::cli::terminal::signals::{self, Signal};
 
-/// Ports are taken from here: below those that systems give to sockets that name none. A node that is down
-/// for a moment would otherwise lose its port to some client's.
+/// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 /// Ports tried before giving up.
 const PORT_TRIES: usize = 1_000;
-/// A node that does not tell its status within this is counted as silent.
+/// The timeout of a status request.
 const STATUS_WAIT: Duration = Duration::from_millis(500);
-/// A node that is counted as silent escapes the check of its cluster id, so a busy machine is given longer.
+/// Longer, for busy machines, because a node that times out escapes the check of its cluster id.
 const CLUSTER_WAIT: Duration = Duration::from_secs(3);
-/// Digests of a large map take their time.
+/// The digest of a large map takes time to compute.
 const DIGEST_WAIT: Duration = Duration::from_secs(3);
 /// A killed process is usually gone within milliseconds.
 const KILL_WAIT: Duration = Duration::from_millis(300);
-/// What `serve` says once the log is open.
+/// Part of the line that `serve` prints once its log is open.
 pub(crate) const LISTENS: &str = "listens on";
-/// Lines of a node's log that are quoted when it ended by itself.
+/// The number of log lines quoted when a node exits unexpectedly.
 const LAST_LINES: usize = 3;
 
 /// What a node's command line says about the other members.
@@ -54,7 +52,7 @@ pub(crate) enum Line {
 /// All nodes of a run.
 pub(crate) struct Nodes {
     dir: PathBuf,
-    /// What all of them are told besides.
+    /// Extra `serve` arguments for all nodes.
     settings: Vec<String>,
     members: BTreeMap<u64, Member>,
     /// Holding a TCP port of the same number keeps other runs from choosing it.
@@ -63,22 +61,21 @@ pub(crate) struct Nodes {
 
 struct Member {
     address: SocketAddr,
-    /// Where it is told that all are.
+    /// The addresses of all nodes, as given to this node.
     peers: BTreeMap<u64, SocketAddr>,
     line: Line,
     child: Option<Child>,
-    /// Bytes of its log from before its latest start.
+    /// The size of the node's log file before its latest start.
     said_before: u64,
 }
 
-/// A node that ended although nobody asked it to.
+/// A node that exited unexpectedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ended {
-    /// Which.
     pub(crate) node: u64,
-    /// Its exit code, unless a signal ended it.
+    /// `None` if a signal ended the process.
     pub(crate) code: Option<i32>,
-    /// All of it in words, its own last ones included.
+    /// A description that includes the node's last log lines.
     pub(crate) words: String,
 }
 
@@ -102,12 +99,12 @@ impl Nodes {
         Ok(Self { dir: dir.to_owned(), settings: Vec::new(), members, reserved })
     }
 
-    /// Lets all of them be started with these arguments besides.
+    /// Sets extra `serve` arguments for all nodes.
     pub(crate) fn with_settings(self, settings: &[&str]) -> Self {
         Self { settings: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
     }
 
-    /// As many nodes with the same settings, at new addresses and with `--join`. They know only each other.
+    /// The same number of nodes with the same settings, at new addresses and with `--join`. They know only each other.
     pub(crate) fn elsewhere(&self, dir: &Path) -> io::Result<Self> {
         let mut nodes =
             Self { settings: self.settings.clone(), ..Self::new(dir, self.members.len() as u64)? };
@@ -122,14 +119,14 @@ impl Nodes {
         }
     }
 
-    /// Tells a node that another one is at `address`, from its next start on.
+    /// Gives `node` this address for `peer`, effective from its next start.
     pub(crate) fn place(&mut self, node: u64, peer: u64, address: SocketAddr) {
         if let Some(member) = self.members.get_mut(&node) {
             member.peers.insert(peer, address);
         }
     }
 
-    /// The next process of this id runs at another address, of which nobody else is told.
+    /// Moves a node to a new address from its next start. The other nodes are not told.
     pub(crate) fn move_away(&mut self, id: u64) -> io::Result<()> {
         let (address, held) = free_address()?;
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
@@ -138,32 +135,29 @@ impl Nodes {
         Ok(())
     }
 
-    /// Their ids.
     pub(crate) fn ids(&self) -> Vec<u64> {
         self.members.keys().copied().collect()
     }
 
-    /// How many of them run, as far as is known.
+    /// The number of nodes that are running, as last observed.
     pub(crate) fn running(&self) -> usize {
         self.members.values().filter(|member| member.child.is_some()).count()
     }
 
-    /// Whether a node runs, as far as is known.
+    /// Whether a node is running, as last observed.
     pub(crate) fn runs(&self, id: u64) -> bool {
         self.members.get(&id).is_some_and(|member| member.child.is_some())
     }
 
-    /// Their addresses.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.members.values().map(|member| member.address).collect()
     }
 
-    /// The address of one.
     pub(crate) fn address(&self, id: u64) -> Option<SocketAddr> {
         self.members.get(&id).map(|member| member.address)
     }
 
-    /// Where each node says that it is reached: at its relay, if it has one.
+    /// Each node's advertised address: its relay, if it has one.
     pub(crate) fn advertised(&self) -> Vec<(u64, Address)> {
         self.members.iter().map(|(id, member)| (*id, member.advertised(*id).into())).collect()
     }
@@ -173,17 +167,17 @@ impl Nodes {
         &self.dir
     }
 
-    /// The directory of one.
+    /// A node's data directory.
     pub(crate) fn directory(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}"))
     }
 
-    /// The process of one that runs.
+    /// A running node's process id.
     pub(crate) fn process(&self, id: u64) -> Option<u32> {
         self.members.get(&id)?.child.as_ref()?.id()
     }
 
-    /// Starts a node, for the first time or again. Its words go to `node-<id>.log`.
+    /// Starts or restarts a node. Its stderr is appended to `node-<id>.log`.
     pub(crate) fn start(&mut self, id: u64) -> io::Result<()> {
         let log = OpenOptions::new().create(true).append(true).open(self.log_path(id))?;
         let dir = self.directory(id);
@@ -204,29 +198,29 @@ impl Nodes {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)
-            // An interrupt from the terminal is for this process, which then ends the run in good order.
+            // A terminal interrupt must reach only this process, which then shuts the run down in order.
             .process_group(0)
             .kill_on_drop(true);
         member.child = Some(command.spawn()?);
         Ok(())
     }
 
-    /// Does what `raftmap init` does with all of them.
+    /// Runs the equivalent of `raftmap init` on all nodes.
     pub(crate) async fn init(&self, timeout: Duration) -> Result<Initialized, InitError> {
         raftmap::admin::init(&self.advertised(), &ConnectOptions::default(), timeout).await
     }
 
-    /// Whether a node that runs has its directory, by the lock that it took.
+    /// Whether a running node holds the lock on its data directory.
     pub(crate) fn has_opened(&self, id: u64) -> bool {
         self.process(id).is_some_and(|process| lock_holder(&self.directory(id)) == Some(process))
     }
 
-    /// Whether a node has opened its log since its latest start, by its own words.
+    /// Whether a node has reported opening its write-ahead log since its latest start.
     pub(crate) fn has_recovered(&self, id: u64) -> bool {
         self.has_said(id, LISTENS)
     }
 
-    /// Whether a node has logged these words since its latest start.
+    /// Whether a node has logged this text since its latest start.
     pub(crate) fn has_said(&self, id: u64, words: &str) -> bool {
         let said = fs::read(self.log_path(id)).unwrap_or_default();
         let before = self.members.get(&id).map_or(0, |member| member.said_before as usize);
@@ -242,21 +236,19 @@ impl Nodes {
         }
     }
 
-    /// Kills all that run.
     pub(crate) async fn kill_all(&mut self) {
         for id in self.ids() {
-            // One that is gone already is what was wanted; one that hangs in its disk goes when the disk lets
-            // it.
+            // Errors are ignored: the node has already exited, or is blocked in disk I/O and exits when that returns.
             let _gone = tokio::time::timeout(KILL_WAIT, self.kill(id)).await;
         }
     }
 
-    /// Sends a node a signal; `false`: it does not run.
+    /// Sends a node a signal. Returns `false` if the node is not running.
     pub(crate) fn signal(&self, id: u64, signal: Signal) -> io::Result<bool> {
         self.process(id).map_or(Ok(false), |process| signals::send(process, signal))
     }
 
-    /// A node that should run and has ended, with its last words.
+    /// Returns a node that exited unexpectedly, if there is one.
     pub(crate) fn ended_by_itself(&mut self) -> Option<Ended> {
         let ended = self.members.iter_mut().find_map(|(id, member)| {
             let status = member.child.as_mut()?.try_wait().ok()??;
@@ -271,7 +263,7 @@ impl Nodes {
         let log = String::from_utf8_lossy(&log).into_owned();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines.get(lines.len().saturating_sub(LAST_LINES)..).unwrap_or_default().join(" | ");
-        let words = format!("node {id} ended by itself ({status}): {last}");
+        let words = format!("node {id} exited unexpectedly ({status}): {last}");
         Ended { node: id, code: status.code(), words }
     }
 
@@ -279,7 +271,7 @@ impl Nodes {
         self.dir.join(format!("node-{id}.log"))
     }
 
-    /// What each running node says about itself; silent ones are left out.
+    /// The status of each running node that responds.
     pub(crate) async fn statuses(&self) -> BTreeMap<u64, NodeStatus> {
         let ask = |address| async move {
             raftmap::admin::status(address, &ConnectOptions::default(), STATUS_WAIT).await.ok()
@@ -287,7 +279,7 @@ impl Nodes {
         self.ask_all(ask).await
     }
 
-    /// The running nodes' applied indices, and their digests there; silent ones are left out.
+    /// The applied index and digest of each running node that responds.
     pub(crate) async fn digests(&self) -> BTreeMap<u64, (u64, [u8; 32])> {
         let ask = |address| async move {
             raftmap::admin::digest(address, &ConnectOptions::default(), DIGEST_WAIT).await.ok()
@@ -295,7 +287,7 @@ impl Nodes {
         self.ask_all(ask).await
     }
 
-    /// The running nodes' cluster ids; silent nodes and those that have none are left out.
+    /// The cluster id of each running node that responds and has one.
     pub(crate) async fn cluster_ids(&self) -> BTreeMap<u64, ClusterUuid> {
         let ask = |address| async move {
             raftmap::admin::cluster_info(address, &ConnectOptions::default(), CLUSTER_WAIT)
@@ -328,7 +320,7 @@ impl Member {
         self.peers.get(&id).copied().unwrap_or(self.address)
     }
 
-    /// Its [`Line`], as `serve` takes it.
+    /// The `serve` arguments for this member's [`Line`].
     fn arguments(&self, id: u64) -> Vec<String> {
         let list = |item: fn((&u64, &SocketAddr)) -> String| {
             self.peers.iter().map(item).collect::<Vec<_>>().join(",")
@@ -342,14 +334,14 @@ impl Member {
     }
 }
 
-/// Who leads, by the nodes' own words.
+/// The leader, according to the nodes' statuses.
 pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
     status::leader(statuses.values()).map(|leader| leader.id.0)
 }
 
-/// A loopback address that nobody uses, and what keeps other runs from it.
+/// A free loopback address, and the TCP listener that reserves it against other runs.
 fn free_address() -> io::Result<(SocketAddr, TcpListener)> {
-    // Not the run's seed: two runs of one seed may stand side by side.
+    // Not the run's seed: two runs with the same seed may run concurrently.
     let mut random = Random::new(fresh_seed());
     for _ in 0..PORT_TRIES {
         let port = PORTS.start + random.below(PORTS.len() as u64) as u16;

@@ -1,17 +1,13 @@
-//! Where a run's data goes: a directory of the caller's, or one of ours that stays only if there is something
-//! to look at.
+//! The directory for a run's data: one that the user names, or a temporary one that is kept only for inspection.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::cli::exit::Failure;
 
-/// Where the nodes' data is.
 #[derive(Debug)]
 pub(crate) enum Place {
-    /// The caller's.
     Given(PathBuf),
-    /// Ours.
     Temporary(tempfile::TempDir),
 }
 
@@ -21,10 +17,10 @@ impl Place {
         let Some(dir) = given else {
             let temporary = tempfile::Builder::new().prefix(prefix).tempdir();
             return temporary.map(Self::Temporary).map_err(|error| {
-                Failure::not_done(format!("cannot make a temporary directory: {error}; name one with --dir"))
+                Failure::not_done(format!("cannot create a temporary directory: {error}; name one with --dir"))
             });
         };
-        // What an older run wrote would be taken for something that nobody sent.
+        // The checkers would report data from an earlier run as values that were never sent.
         match is_empty(dir) {
             Ok(true) => Ok(Self::Given(dir.to_owned())),
             Ok(false) => {
@@ -34,7 +30,6 @@ impl Place {
         }
     }
 
-    /// The directory.
     pub(crate) fn path(&self) -> &Path {
         match self {
             Self::Given(dir) => dir,
@@ -42,7 +37,7 @@ impl Place {
         }
     }
 
-    /// Ends its use, and says where it was kept. One of ours is removed if it has `served`.
+    /// Returns the directory's path if it is kept. A temporary directory is deleted if `served` is true.
     pub(crate) fn leave(self, served: bool) -> Option<PathBuf> {
         match self {
             Self::Given(dir) => Some(dir),

@@ -1,5 +1,4 @@
-//! `raftmap demo`: the main job, seen. A run of `torture` with one kind of fault, a node killed at an
-//! interval, and with a report of its own (`report`).
+//! `raftmap demo`: a `torture` run whose only fault is a periodic node kill, with its own shorter report (`report`).
 
 mod report;
 
@@ -22,45 +21,44 @@ use crate::cli::random::fresh_seed;
 use crate::cli::terminal::output::Style;
 use crate::cli::terminal::signals;
 
-/// Whatever happens, a run ends this long after its seconds; the promise is 30 s.
+/// The hard limit on a run beyond `--seconds`. The help promises 30 s.
 const OVERTIME: Duration = Duration::from_secs(28);
-/// Within that, nodes, replicas and calls have this long to come to rest.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// After healing, the time allowed for nodes, replicas and pending calls to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HELP: &str = "\
-Clients append unique tokens to shared keys, and put, compare, delete and get others. Every interval a node gets
-SIGKILL, the leader at least every other time, and is restarted; never two are down at once. Then it is checked:
-every acknowledged write is there exactly once, in an order that respects real time; nothing that was never sent;
-every read saw what had been acknowledged before it began, and never less than another one; all replicas are equal,
-and their logs sound. A longer run is checked every 20 to 50 s. `torture` does the same with more kinds of faults.
+Clients append unique tokens to shared keys, and put, compare, delete and get others. At each interval one node gets
+SIGKILL (the leader at least every other time) and is restarted; only one is down at a time. The checks: every
+acknowledged write took effect exactly once, in an order that respects real time; no value appears that was never sent;
+every read saw all writes acknowledged before it began, and no less than an earlier read; all replicas are equal and
+their logs intact. A longer run is checked every 20 to 50 s. `torture` does the same with more kinds of faults.
 
-It ends within --seconds + 30 s. Exit codes: 0 all is well and a leader was killed, 1 not, and the data is kept.
+Ends within --seconds + 30 s. Exit codes: 0 all checks passed and a leader was killed; 1 otherwise, and the data is kept.
 
 Examples:
   raftmap demo
   raftmap demo --seconds 60 --clients 16 --kill-every 1s --json";
 
-/// Run three nodes, kill them under load, and check that nothing is lost or counted twice.
+/// Run three nodes, kill them under load, and check that no write is lost or applied twice.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// Nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
     /// How long the load runs
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Clients, each with one operation under way
+    /// Number of clients, each with one operation in flight
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     clients: u16,
-    /// Time from one kill to the next; a node that is not back yet is waited for
+    /// Interval between kills; a kill waits until the previously killed node has caught up
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration::parse_positive)]
     kill_every: Duration,
-    /// Empty directory for the nodes' data and logs, always kept; otherwise a temporary one, kept only if a
-    /// check fails
+    /// Empty directory for the nodes' data and logs, always kept. Default: a temporary one, kept only if a check fails
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Decides who is killed when and what clients do; drawn and printed where it is not given
+    /// Seed for kills and client operations. Default: a random one, which is printed
     #[arg(long)]
     seed: Option<u64>,
     /// Write every operation as a line of JSON into this file, for `raftmap check` or another tool
@@ -81,7 +79,7 @@ impl Args {
     }
 }
 
-/// Plays, reports, and keeps the data where something is wrong.
+/// Runs the demo, prints the report, and keeps the data on failure.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     args.validate()?;
     let asked = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
@@ -96,8 +94,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     };
     let load = Duration::from_secs(args.seconds);
     let (dir, kill_every) = (place.path().to_owned(), Some(args.kill_every));
-    let course = Course { dir, load, kill_every, patience: PATIENCE, ledger: None };
-    // Nobody asks it to stop early and check: a signal ends it at once.
+    let course = Course { dir, load, kill_every, patience: SETTLE_TIMEOUT, ledger: None };
+    // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);
     let mut play = Play::new(report, course, ledger, stop);
     let limit = load + OVERTIME;
@@ -115,12 +113,12 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     Ok(if summary.passed() { Exit::Done } else { Exit::No })
 }
 
-/// Where operations are written down, if anywhere: in a new file, or in a device or pipe that is there.
+/// Opens the ledger, if requested: a new file, or an existing device or pipe.
 fn ledger(path: Option<&Path>) -> Result<(Ledger, LedgerThread), Failure> {
     let Some(path) = path else { return Ok(Default::default()) };
     if path.is_file() {
         let words =
-            format!("--history {} exists: name a new file, a history is never written over", path.display());
+            format!("--history {} exists: name a new file, a history is never overwritten", path.display());
         return Err(Failure::usage(words));
     }
     let made: io::Result<_> = File::create(path).and_then(Ledger::in_file);

@@ -1,4 +1,4 @@
-//! What a run came to, in a few lines or in one JSON object.
+//! The demo's report, as text or as one JSON object.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
@@ -7,16 +7,15 @@ use serde_json::{Value, json};
 
 use crate::cli::torture::report::Report;
 
-/// A run of kills, summed up.
 pub(super) struct Summary(pub(super) Report);
 
 impl Summary {
-    /// Whether everything was checked, nothing is wrong, and there was something to check.
+    /// Whether the run is clean and exercised enough to be conclusive.
     pub(super) fn passed(&self) -> bool {
         self.0.is_clean() && self.says_nothing().is_none()
     }
 
-    /// Why this run would prove nothing even if nothing is wrong: what did not happen cannot have failed.
+    /// Why the run is inconclusive even if it found no problem.
     fn says_nothing(&self) -> Option<String> {
         let tally = &self.0.tally;
         let nothing = if tally.leaders_killed == 0 {
@@ -26,7 +25,7 @@ impl Summary {
         } else if tally.answered_reads == 0 {
             "no read was answered"
         } else if tally.failovers.is_empty() {
-            "no write was acknowledged after a leader's end"
+            "no write was acknowledged after a leader was killed"
         } else if tally.refused > tally.acknowledged_writes + tally.unknown {
             "most writes were refused"
         } else {
@@ -41,12 +40,12 @@ impl Summary {
         (operations as f64 / tally.load.as_secs_f64().max(0.001)).round() as u64
     }
 
-    /// Findings of one kind; [`None`]: nothing was checked.
+    /// The number of findings of one kind, or [`None`] if nothing was checked.
     fn found(&self, name: &str) -> Option<u64> {
         (self.0.tally.checks.all() > 0).then(|| self.0.tally.found_of(name))
     }
 
-    /// One object. Figures that were not measured are `null`.
+    /// Values that were not measured are `null`.
     pub(super) fn json(&self) -> Value {
         let Report { seed, nodes, clients, tally, kept, .. } = &self.0;
         json!({
@@ -119,7 +118,7 @@ impl Summary {
         };
         writeln!(text, "replicas    {digests}")?;
         if self.0.tally.unresolved > 0 {
-            writeln!(text, "  {} calls without an end although all was healed", self.0.tally.unresolved)?;
+            writeln!(text, "  {} calls unresolved after healing", self.0.tally.unresolved)?;
         }
         self.0.tally.words().iter().try_for_each(|words| writeln!(text, "  {words}"))
     }
@@ -142,7 +141,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// The middle one; of an even number the later of the two.
+/// For an even count, returns the higher of the two middle values.
 fn median(durations: &[Duration]) -> Option<Duration> {
     let mut sorted = durations.to_vec();
     sorted.sort_unstable();
@@ -197,7 +196,7 @@ mod tests {
             |report| report.tally.refused = 5,
             |report| report.tally.unresolved = 1,
             |report| report.tally.changed_later = 1,
-            |report| report.tally.problem("node 2 ended by itself".into()),
+            |report| report.tally.problem("node 2 exited unexpectedly".into()),
             |report| _ = report.tally.found.insert("lost", 1),
             |report| report.tally.checks.answers.unknown = 2,
         ];

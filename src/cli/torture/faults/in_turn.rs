@@ -1,5 +1,4 @@
-//! One node killed after the other: who leads next is told, and nobody else is killed before the last one is
-//! back and has caught up.
+//! Kills one node at a time and reports the next leader. The next kill waits until the last victim has restarted and caught up.
 
 use std::time::Duration;
 
@@ -10,25 +9,24 @@ use crate::cli::commands::status::leader;
 use crate::cli::torture::catalogue::Kind;
 use crate::cli::torture::tally::Problem;
 
-/// A restarted node has to have caught up within this.
+/// The time allowed for a restarted node to catch up.
 const BACK_MAX: Duration = Duration::from_secs(8);
 
-/// A node that was killed in its turn.
 #[derive(Debug)]
 pub(super) struct Killed {
     node: u64,
     at: Instant,
     /// How long it stays down.
     down: Duration,
-    /// It led, and nobody has been seen to lead since.
+    /// The node was the leader, and no new leader has been seen yet.
     leaderless: bool,
     started: Option<Instant>,
-    /// What was committed when it came back.
+    /// The commit index when the node restarted, which it must apply to count as caught up.
     wanted: Option<u64>,
 }
 
 impl Faults<'_> {
-    /// A node is gone, and is to stay so for a while.
+    /// Reports a kill, and schedules the restart for after `down`.
     pub(super) fn see_off(&mut self, node: u64, led: bool, down: Duration) {
         self.shared.screen.tell(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
@@ -36,11 +34,10 @@ impl Faults<'_> {
         self.plan(at + LOOK, Step::SeeBack(killed));
     }
 
-    /// Starts it when its time has come, and lets others have their turn once it has what was committed when
-    /// it came.
+    /// Restarts the node when due, and allows the next kill once the node has caught up.
     ///
     /// # Errors
-    /// It could not be started, or does not catch up, in words.
+    /// The node could not be started, or does not catch up.
     pub(super) async fn see_back(&mut self, mut killed: Killed) -> Result<(), Problem> {
         let Killed { node, at, down, .. } = killed;
         if killed.started.is_none() && at.elapsed() >= down {

@@ -1,5 +1,5 @@
-//! A member's disk is lost, or its machine for good: an empty one takes its place, the others fill it, and it
-//! votes again. Until then nobody else loses anything.
+//! The `wipe` and `replace` faults: a member loses its data directory or its machine, restarts empty, is rebuilt from the others,
+//! and becomes a voter again. No other member loses data until then.
 
 use std::fs;
 use std::io;
@@ -13,25 +13,25 @@ use crate::cli::torture::catalogue::{Kind, Sort};
 use crate::cli::torture::plan::Act;
 use crate::cli::torture::tally::Problem;
 
-/// How often it is looked whether a member votes again.
+/// The interval of checks whether the member is a voter again.
 const LOOK: Duration = Duration::from_millis(250);
-/// Time for the leader to say who the members are.
+/// The deadline of a `members` request.
 const ASKED: Duration = Duration::from_secs(2);
-/// A lost disk is given ten seconds to come back; then another one is filled.
+/// The timeout of a rebuild. It includes the ten seconds that the cluster waits for the lost data directory to return.
 const FILLED_MAX: Duration = Duration::from_secs(60);
 
-/// A member that began anew with an empty disk.
+/// A member that restarted with an empty data directory.
 #[derive(Clone, Debug)]
 pub(super) struct Refill {
     node: u64,
     sort: Sort,
     since: Instant,
-    /// The members as they were.
+    /// The membership before the loss.
     before: Members,
 }
 
 impl Refill {
-    /// Whether another disk of this node votes, and no change is under way.
+    /// Whether a new incarnation of this node is a voter, and no membership change is in progress.
     fn is_done(&self, now: &Members) -> bool {
         let disk = |members: &Members| members.get(self.node).and_then(|member| member.disk);
         let all_vote = now.members.iter().all(|member| member.role == MemberRole::Voter);
@@ -43,7 +43,7 @@ impl Refill {
 }
 
 impl Faults<'_> {
-    /// Whether the others can do without one: everybody votes, and nobody is on the way in or out.
+    /// Whether the cluster can lose a member: all members are voters, and none is joining or leaving.
     pub(super) async fn may_lose(&self, sort: Sort, leader: Option<u64>) -> bool {
         let all_vote = |members: &Members| {
             members.members.iter().all(|member| member.role == MemberRole::Voter && member.disk.is_some())
@@ -51,10 +51,10 @@ impl Faults<'_> {
         sort.hits(leader) && self.members().await.is_some_and(|members| all_vote(&members))
     }
 
-    /// Takes a member's disk away, or its machine, and starts it with an empty one.
+    /// Deletes a member's data directory, moves it to a new address for `replace`, and restarts it empty.
     ///
     /// # Errors
-    /// It could not be killed, emptied or started, in words.
+    /// The node could not be killed, emptied or started.
     pub(super) async fn begin_loss(&mut self, act: Act, leader: Option<u64>) -> Result<(), Problem> {
         let (sort, victim) = (act.sort, act.victims(leader).first().copied());
         let (Some(node), Some(before)) = (victim, self.members().await) else {
@@ -80,10 +80,10 @@ impl Faults<'_> {
         Ok(())
     }
 
-    /// Looks whether the one that lost its disk votes again.
+    /// Counts the fault if the rebuilt member is a voter again, or else schedules another check.
     ///
     /// # Errors
-    /// It does not within its time, in words.
+    /// Never fails: `await_filled` enforces the timeout.
     pub(super) async fn see_filled(&mut self) -> Result<(), Problem> {
         let Some(refill) = self.refill.clone() else { return Ok(()) };
         let Refill { node, sort, since, .. } = refill;
@@ -100,16 +100,16 @@ impl Faults<'_> {
         Ok(())
     }
 
-    /// With everything else healed it comes to that.
+    /// Waits until the rebuilt member is a voter again, which must happen once all other faults are healed.
     ///
     /// # Errors
-    /// It did not, in words.
+    /// The member is not a voter in time, or a node exited unexpectedly.
     pub(super) async fn await_filled(&mut self) -> Result<(), Problem> {
         let until = Instant::now() + FILLED_MAX;
         while let Some(Refill { node, .. }) = self.refill {
             if Instant::now() > until {
                 return Err(format!(
-                    "node {node} lost its disk, and has no vote {FILLED_MAX:?} after all is healed"
+                    "node {node} lost its data directory, and is still not a voter {FILLED_MAX:?} after healing"
                 ));
             }
             sleep(LOOK).await;
@@ -119,7 +119,7 @@ impl Faults<'_> {
         Ok(())
     }
 
-    /// As the leader knows them.
+    /// The membership according to the leader.
     async fn members(&self) -> Option<Members> {
         let clerk = Clerk::connect(&self.nodes.addresses(), &ConnectOptions::default()).ok()?;
         clerk.with_deadline(ASKED).members().await.ok()

@@ -1,7 +1,7 @@
-//! What the scripts of slips are made of: moving data directories, running nodes elsewhere, and waiting under watch.
+//! Building blocks for slip scripts: moving data directories, running nodes at other addresses, and waiting for conditions.
 //!
-//! Every wait also checks that no member has ended or tells another cluster id. After a script, whether it went well or
-//! not, each member gets its own volume and command line back.
+//! Every wait also checks that no member has exited or reports another cluster id. After a script, whether it succeeded or not,
+//! each member gets its own volume and command line back.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -21,9 +21,8 @@ use crate::cli::torture::clients::Shared;
 use crate::cli::torture::cluster::nodes::{Line, Nodes};
 use crate::cli::torture::tally::{Problem, Tally};
 
-/// Between two looks at what is waited for.
 const POLL: Duration = Duration::from_millis(200);
-/// Time for the leader to say who the members are.
+/// The deadline of a `members` request.
 const ASKED: Duration = Duration::from_secs(2);
 /// Time for SIGSTOP to reach all threads of a process.
 const FREEZE: Duration = Duration::from_millis(50);
@@ -34,19 +33,18 @@ pub(crate) struct Stage<'a> {
     pub(super) tally: &'a mut Tally,
     /// The members' usual command line.
     pub(super) line: Line,
-    /// The limit of each wait.
+    /// The timeout of each wait.
     pub(super) patience: Duration,
     shared: &'a Shared,
-    /// Holds unmounted volumes, copies and other clusters. It stays where the slip fails.
+    /// Holds unmounted volumes, copies and other clusters. It is kept if the slip fails.
     aside: PathBuf,
     /// Members whose own volume is not mounted.
     unmounted: Vec<u64>,
-    /// Those of them in whose place a node of another cluster runs. Such a node may stop.
+    /// The unmounted members in whose place a node of another cluster runs. Such a node may exit.
     strangers: Vec<u64>,
 }
 
 impl<'a> Stage<'a> {
-    /// Nothing is changed yet.
     pub(crate) fn new(
         nodes: &'a mut Nodes,
         shared: &'a Shared,
@@ -58,10 +56,10 @@ impl<'a> Stage<'a> {
         Self { nodes, tally, line, patience, shared, aside, unmounted: Vec::new(), strangers: Vec::new() }
     }
 
-    /// Makes a slip that hits the nodes in this order, puts it right, and counts it.
+    /// Plays a slip against the nodes in this order, reverts it, and counts it.
     ///
     /// # Errors
-    /// It did harm, or did not take hold, in words.
+    /// The slip caused harm, or did not take effect.
     pub(crate) async fn play(mut self, slip: Slip, order: &[u64]) -> Result<(), Problem> {
         self.shared.go_slowly(true);
         self.serves().await?;
@@ -98,7 +96,7 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// What an operator does.
+/// Operator actions.
 impl Stage<'_> {
     pub(super) async fn kill(&mut self, ids: &[u64]) -> Result<(), Problem> {
         for id in ids {
@@ -108,7 +106,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// Starts those of them that do not run.
+    /// Starts those of `ids` that are not running.
     pub(super) fn start(&mut self, ids: &[u64]) -> Result<(), Problem> {
         let down: Vec<u64> = ids.iter().copied().filter(|id| !self.nodes.runs(*id)).collect();
         self.tally.restarts += down.len() as u64;
@@ -121,7 +119,7 @@ impl Stage<'_> {
         self.start(ids)
     }
 
-    /// Kills and starts these members, and waits until the cluster is whole.
+    /// Kills and starts these members, and waits until all members vote and respond.
     pub(super) async fn restart(&mut self, ids: &[u64]) -> Result<(), Problem> {
         self.kill(ids).await?;
         self.start(ids)?;
@@ -143,8 +141,8 @@ impl Stage<'_> {
         self.nodes.elsewhere(&self.aside).map_err(cannot("find addresses"))
     }
 
-    /// Nodes [`elsewhere`](Self::elsewhere), of which these have a copy of a member's data directory. The members are
-    /// frozen meanwhile, as for a snapshot of their volumes.
+    /// Returns nodes [`elsewhere`](Self::elsewhere), where `ids` have a copy of their member's data directory. The members are
+    /// paused during the copy, as for a volume snapshot.
     pub(super) async fn copy(&mut self, ids: &[u64]) -> Result<Nodes, Problem> {
         let (copies, nodes) = (self.elsewhere()?, &*self.nodes);
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
@@ -152,12 +150,12 @@ impl Stage<'_> {
         sleep(FREEZE).await;
         let copied = ids.iter().try_for_each(|id| copy_files(&nodes.directory(*id), &copies.directory(*id)));
         frozen.and(copied).and(signal(Signal::CONT)).map_err(cannot("copy a data directory"))?;
-        // An original keeps its place only while it is connected.
+        // An original keeps its membership against a copy only while it is connected.
         self.whole().await?;
         Ok(copies)
     }
 
-    /// Starts nodes beside the members, and waits until they listen.
+    /// Starts extra nodes alongside the members, and waits until they listen.
     pub(super) async fn start_beside(&mut self, others: &mut Nodes, ids: &[u64]) -> Result<(), Problem> {
         start(others, ids)?;
         self.until("the copies listen", async |_| ids.iter().all(|id| others.has_recovered(*id))).await
@@ -174,22 +172,22 @@ impl Stage<'_> {
         Ok(value)
     }
 
-    /// A client of the run's cluster, whatever else answers at the members' addresses.
+    /// A client pinned to the run's cluster id, since other clusters may answer at the members' addresses.
     pub(super) fn clerk(&self) -> Result<Clerk, Problem> {
-        let id = self.tally.cluster_id.ok_or("no node has told a cluster id")?;
+        let id = self.tally.cluster_id.ok_or("no node has reported a cluster id")?;
         let addresses: Vec<Address> = self.nodes.addresses().into_iter().map(Address::from).collect();
         Clerk::connect_pinned(&addresses, &ConnectOptions::default(), id).map_err(cannot("connect"))
     }
 
-    /// As the leader knows them.
+    /// The membership according to the leader.
     pub(super) async fn members(&self) -> Option<Members> {
         self.clerk().ok()?.with_deadline(ASKED).members().await.ok()
     }
 }
 
-/// What is checked and waited for.
+/// Checks and waits.
 impl Stage<'_> {
-    /// Fails where a member has ended or belongs to another cluster.
+    /// Fails if a member has exited or belongs to another cluster.
     async fn look(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.ended_by_itself() {
             if !self.strangers.contains(&ended.node) {
@@ -199,7 +197,7 @@ impl Stage<'_> {
         audit::one_cluster(self.nodes, &self.strangers, self.tally).await
     }
 
-    /// Waits until `holds` says so. `what` names that, for the case that it never does.
+    /// Waits until `holds` returns true. `what` describes the condition in the timeout error.
     pub(super) async fn until(
         &mut self,
         what: &str,
@@ -209,15 +207,15 @@ impl Stage<'_> {
         while !holds(self).await {
             self.look().await?;
             if Instant::now() >= end {
-                return Err(format!("waited {:?} in vain until {what}", self.patience));
+                return Err(format!("timed out after {:?} waiting until {what}", self.patience));
             }
             sleep(POLL).await;
         }
         Ok(())
     }
 
-    /// Leaves everything as it is for a time, while a forgotten job runs `init` once more. That may fail, but must not
-    /// bootstrap a cluster.
+    /// Keeps the current state for `time`, while a forgotten job runs `init` again. `init` may fail, but must not bootstrap a
+    /// cluster.
     pub(super) async fn hold(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         if let Some(second) = self.nodes.init(time).await.ok().filter(|cluster| cluster.created) {
@@ -227,7 +225,7 @@ impl Stage<'_> {
         self.look().await
     }
 
-    /// Holds beside copies: the members keep their addresses, their votes, their connections and their clients.
+    /// Like `hold`, while copies run: the members must keep their addresses, votes, connections and clients.
     pub(super) async fn hold_undisturbed(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         while Instant::now() < end {
@@ -244,7 +242,7 @@ impl Stage<'_> {
         self.clients_are_served().await
     }
 
-    /// Waits until every member votes and answers the leader, from its own address.
+    /// Waits until every member is a voter and responds to the leader from its own address.
     async fn whole(&mut self) -> Result<(), Problem> {
         let count = self.nodes.ids().len();
         let is_whole = async |stage: &mut Self| {
@@ -295,7 +293,7 @@ impl Stage<'_> {
     }
 }
 
-/// Puts an error into words.
+/// Returns a function that formats an error as "cannot `what`: cause".
 pub(super) fn cannot<E: Error>(what: &str) -> impl Fn(E) -> Problem {
     move |error| format!("cannot {what}: {}", chain(&error))
 }
@@ -308,7 +306,7 @@ pub(super) fn remove(dir: &Path) -> Result<(), Problem> {
     fs::remove_dir_all(dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))
 }
 
-/// Copies a directory's files. An unlink that was under way when their process froze may still take one away.
+/// Copies a directory's files. An unlink that was in progress when their process was paused may still remove one.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
