@@ -1,14 +1,12 @@
-//! serde and bincode, fenced in one module: values to bytes and back, under a limit.
+//! Size-limited encoding and decoding. This module encapsulates serde and bincode.
 //!
-//! The bytes are bincode 2's standard configuration: little-endian, integers as varints, enums by the number of their
-//! variant, structs by the order of their fields. So variants and fields are only ever added at the end, and the golden
-//! tests of each format hold that.
+//! The format is bincode 2's standard configuration: little-endian, varint integers, enums by variant number, structs in field
+//! order. Variants and fields may therefore only be added at the end, which the golden tests of each format enforce.
 //!
-//! What is decoded came from a disk or a peer and is only a claim: the slice is measured before it is read, no length
-//! inside it is believed before that many bytes are there, nothing may be left over, and a value has one spelling: what
-//! the encoder would have written otherwise is refused. Fields that hold byte strings use `octets`, text uses `text`:
-//! both borrow from the slice and copy once, where `Vec<u8>` and `String` would ask for memory first. Lists, whose
-//! elements may take more memory than bytes, use `at_most`.
+//! Input from a disk or a peer is untrusted. Its length is checked first, no length inside it is trusted until that many bytes
+//! are present, and trailing bytes and non-canonical encodings are refused. Byte string fields use `octets` and text fields use
+//! `text`: both borrow from the slice and copy once, whereas `Vec<u8>` and `String` would allocate first. Lists, whose elements
+//! may take more memory than input bytes, use `at_most`.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -23,10 +21,10 @@ use thiserror::Error;
 /// No message is longer than this many bytes, whatever limit the caller gives: 64 MiB.
 pub(crate) const MESSAGE_MAX: usize = 64 * 1024 * 1024;
 
-/// What most messages fit into: without it each would grow from nothing, doubling.
+/// The initial buffer capacity. Most messages fit, which avoids repeated reallocation.
 const ROOM: usize = 128;
 
-/// Why bytes are not the value they should be, or a value has no bytes.
+/// Why encoding or decoding failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CodecError {
     /// More bytes than allowed here. Nothing was read or written.
@@ -37,36 +35,36 @@ pub enum CodecError {
         /// Bytes allowed.
         limit: usize,
     },
-    /// The bytes are not such a value: damaged, or from a version that knows more variants.
+    /// The bytes cannot be decoded: they are corrupt, or from a release with more variants.
     #[error("message of {length} bytes is malformed: {detail}")]
     Malformed {
         /// Bytes of the message.
         length: usize,
-        /// Where decoding gave up.
+        /// The decoder's error.
         detail: String,
     },
-    /// A whole value, and then more: not what a writer of ours makes.
-    #[error("message has {extra} bytes behind its end")]
+    /// Bytes follow a complete value, which raftmap's encoder never produces.
+    #[error("message has {extra} trailing bytes")]
     Trailing {
         /// Bytes left over.
         extra: usize,
     },
-    /// The value has a shape that the format cannot say. Only a bug of ours leads here.
+    /// The format cannot represent the value. This indicates a bug in raftmap.
     #[error("value cannot be encoded: {detail}")]
     Unencodable {
-        /// What was refused.
+        /// The encoder's error.
         detail: String,
     },
 }
 
-/// `value` as bytes, at most `limit` of them.
+/// Encodes `value` in at most `limit` bytes.
 pub(crate) fn encode<T: Serialize>(value: &T, limit: usize) -> Result<Vec<u8>, CodecError> {
     let mut out = Vec::with_capacity(ROOM);
     encode_into(value, &mut out, limit)?;
     Ok(out)
 }
 
-/// Appends `value` to `out`, at most `limit` bytes of it; after an error `out` is as it was.
+/// Appends the encoding of `value`, at most `limit` bytes, to `out`. On error `out` is unchanged.
 pub(crate) fn encode_into<T: Serialize>(
     value: &T,
     out: &mut Vec<u8>,
@@ -86,7 +84,7 @@ pub(crate) fn encode_into<T: Serialize>(
     outcome
 }
 
-/// How many bytes `value` has.
+/// The encoded length of `value`.
 pub(crate) fn length<T: Serialize>(value: &T) -> usize {
     let mut size = SizeWriter::default();
     // What cannot be encoded is refused before it is proposed.
@@ -94,7 +92,7 @@ pub(crate) fn length<T: Serialize>(value: &T) -> usize {
     size.bytes_written
 }
 
-/// A checksum of the bytes of `value`, which are not kept.
+/// A checksum of the encoding of `value`, computed without buffering it.
 pub(crate) fn checksum<T: Serialize>(value: &T) -> u32 {
     let mut checksum = Checksum(crc32fast::Hasher::new());
     let _encodable = bincode::serde::encode_into_writer(value, &mut checksum, config::standard());
@@ -110,7 +108,7 @@ impl Writer for Checksum {
     }
 }
 
-/// The value that `bytes` are, all of them, and at most `limit`.
+/// Decodes one canonically encoded value from all of `bytes`, which may be at most `limit` long.
 pub(crate) fn decode<'de, T>(bytes: &'de [u8], limit: usize) -> Result<T, CodecError>
 where
     T: Serialize + Deserialize<'de>,
@@ -129,8 +127,8 @@ pub(crate) fn decode_any_spelling<'de, T: Deserialize<'de>>(
     if length > limit {
         return Err(CodecError::TooLong { length, limit });
     }
-    // bincode counts memory, not bytes read (an integer of one byte counts as up to 16), and knows its bound when
-    // compiled: each class allows 16 bytes of memory for every byte of the longest message in it.
+    // bincode limits memory rather than bytes read (a one-byte integer counts as up to 16), and its limit is a compile-time
+    // constant. Each size class allows 16 bytes of memory per byte of its longest message.
     match length {
         0..=0xFFF => decode_within::<T, 0x1_0000>(bytes),
         0x1000..=0xF_FFFF => decode_within::<T, 0x100_0000>(bytes),
@@ -138,16 +136,16 @@ pub(crate) fn decode_any_spelling<'de, T: Deserialize<'de>>(
     }
 }
 
-/// A value has one spelling. Others exist: a small number in a long varint, a set out of order or with doubles.
+/// Refuses non-canonical encodings, such as a small number in a long varint, or a set out of order or with duplicates.
 fn check_spelling<T: Serialize>(value: &T, bytes: &[u8]) -> Result<(), CodecError> {
     let same = bincode::serde::encode_into_writer(value, Expected(bytes), config::standard());
     same.map_err(|_| CodecError::Malformed {
         length: bytes.len(),
-        detail: "not the bytes that its value is written in".into(),
+        detail: "not the canonical encoding".into(),
     })
 }
 
-/// Takes these bytes and no others. Nothing is copied.
+/// A writer that accepts only these bytes, comparing without copying.
 struct Expected<'a>(&'a [u8]);
 
 impl Writer for Expected<'_> {
@@ -214,7 +212,7 @@ pub(crate) mod named_numbers {
 
     use serde::{Deserializer, Serialize, Serializer};
 
-    /// Writers have some dozens.
+    /// Real messages have a few dozen.
     const NAMES_MAX: usize = 4096;
 
     pub(crate) fn serialize<S: Serializer>(
@@ -232,8 +230,8 @@ pub(crate) mod named_numbers {
     }
 }
 
-/// For `#[serde(deserialize_with = "crate::codec::at_most::<MAX, _, _>")]` on a field of `Vec<T>`: a list of more
-/// elements is refused, and memory is taken as they come.
+/// For `#[serde(deserialize_with = "crate::codec::at_most::<MAX, _, _>")]` on a field of `Vec<T>`: refuses a list of more than
+/// `MAX` elements, and allocates only as elements are decoded.
 pub(crate) fn at_most<'de, const MAX: usize, T, D>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     T: Deserialize<'de>,
@@ -273,7 +271,7 @@ impl<'a> Reader<'a> {
         Some(*array)
     }
 
-    /// An integer in its one spelling, the shortest.
+    /// Reads a varint, which must be in its canonical (shortest) encoding.
     pub(crate) fn number(&mut self) -> Option<u64> {
         let [first] = self.array()?;
         let (number, least) = match first {
@@ -380,7 +378,7 @@ mod tests {
         for long in [&[252, 44, 1, 0, 0][..], &[253, 44, 1, 0, 0, 0, 0, 0, 0]] {
             let other = [long, &bytes[3..]].concat();
             let refused = decode::<Letter>(&other, 100).unwrap_err();
-            assert!(refused.to_string().contains("not the bytes"), "{refused}");
+            assert!(refused.to_string().contains("canonical encoding"), "{refused}");
         }
         type Set = std::collections::BTreeSet<u8>;
         assert_eq!(decode::<Set>(&[2, 7, 9], 100), Ok([7, 9].into()));

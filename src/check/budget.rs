@@ -1,17 +1,17 @@
-//! How many checks there were and how many of them came to no end, checker by checker: one that gives up has
-//! not passed, and the many checks of another do not hide it.
+//! Counts checks, and those that ran out of budget, per checker. A checker that gives up has not passed, and another checker's
+//! many checks must not hide that.
 
 use std::ops::AddAssign;
 
-/// Of so many checks of a kind one may have come to no end.
+/// At most one in this many checks of a kind may run out of budget.
 const UNKNOWN_MAX: u64 = 1_000;
 
 /// Checks of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Budget {
-    /// All of them.
+    /// The total number of checks.
     pub checks: u64,
-    /// Those that would have cost too much.
+    /// Checks that ran out of budget, so that their result is unknown.
     pub unknown: u64,
 }
 
@@ -32,26 +32,26 @@ impl AddAssign for Budget {
 /// The checks of all checkers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checks {
-    /// Keys whose values show an order; this one always comes to an end.
+    /// Keys checked by the order that their values show; this check always finishes.
     pub ordered: u64,
-    /// Answers that name a place in the log, by witness.
+    /// Responses with a log index, checked by witness.
     pub answers: Budget,
     /// Windows of time, by search.
     pub windows: Budget,
 }
 
 impl Checks {
-    /// How many there were.
+    /// The total number of checks.
     pub fn all(&self) -> u64 {
         self.ordered + self.answers.checks + self.windows.checks
     }
 
-    /// How many came to no end.
+    /// The number of checks that ran out of budget.
     pub fn unknown(&self) -> u64 {
         self.answers.unknown + self.windows.unknown
     }
 
-    /// Whether of any kind more than one in a thousand came to no end.
+    /// Whether more than one in a thousand checks of any kind ran out of budget.
     pub fn too_many_unknown(&self) -> bool {
         self.answers.is_exceeded() || self.windows.is_exceeded()
     }

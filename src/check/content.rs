@@ -1,9 +1,8 @@
-//! A value as its length and a fingerprint of its bytes. What an append makes of it can be computed from the
-//! two parts alone, so that a history of millions of operations needs no bytes to be replayed.
+//! A value represented by its length and a fingerprint. The result of an append can be computed from the two parts alone, so a
+//! history of millions of operations can be replayed without the bytes.
 //!
-//! The fingerprint is the polynomial `sum((byte + 1) * BASE^(bytes behind it))` modulo the prime 2^61 - 1.
-//! Two values of up to 1 MiB that differ have the same one with a chance of about 1 in 2^40; it is no proof
-//! against malice.
+//! The fingerprint is the polynomial `sum((byte + 1) * BASE^(bytes after it))` modulo the prime 2^61 - 1. Two different values of
+//! up to 1 MiB collide with a chance of about 1 in 2^40; the hash is not cryptographic.
 
 use std::fmt;
 
@@ -12,51 +11,50 @@ const PRIME: u64 = (1 << 61) - 1;
 /// Any large number below [`PRIME`] will do.
 const BASE: u64 = 0x0B7E_1516_28AE_D2A7;
 
-/// The bytes of a value, or of a part of one.
+/// The length and fingerprint of a value, or of a part of one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Content {
-    /// Bytes.
     length: u32,
-    /// The fingerprint's two halves: so that this takes twelve bytes, not sixteen.
+    /// The fingerprint in two halves, so that the struct takes 12 bytes instead of 16.
     high: u32,
     low: u32,
 }
 
 impl Content {
-    /// No bytes.
+    /// The empty value.
     pub const EMPTY: Self = Self { length: 0, high: 0, low: 0 };
 
-    /// Of `bytes`; beyond 4 GiB the length stays at its most.
+    /// The content of `bytes`. The length saturates at 4 GiB.
     pub fn of(bytes: &[u8]) -> Self {
         let fingerprint = bytes.iter().fold(0, |sum, byte| add(times(sum, BASE), u64::from(*byte) + 1));
         Self::new(u32::try_from(bytes.len()).unwrap_or(u32::MAX), fingerprint)
     }
 
-    /// These bytes with `more` behind them.
+    /// This content with `more` appended.
     #[must_use]
     pub fn then(self, more: Self) -> Self {
         let shifted = times(self.fingerprint(), power(more.length));
         Self::new(self.length.saturating_add(more.length), add(shifted, more.fingerprint()))
     }
 
-    /// What stands behind `front`, where this begins with it: `front.then(rest)` is this.
+    /// The rest after the prefix `front`, such that `front.then(rest)` equals `self`.
     pub fn behind(self, front: Self) -> Option<Self> {
         let length = self.length.checked_sub(front.length)?;
         let shifted = times(front.fingerprint(), power(length));
         Some(Self::new(length, add(self.fingerprint(), PRIME - shifted)))
     }
 
-    /// How many bytes there are.
+    /// The length in bytes.
     pub fn length(self) -> u32 {
         self.length
     }
 
-    /// Whether there are none.
+    /// Whether the length is 0.
     pub fn is_empty(self) -> bool {
         self.length == 0
     }
 
-    /// Below 2^61.
+    /// The fingerprint, which is below 2^61.
     pub fn fingerprint(self) -> u64 {
         u64::from(self.high) << 32 | u64::from(self.low)
     }
@@ -72,11 +70,11 @@ impl fmt::Debug for Content {
     }
 }
 
-/// The fingerprints of all beginnings of some bytes, so that those of any part are at hand.
+/// The fingerprints of all prefixes of a value, from which that of any substring can be computed.
 pub struct Beginnings(Vec<Content>);
 
 impl Beginnings {
-    /// Of `bytes`.
+    /// Computes the fingerprints of all prefixes of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         let mut all = Vec::with_capacity(bytes.len() + 1);
         let mut so_far = Content::EMPTY;
@@ -88,12 +86,12 @@ impl Beginnings {
         Self(all)
     }
 
-    /// The first `length` bytes, where there are so many.
+    /// The first `length` bytes; `None` if out of bounds.
     pub fn to(&self, length: u32) -> Option<Content> {
         self.0.get(length as usize).copied()
     }
 
-    /// `length` bytes from `start` on, where there are so many.
+    /// `length` bytes from `start`; `None` if out of bounds.
     pub fn part(&self, start: u32, length: u32) -> Option<Content> {
         self.to(start.checked_add(length)?)?.behind(self.to(start)?)
     }

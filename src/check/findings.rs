@@ -1,18 +1,18 @@
-//! What is wrong, counted by kind; the first of each checker in words.
+//! Violations counted by kind, with descriptions of each checker's first few.
 
 use std::ops::AddAssign;
 
-/// Findings described in words, at most.
+/// The maximum number of findings that are described.
 pub const EXAMPLES_MAX: usize = 20;
 
-/// Ways to be wrong.
+/// Kinds of violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// An acknowledged write is not there.
+    /// An acknowledged write is missing.
     Lost,
-    /// A write counts twice.
+    /// A write took effect twice.
     Doubled,
-    /// Acknowledged writes stand in an order that contradicts real time.
+    /// The order of acknowledged writes contradicts real time.
     Reordered,
     /// A value that no client sent, or that was refused, or seen before it was sent.
     NeverSent,
@@ -20,9 +20,9 @@ pub enum Kind {
     StaleRead,
     /// A read of a value that the key never had.
     TornRead,
-    /// A comparison, or a removal, came out otherwise than the key was.
+    /// The result of a compare or a delete contradicts the key's state.
     Miscompared,
-    /// The answers about a key fit into no order at all.
+    /// No order of a key's operations explains the responses.
     NoOrder,
 }
 
@@ -43,26 +43,26 @@ impl Kind {
     }
 }
 
-/// What one or more checkers found. All zero: nothing.
+/// The violations that one or more checkers found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     counts: [u64; Kind::ALL.len()],
-    /// The first of them in words.
+    /// Descriptions of the first findings.
     pub examples: Vec<String>,
 }
 
 impl Findings {
-    /// How many there are of this kind.
+    /// The number of findings of this kind.
     pub fn count(&self, kind: Kind) -> u64 {
         self.counts.get(kind as usize).copied().unwrap_or(0)
     }
 
-    /// How many there are.
+    /// The total number of findings.
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Whether nothing is wrong.
+    /// Whether there are no findings.
     pub fn is_clean(&self) -> bool {
         self.total() == 0
     }
@@ -72,13 +72,13 @@ impl Findings {
         Kind::ALL.iter().map(|(kind, name)| (*name, self.count(*kind))).filter(|(_, count)| *count > 0)
     }
 
-    /// One more. The words are made only where they are kept.
-    pub fn note(&mut self, kind: Kind, words: impl FnOnce() -> String) {
+    /// Records a finding. `describe` is called only if the description is kept.
+    pub fn note(&mut self, kind: Kind, describe: impl FnOnce() -> String) {
         if let Some(count) = self.counts.get_mut(kind as usize) {
             *count += 1;
         }
         if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(format!("{}: {}", kind.name(), words()));
+            self.examples.push(format!("{}: {}", kind.name(), describe()));
         }
     }
 }

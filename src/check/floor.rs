@@ -1,8 +1,8 @@
-//! What real time demands of the order of operations.
+//! The real-time constraint on the order of operations.
 
-/// The least place that an operation may have: the highest one among those that had returned when it began.
+/// The lowest place in the order that an operation may have: the highest among operations that returned before its invocation.
 pub(super) struct Floor {
-    /// By time; the place is the highest so far.
+    /// (return time, highest place so far), sorted by time.
     steps: Vec<(u64, u64)>,
 }
 
@@ -18,7 +18,7 @@ impl Floor {
         Self { steps }
     }
 
-    /// 0 where nothing had returned before it began.
+    /// The floor for an operation invoked at `invoked_ns`; 0 if no operation had returned by then.
     pub(super) fn at(&self, invoked_ns: u64) -> u64 {
         let before = self.steps.partition_point(|(returned, _)| *returned < invoked_ns);
         before.checked_sub(1).and_then(|step| self.steps.get(step)).map_or(0, |(_, place)| *place)

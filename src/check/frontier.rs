@@ -1,11 +1,10 @@
-//! All that one key can be, given what has been answered so far: every state, with the operations under way
-//! that have taken effect in it. One answer at a time narrows it down; nothing left means that no order
-//! explains the answers.
+//! The states that one key can be in, given the responses so far, each with the pending operations that have taken effect in it.
+//! Each response narrows the set; an empty set means that no order explains the responses.
 //!
-//! This is Wing and Gong's search in the breadth-first form that Lowe gave it ("Testing for linearizability",
-//! 2017): an operation takes effect no earlier than an answer needs it, and two orders that lead to the same
-//! state with the same operations done are continued as one. An operation without an answer need never have
-//! been done, so that of two orders with the same state the one with fewer of those is enough.
+//! This is Wing and Gong's search in Lowe's breadth-first form ("Testing for linearizability", 2017): an operation takes effect
+//! only when a response requires it, and orders that reach the same state with the same operations applied are merged. An
+//! indeterminate operation (one without a response) need never take effect, so of two orders that reach the same state, the one
+//! with fewer of those suffices.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,19 +12,18 @@ use super::history::{Call, Operation, Reply};
 use super::lane::Growth;
 use super::model::{State, Version};
 
-/// Steps of the model that one stretch of a history may cost; memory is bounded by the same number.
+/// The budget of model steps for one window of a history, which also bounds memory.
 pub(super) const STEPS_MAX: u64 = 300_000;
 
-/// An operation under way.
+/// An operation in flight.
 #[derive(Clone, Copy)]
 pub(super) struct Pending {
-    /// One bit of its own among those under way.
+    /// A bit that is unique among the pending operations.
     pub(super) bit: u64,
-    /// What it is.
     pub(super) operation: Operation,
 }
 
-/// How an answer was taken.
+/// The result of checking one response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Taken {
     /// Some order explains it.
@@ -36,41 +34,39 @@ pub(super) enum Taken {
     OutOfBudget,
 }
 
-/// By (operations with a known end that are done, state they left): the sets of operations without an answer
-/// that lead there. No set contains another one.
+/// Maps (applied operations that have a response, resulting state) to the sets of indeterminate operations that lead there. No
+/// set contains another.
 type Configurations = BTreeMap<(u64, State), Vec<u64>>;
 
-/// See the module's description.
 pub(super) struct Frontier<'a> {
     configurations: Configurations,
-    /// Of a log: what it can have been.
+    /// For an append-only key: the values that it can have had.
     growth: Option<&'a Growth>,
     steps_left: u64,
 }
 
 impl<'a> Frontier<'a> {
-    /// Where everything is `state`.
+    /// A frontier with `state` as its only state.
     pub(super) fn new(state: State, growth: Option<&'a Growth>) -> Self {
         Self { configurations: Self::only(state), growth, steps_left: STEPS_MAX }
     }
 
-    /// Goes on with nothing but `state`, and none of the operations under way done in it.
+    /// Restarts from `state` alone, with no pending operation applied.
     pub(super) fn restart(&mut self, state: State) {
         self.configurations = Self::only(state);
     }
 
-    /// The budget of another stretch.
+    /// Resets the budget for the next window.
     pub(super) fn refill(&mut self) {
         self.steps_left = STEPS_MAX;
     }
 
-    /// One of the states, for words.
+    /// One of the states, for describing a finding.
     pub(super) fn example(&self) -> Option<State> {
         self.configurations.keys().next().map(|(_, state)| *state)
     }
 
-    /// Unknown operations of `bits` that are done in every case; from here on the frontier knows them no
-    /// more.
+    /// Returns the indeterminate operations among `bits` that are applied in every state, and stops tracking them.
     pub(super) fn retire(&mut self, bits: u64) -> u64 {
         let done = self.configurations.values().flatten().fold(bits, |done, unknown| done & unknown);
         for unknown in self.configurations.values_mut().flatten() {
@@ -79,8 +75,7 @@ impl<'a> Frontier<'a> {
         done
     }
 
-    /// The answer of `target`, which may have taken effect after any of the `others` under way, those with a
-    /// known end and those without.
+    /// Checks the response to `target`, which may have taken effect after any of the pending `others`, indeterminate or not.
     pub(super) fn take(&mut self, target: Pending, others: &[Pending]) -> Taken {
         let mut search = Search {
             target,
@@ -116,14 +111,14 @@ impl<'a> Frontier<'a> {
     }
 }
 
-/// One answer's search.
+/// The search for one response.
 struct Search<'a> {
     target: Pending,
     others: &'a [Pending],
-    /// No other operation with a known end is under way.
+    /// All other pending operations are indeterminate.
     alone: bool,
     growth: Option<&'a Growth>,
-    /// A log that is longer will not be as the target found it.
+    /// A longer append-only value cannot lead to the value that the target read.
     longest: u32,
     seen: Configurations,
     queue: VecDeque<((u64, State), u64)>,
@@ -168,10 +163,9 @@ impl Search<'_> {
         })
     }
 
-    /// Whether the target, possible in this state, need not be tried after other operations as well. True of
-    /// a get of a known version: a write before it would change the version, and a read may as well come
-    /// after it. True of a put while no other operation with a known end is under way, which could have read
-    /// the value that the put covers.
+    /// Whether the target, which is possible in this state, need not also be tried after other operations. True for a get of a
+    /// known version: an earlier write would change the version, and a read may as well come later. True for a put if all other
+    /// pending operations are indeterminate, so that none could have read the value that it overwrites.
     fn is_settled(&self, state: State) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
             (Call::Get, Some(Reply::Found { version: told, .. })) => {
@@ -183,7 +177,7 @@ impl Search<'_> {
     }
 }
 
-/// Bytes that a log has at most when it answers this.
+/// The maximum length of an append-only value at the time of this response.
 fn longest(target: &Operation) -> u32 {
     match target.reply() {
         Some(Reply::Found { value, .. }) => value.length(),
@@ -192,7 +186,7 @@ fn longest(target: &Operation) -> u32 {
     }
 }
 
-/// Whether it was worth it: no other way to this state, or to one that allows as much, does without more.
+/// Inserts and returns `true`, unless a subset of `unknown` already leads to this state or to one at least as permissive.
 fn insert(configurations: &mut Configurations, at: (u64, State), unknown: u64) -> bool {
     let (known, state) = at;
     let mut ways = configurations.range((known, state.freest())..=at).flat_map(|(_, ways)| ways);

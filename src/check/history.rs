@@ -1,7 +1,7 @@
-//! What clients did and were told: less than a hundred bytes an operation, for runs make millions of them.
+//! A history of client requests and responses. An operation takes under 100 bytes, because a run records millions.
 //!
-//! Each client has one operation under way at a time, or several: real time alone orders them. A scan is a
-//! get of each of its pairs, all with the scan's times and index.
+//! A client may have several operations in flight; only real time orders them. A scan is recorded as one get per pair, each with
+//! the scan's times and index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,26 +16,26 @@ pub struct KeyId(pub u32);
 /// One operation of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Who asked.
+    /// The client's id.
     pub client: u32,
-    /// Tells it from the client's other ones: their count from 1, or the line of the file it was read from.
+    /// Identifies the operation within its client: a count from 1, or the line number in the file that it was read from.
     pub number: u32,
-    /// About what.
+    /// The key.
     pub key: KeyId,
-    /// What was asked.
+    /// The request.
     pub call: Call,
-    /// It had not been sent before this.
+    /// The invocation time: the request was not sent before it.
     pub invoked_ns: u64,
-    /// What came of it, and when that was known.
+    /// The outcome, and when it became known.
     pub outcome: Outcome,
 }
 
-/// What was asked.
+/// The request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     /// Store this value.
     Put(Content),
-    /// Put this behind what is there; an absent key counts as empty.
+    /// Append this to the value; an absent key counts as empty.
     Append(Content),
     /// Store this value if the key has this version; 0: only if it is absent.
     Compare {
@@ -46,37 +46,37 @@ pub enum Call {
     },
     /// Remove the key.
     Delete,
-    /// What is there, by a linearizable read?
+    /// A linearizable read.
     Get,
 }
 
-/// What came of it.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Without an answer: it took effect once, or may still, or never will.
+    /// No response: the operation took effect once, may still take effect, or never will.
     Unknown,
-    /// It was definitely not done, and never will be.
+    /// The operation was not executed, and never will be.
     Refused {
-        /// That was known then.
+        /// When the refusal was known.
         returned_ns: u64,
     },
-    /// It was done once.
+    /// The operation was executed once.
     Done {
-        /// The answer was there then.
+        /// When the response arrived.
         returned_ns: u64,
-        /// The place in the log: of the write, or up to which the state read holds everything. 0: not told.
+        /// The log index of the write, or of the state that was read; 0: not reported.
         index: u64,
-        /// The answer.
+        /// The response.
         reply: Reply,
     },
 }
 
-/// The answer to an operation that was done. A version of 0 for what is there means that it was not told.
+/// The response to an executed operation. For an existing key, version 0 means that the version was not reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// To a put, an append, and a compare whose version matched.
     Stored {
-        /// The key's version from then on.
+        /// The key's new version.
         version: u64,
     },
     /// To a compare whose version did not match: nothing changed.
@@ -86,22 +86,22 @@ pub enum Reply {
     },
     /// To a delete.
     Deleted {
-        /// Whether it was there.
+        /// Whether the key existed.
         existed: bool,
     },
-    /// To a get of a key that is not there.
+    /// To a get of an absent key.
     Absent,
     /// To a get.
     Found {
         /// The key's version.
         version: u64,
-        /// What it holds.
+        /// The key's value.
         value: Content,
     },
 }
 
 impl Operation {
-    /// Whether it could change something.
+    /// Whether the operation can change the key.
     pub fn is_write(&self) -> bool {
         match self.call {
             Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete => true,
@@ -117,7 +117,7 @@ impl Operation {
         }
     }
 
-    /// Its place in the log, where that was told.
+    /// Its log index, if reported.
     pub fn index(&self) -> Option<u64> {
         match self.outcome {
             Outcome::Done { index: 0, .. } | Outcome::Unknown | Outcome::Refused { .. } => None,
@@ -125,7 +125,7 @@ impl Operation {
         }
     }
 
-    /// Its answer, where there was one.
+    /// Its response, if there was one.
     pub fn reply(&self) -> Option<Reply> {
         match self.outcome {
             Outcome::Unknown | Outcome::Refused { .. } => None,
@@ -133,7 +133,7 @@ impl Operation {
         }
     }
 
-    /// What it was to write.
+    /// The value that it tried to write.
     pub fn written(&self) -> Option<Content> {
         match self.call {
             Call::Put(value) | Call::Append(value) | Call::Compare { value, .. } => Some(value),
@@ -142,17 +142,17 @@ impl Operation {
     }
 }
 
-/// Its name: who asked, and which of its operations.
+/// The operation's name: its client and its number.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "c{}-{:06}", self.client, self.number)
     }
 }
 
-/// The last get of a key with its answer byte by byte: the order of all appends that it holds.
+/// The last get of a key with the full value, which shows the order of all appends in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Last {
-    /// Where that get stands in the history.
+    /// The position of that get in the history.
     pub place: usize,
     /// Empty where the key is absent.
     pub value: Vec<u8>,
@@ -168,7 +168,7 @@ pub struct History {
 }
 
 impl History {
-    /// The number of this key.
+    /// The id of this key, assigned on first use.
     pub fn key(&mut self, name: &[u8]) -> KeyId {
         if let Some(id) = self.ids.get(name) {
             return *id;
@@ -179,7 +179,7 @@ impl History {
         id
     }
 
-    /// The key of this number; empty where this history has none.
+    /// The key with this id; empty if the history has none.
     pub fn name(&self, key: KeyId) -> &[u8] {
         self.names.get(key.0 as usize).map_or(&[], |name| name)
     }
@@ -189,36 +189,35 @@ impl History {
         (0..self.names.len() as u32).map(KeyId)
     }
 
-    /// Takes one operation down, in any order; says at which place it stands. The outcome may come later.
+    /// Records an operation, in any order, and returns its position. The outcome may be set later.
     pub fn push(&mut self, operation: Operation) -> usize {
         self.operations.push(operation);
         self.operations.len() - 1
     }
 
-    /// What came of an operation.
+    /// Sets the outcome of the operation at `place`.
     pub fn end(&mut self, place: usize, outcome: Outcome) {
         if let Some(operation) = self.operations.get_mut(place) {
             operation.outcome = outcome;
         }
     }
 
-    /// All of them, in the order in which they were taken down.
+    /// All operations, in recording order.
     pub fn operations(&self) -> &[Operation] {
         &self.operations
     }
 
-    /// How many there are.
+    /// The number of operations.
     pub fn len(&self) -> usize {
         self.operations.len()
     }
 
-    /// Whether there are none.
+    /// Whether the history has no operations.
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 
-    /// The get at `place` is the last of its key, and this is what it found; no bytes where the key was
-    /// absent.
+    /// Marks the get at `place` as the last of its key. `value` is what it read, empty if the key was absent.
     pub fn set_last(&mut self, place: usize, value: Vec<u8>) {
         if let Some(operation) = self.operations.get(place) {
             self.last.insert(operation.key, Last { place, value });
@@ -230,7 +229,7 @@ impl History {
         self.last.get(&key)
     }
 
-    /// Takes in what another client did, with keys of its own numbers.
+    /// Appends another client's history, translating its key ids.
     pub fn extend(&mut self, other: Self) {
         let keys: Vec<KeyId> = other.names.iter().map(|name| self.key(name)).collect();
         let here = |key: KeyId| keys.get(key.0 as usize).copied().unwrap_or(key);

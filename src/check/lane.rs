@@ -1,4 +1,4 @@
-//! The operations of one key: checkers look at keys one by one.
+//! Splits a history by key: the checkers examine one key at a time.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use super::history::{Call, History, Last, Operation, Reply};
 
 /// The operations of one key.
 pub(super) struct Lane<'a> {
-    /// Its name, for findings.
+    /// The key, for describing findings.
     pub(super) name: String,
     /// In the order of the history.
     pub(super) operations: Vec<&'a Operation>,
@@ -34,7 +34,7 @@ pub(super) fn lanes(history: &History) -> Vec<Lane<'_>> {
 }
 
 impl Lane<'_> {
-    /// Whether all its writes append, and none an empty token.
+    /// Whether the key is a log: all its writes are appends of non-empty tokens.
     pub(super) fn is_log(&self) -> bool {
         self.operations.iter().all(|operation| match operation.call {
             Call::Append(token) => !token.is_empty(),
@@ -43,7 +43,7 @@ impl Lane<'_> {
         })
     }
 
-    /// The values that it can have had, if it is a log.
+    /// The values that the key can have had, if it is a log.
     pub(super) fn growth(&self) -> Option<Growth> {
         if !self.is_log() {
             return None;
@@ -58,8 +58,7 @@ impl Lane<'_> {
     }
 }
 
-/// The values that a log can have had. It only grows, so it had one value of each length, and reads have
-/// shown some.
+/// The values that a log can have had. A log only grows, so it has at most one value of each length; reads reveal some of them.
 pub(super) struct Growth {
     seen: BTreeMap<u32, Content>,
     beginnings: Option<Beginnings>,

@@ -1,8 +1,8 @@
-//! Whether what clients saw can be true of one map that does every acknowledged write exactly once, in an
-//! order that respects real time. Three checkers trust different things:
+//! A linearizability checker: can the clients' observations come from one map that executes every acknowledged write exactly
+//! once, in an order that respects real time? Three checkers rely on different evidence: `order` on the values read, `witness` on
+//! the log indexes in responses, and `search` on a search over all orders.
 //!
-//! A history begins with an empty map, and its times are of one monotonic clock. Pure: it comes in, findings
-//! go out.
+//! A history starts with an empty map, and its times come from one monotonic clock. Checking is a pure function of it.
 
 #![deny(clippy::disallowed_methods)]
 

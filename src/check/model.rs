@@ -1,4 +1,4 @@
-//! One key of the map, as its operations leave it: what each may do, and what it may be told.
+//! The sequential model of one key: the effect of each operation, and the responses that it may get.
 
 use super::content::Content;
 use super::history::{Call, Operation, Reply};
@@ -6,25 +6,22 @@ use super::history::{Call, Operation, Reply};
 /// A key at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum State {
-    /// Any state: before the first answer that tells one.
+    /// Unknown, until a response reveals the state.
     Any,
-    /// It is not there; its last change had at least this version.
+    /// The key is absent; its last change had at least this version.
     Absent(u64),
-    /// It is there.
     Present {
-        /// What it holds.
         value: Content,
-        /// At which version.
         version: Version,
     },
 }
 
-/// What is known of a version. It rises with each change, that of a write without an answer included.
+/// What is known of a version. Every change raises it, including a write without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Version {
-    /// This one.
+    /// Exactly this version.
     Known(u64),
-    /// A higher one.
+    /// Some version above this one.
     Above(u64),
 }
 
@@ -35,7 +32,7 @@ impl Version {
         }
     }
 
-    /// Whether it can be `told`; a version of 0 was not told.
+    /// Whether the version can be `told`; 0 means not reported.
     fn may_be(self, told: u64) -> bool {
         match self {
             _ if told == 0 => true,
@@ -50,11 +47,11 @@ impl Version {
 }
 
 impl State {
-    /// A key of which nothing is known to have happened.
+    /// The initial state of a key.
     pub(super) const NEW: Self = Self::Absent(0);
 
-    /// The key's state after `operation`; `None` where this state does not fit the answer it got. For an
-    /// operation without an answer `None` means that it would change nothing here.
+    /// The key's state after `operation`; `None` if this state contradicts the response. For an operation without a response,
+    /// `None` means that it would change nothing.
     pub(super) fn step(self, operation: &Operation) -> Option<Self> {
         match operation.reply() {
             None => self.step_unseen(operation.call),
@@ -74,7 +71,7 @@ impl State {
         }
     }
 
-    /// The highest version that it is known to have reached.
+    /// The highest version that the key is known to have reached.
     pub(super) fn least_version(self) -> u64 {
         match self {
             Self::Any => 0,
@@ -83,8 +80,8 @@ impl State {
         }
     }
 
-    /// The same content with version 0 as the lower bound of its version. In the order of states, each one
-    /// between the two has this content and allows every answer that this one allows.
+    /// The same content with the lower bound of its version relaxed to 0. Every state that sorts between the two has this content
+    /// and allows every response that `self` allows.
     pub(super) fn freest(self) -> Self {
         match self {
             Self::Present { value, version: Version::Above(_) } => {
@@ -137,7 +134,7 @@ impl State {
         }
     }
 
-    /// This state with its version narrowed down to `told`, where it can be that; 0: the key is absent.
+    /// This state with its version narrowed to `told`, if possible; 0: the key is absent.
     fn seen_at(self, told: u64) -> Option<Self> {
         match self {
             Self::Any if told == 0 => Some(Self::Absent(0)),
@@ -148,7 +145,7 @@ impl State {
         }
     }
 
-    /// This state narrowed down to what an answer says, where it can be that; a version of 0 was not told.
+    /// This state narrowed to the result of a get, if possible; version 0 means not reported.
     fn seen(self, told: u64, found: Content) -> Option<Self> {
         match self {
             Self::Any => Some(Self::Present { value: found, version: Version::Above(0).pinned(told) }),

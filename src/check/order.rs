@@ -1,13 +1,13 @@
-//! Checks a key by the order that its values show. It does not use the log indexes that answers name.
+//! Checks a key by the order that its values show. It does not use the log indexes that responses report.
 //!
 //! | key                        | its order                                            |
 //! |----------------------------|------------------------------------------------------|
 //! | a log: only appended to    | the tokens in its last value, one for each append     |
 //! | a register: never appended to | the versions                                       |
 //!
-//! Either gives an operation a *place*. An operation that began after another one had returned must not have
-//! an earlier place: see [`Floor`]. A key with appends and puts, or with one token in two writes, shows no
-//! order: the other checkers look at it.
+//! Either order gives an operation a *place*. An operation invoked after another had returned must not have an earlier place: see
+//! [`Floor`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the other
+//! checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ pub(super) fn check(lane: &Lane<'_>, findings: &mut Findings) -> bool {
     }
 }
 
-/// A log's last value, taken apart.
+/// A log's last value, split into tokens.
 struct Log<'a> {
     lane: &'a Lane<'a>,
     last: &'a Operation,
@@ -47,8 +47,7 @@ struct Log<'a> {
     order: Vec<(&'a Operation, Content)>,
     /// The place whose append made this value of the log.
     ends: BTreeMap<Content, u64>,
-    /// By place: the time before which a client cannot have read the log that far, for one of its tokens had
-    /// not been sent.
+    /// By place: the earliest time at which a client can have read the log that far, which is when all its tokens had been sent.
     sent: Vec<u64>,
 }
 
@@ -89,7 +88,7 @@ impl<'a> Log<'a> {
                 if !strange {
                     let name = &self.lane.name;
                     findings
-                        .note(Kind::NeverSent, || format!("{name} holds at byte {start} what nobody sent"));
+                        .note(Kind::NeverSent, || format!("{name} has unsent data at byte {start}"));
                 }
                 (start, strange) = (start + 1, true);
                 continue;
@@ -110,7 +109,7 @@ impl<'a> Log<'a> {
         let latest = self.sent.last().copied().unwrap_or(0);
         self.sent.push(latest.max(append.invoked_ns));
         if *self.places.entry(token).or_insert(place) != place {
-            findings.note(Kind::Doubled, || format!("{append} stands in {} twice", self.lane.name));
+            findings.note(Kind::Doubled, || format!("{append} appears in {} twice", self.lane.name));
         }
     }
 
@@ -122,7 +121,7 @@ impl<'a> Log<'a> {
             match append.outcome {
                 Outcome::Refused { .. } if is_there => {
                     findings
-                        .note(Kind::NeverSent, || format!("{append} stands in {name} though it was refused"));
+                        .note(Kind::NeverSent, || format!("{append} appears in {name} though it was refused"));
                 }
                 Outcome::Done { returned_ns, .. } if !is_there && returned_ns < self.last.invoked_ns => {
                     findings.note(Kind::Lost, || format!("{append} is not in {name}"));
@@ -132,8 +131,7 @@ impl<'a> Log<'a> {
         }
     }
 
-    /// A token that was acknowledged before another one was sent has the earlier place, and versions rise
-    /// with places.
+    /// A token that was acknowledged before another one was sent has the earlier place, and versions rise with places.
     fn check_order(&self, findings: &mut Findings) {
         let (mut latest_invoked, mut highest_version) = (0, 0);
         for (place, (append, _)) in (1..).zip(&self.order) {
@@ -165,11 +163,11 @@ impl<'a> Log<'a> {
             let Some((version, value)) = read.reply().and_then(found) else { continue };
             match self.ends.get(&value) {
                 Some(place) => placed.push((*read, returned_ns, version, *place)),
-                // A read beside the last get may have seen more than that did.
+                // A read concurrent with the last get may have seen a longer value.
                 None if returned_ns >= self.last.invoked_ns => {}
                 None => findings.note(Kind::TornRead, || {
                     let (length, name) = (value.length(), &self.lane.name);
-                    format!("{length} bytes of {name}, no beginning of what it holds now, by {read}")
+                    format!("{length} bytes of {name}, not a prefix of its last value, by {read}")
                 }),
             }
         }
@@ -216,7 +214,7 @@ impl<'a> Log<'a> {
     }
 }
 
-/// Version and value of a get's answer, 0 and empty where the key was absent.
+/// The version and value that a get returned; 0 and empty if the key was absent.
 fn found(reply: Reply) -> Option<(u64, Content)> {
     match reply {
         Reply::Absent => Some((0, Content::EMPTY)),
@@ -225,7 +223,7 @@ fn found(reply: Reply) -> Option<(u64, Content)> {
     }
 }
 
-/// The version that an answer proves the key to have had.
+/// The version that a response proves the key to have had.
 fn version_of(reply: Reply) -> Option<u64> {
     match reply {
         Reply::Stored { version } | Reply::Mismatch { current: version } | Reply::Found { version, .. } => {

@@ -1,10 +1,9 @@
-//! By search: is there any order, within real time, in which the map would have given these answers? Key by
-//! key, and along time, in windows: one ends where nothing with a known end is under way, or after
-//! [`WINDOW_MAX`] operations. A window that costs too much is unknown, and counted; the search goes on behind
-//! it, knowing nothing at first.
+//! The search checker looks for any order that respects real time and explains the responses. It works key by key, in windows of
+//! time. A window ends when only operations that never get a response are pending, or after [`WINDOW_MAX`] operations. A window
+//! that runs out of budget is counted as unknown, and the search resumes after it from an unknown state.
 //!
-//! It trusts no place in the log, and of versions only that they rise. It is meant for few clients at once on
-//! each key: with eight and unknown writes now and then it does not run out of budget.
+//! This checker does not trust log indexes, and assumes only that versions increase. It is meant for few concurrent clients per
+//! key: eight clients with occasional indeterminate writes stay within the budget.
 
 use super::budget::Budget;
 use super::findings::{Findings, Kind};
@@ -13,14 +12,14 @@ use super::history::{Call, Operation, Outcome};
 use super::lane::{Growth, Lane};
 use super::model::State;
 
-/// Answers that one window has at most.
+/// The maximum number of responses in a window.
 const WINDOW_MAX: u64 = 200;
-/// Operations under way on one key at most, those included that will never be heard of.
+/// The maximum number of pending operations per key, including those that never get a response.
 const PENDING_MAX: usize = 64;
 /// Operations that a finding names at most.
 const NAMES_MAX: usize = 10;
 
-/// Checks one key, up to the first answer that fits into no order.
+/// Checks one key, up to the first response that no order explains.
 pub(super) fn check(lane: &Lane<'_>, growth: Option<&Growth>, findings: &mut Findings) -> Budget {
     let mut search = Search {
         lane,
@@ -43,7 +42,7 @@ pub(super) fn check(lane: &Lane<'_>, growth: Option<&Growth>, findings: &mut Fin
     search.windows
 }
 
-/// (when, whether it is the end, of what). What ends as another begins is beside it.
+/// Events as (time, is a return, operation). An operation that returns just as another is invoked is concurrent with it.
 fn events<'a>(lane: &Lane<'a>) -> Vec<(u64, bool, &'a Operation)> {
     let mut events = Vec::with_capacity(lane.operations.len() * 2);
     for operation in &lane.operations {
@@ -65,13 +64,13 @@ struct Search<'a> {
     lane: &'a Lane<'a>,
     frontier: Frontier<'a>,
     pending: Vec<Pending>,
-    /// Bits that no operation under way has.
+    /// Bits not assigned to a pending operation.
     free: u64,
-    /// This window came to no end: nothing is judged until nothing is under way.
+    /// This window ran out of budget: nothing is checked until only indeterminate operations are pending.
     lost: bool,
-    /// More is under way than can be told apart: the rest of the key is unknown.
+    /// Too many operations are pending to track: the rest of the key's history is unknown.
     hopeless: bool,
-    /// In this window, so far.
+    /// Responses so far in this window.
     answers: u64,
     windows: Budget,
 }
@@ -88,7 +87,7 @@ impl Search<'_> {
         }
     }
 
-    /// `false`: it fits into no order.
+    /// `false`: no order explains the response.
     fn ends(&mut self, operation: &Operation, findings: &mut Findings) -> bool {
         self.answers += 1;
         let at = self.pending.iter().position(|pending| pending.operation == *operation);
@@ -98,7 +97,7 @@ impl Search<'_> {
             match self.frontier.take(target, &self.pending) {
                 Taken::Well => self.retire(),
                 Taken::Impossible => {
-                    findings.note(Kind::NoOrder, || self.words(operation));
+                    findings.note(Kind::NoOrder, || self.describe(operation));
                     return false;
                 }
                 Taken::OutOfBudget => self.lost = true,
@@ -125,7 +124,7 @@ impl Search<'_> {
         if self.answers == 0 {
             return;
         }
-        // A window that was lost lasts until all is quiet: it stands for all those it covers.
+        // A window that ran out of budget lasts until the key is quiet, and counts as all the windows that it spans.
         let covered = self.answers.div_ceil(WINDOW_MAX);
         self.windows.checks += covered;
         if self.lost {
@@ -136,11 +135,11 @@ impl Search<'_> {
         self.frontier.refill();
     }
 
-    fn words(&self, operation: &Operation) -> String {
+    fn describe(&self, operation: &Operation) -> String {
         let beside: Vec<String> =
             self.pending.iter().take(NAMES_MAX).map(|pending| pending.operation.to_string()).collect();
         format!(
-            "the answer to {operation} about {} fits into no order; under way beside it: [{}]; it was {:?}",
+            "no order explains the response to {operation} on {}; concurrent: [{}]; the state was {:?}",
             self.lane.name,
             beside.join(", "),
             self.frontier.example()

@@ -1,4 +1,4 @@
-//! What all checkers make of one history, and when that is good enough.
+//! The combined result of all checkers for one history, and the criterion for passing.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -15,17 +15,17 @@ pub struct Verdict {
     pub operations: u64,
     /// Keys in it.
     pub keys: u64,
-    /// Found by the order that values show.
+    /// Findings of the checker that orders operations by their values.
     pub order: Findings,
-    /// Found by the places that answers name.
+    /// Findings of the checker that orders operations by their reported log indexes.
     pub witness: Findings,
-    /// Found by search.
+    /// Findings of the search over all orders.
     pub search: Findings,
-    /// How much each of them looked at.
+    /// How many checks each checker made.
     pub checks: Checks,
 }
 
-/// All checkers over one history. Time and memory that an operation can cost are bounded.
+/// Runs all checkers on one history. Time and memory per operation are bounded.
 pub fn check(history: &History) -> Verdict {
     let mut verdict = Verdict { operations: history.len() as u64, ..Verdict::default() };
     witness::check_places(history, &mut verdict.witness);
@@ -40,12 +40,12 @@ pub fn check(history: &History) -> Verdict {
 }
 
 impl Verdict {
-    /// Whether nothing is wrong, and nearly every check came to an end.
+    /// Whether there are no findings, and nearly every check finished within its budget.
     pub fn passed(&self) -> bool {
         self.is_clean() && !self.checks.too_many_unknown()
     }
 
-    /// Whether nothing is wrong.
+    /// Whether there are no findings.
     pub fn is_clean(&self) -> bool {
         self.findings().iter().all(|(_, findings)| findings.is_clean())
     }
@@ -55,13 +55,13 @@ impl Verdict {
         [("order", &self.order), ("witness", &self.witness), ("search", &self.search)]
     }
 
-    /// The first findings of each checker in words.
+    /// Descriptions of each checker's first findings.
     pub fn examples(&self) -> impl Iterator<Item = &str> {
         self.findings().into_iter().flat_map(|(_, findings)| &findings.examples).map(String::as_str)
     }
 }
 
-/// Of two histories that have no key in common.
+/// Combines the verdicts of two histories with disjoint keys.
 impl AddAssign for Verdict {
     fn add_assign(&mut self, more: Self) {
         self.operations += more.operations;
@@ -73,7 +73,7 @@ impl AddAssign for Verdict {
     }
 }
 
-/// Figures, findings, and in the last line what they come to.
+/// Prints counts, findings, and the overall result in the last line.
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { operations, keys, checks, .. } = self;

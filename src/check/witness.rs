@@ -1,6 +1,5 @@
-//! By witness: every answer names its place in the log. Places must agree with real time, and replaying the
-//! writes of a key in their order must give what the answers say. It trusts the places; the other checkers do
-//! not.
+//! The witness checker uses the log index in each response. The indexes must agree with real time, and replaying a key's writes
+//! in index order must reproduce the responses. The other checkers do not trust the indexes.
 
 use super::budget::Budget;
 use super::findings::{Findings, Kind};
@@ -10,12 +9,12 @@ use super::history::{Call, History, Operation, Outcome, Reply};
 use super::lane::{Growth, Lane};
 use super::model::{State, Version};
 
-/// Writes without an answer that are told apart on one key, at most: each has a bit, and so has the answer
-/// looked at.
+/// The maximum number of indeterminate writes (those without a response) tracked per key. Each takes one bit of a mask, as does
+/// the operation being checked.
 const UNKNOWN_MAX: u32 = 63;
 
-/// An operation that began after another one had returned has a later place; a read may have the same. No two
-/// writes have the same place, and a key's version is the place of its last change.
+/// An operation invoked after another had returned must have a higher index; a read may have the same. No two writes share an
+/// index, and a key's version is the index of its last change.
 pub(super) fn check_places(history: &History, findings: &mut Findings) {
     let operations = history.operations();
     let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.index()?))).collect();
@@ -26,7 +25,7 @@ pub(super) fn check_places(history: &History, findings: &mut Findings) {
         let least = floor.at(operation.invoked_ns) + u64::from(operation.is_write());
         if index < least {
             let kind = if operation.is_write() { Kind::Reordered } else { Kind::StaleRead };
-            findings.note(kind, || format!("{operation} at place {index}, it cannot stand before {least}"));
+            findings.note(kind, || format!("{operation} at index {index}, expected at least {least}"));
         }
         if operation.is_write() {
             writes.push((index, operation));
@@ -38,7 +37,7 @@ pub(super) fn check_places(history: &History, findings: &mut Findings) {
         if let [(index, one), (other, another)] = pair
             && index == other
         {
-            findings.note(Kind::Reordered, || format!("{one} and {another} both at place {index}"));
+            findings.note(Kind::Reordered, || format!("{one} and {another} both at index {index}"));
         }
     }
 }
@@ -46,11 +45,11 @@ pub(super) fn check_places(history: &History, findings: &mut Findings) {
 fn check_version(operation: &Operation, index: u64, findings: &mut Findings) {
     match operation.reply() {
         Some(Reply::Stored { version }) if version != 0 && version != index => {
-            findings.note(Kind::Reordered, || format!("{operation} at place {index} as version {version}"));
+            findings.note(Kind::Reordered, || format!("{operation} at index {index} as version {version}"));
         }
         Some(Reply::Found { version, .. }) if version > index => {
             findings.note(Kind::NeverSent, || {
-                format!("{operation} saw version {version} in the state at place {index}")
+                format!("{operation} saw version {version} in the state at index {index}")
             });
         }
         Some(
@@ -64,11 +63,11 @@ fn check_version(operation: &Operation, index: u64, findings: &mut Findings) {
     }
 }
 
-/// Replays one key in the order of the log. Counts the answers that name a place.
+/// Replays one key in log order. Counts the responses that have an index.
 pub(super) fn check(lane: &Lane<'_>, growth: Option<&Growth>, findings: &mut Findings) -> Budget {
     let mut placed: Vec<(u64, &Operation)> =
         lane.operations.iter().filter_map(|done| Some((done.index()?, *done))).collect();
-    // A read of place n sees the write at n.
+    // A read at index n sees the write at n.
     placed.sort_by_key(|(index, operation)| (*index, !operation.is_write()));
     let checks = placed.len() as u64;
     let mut replay = Replay::new(lane, growth);
@@ -84,9 +83,9 @@ pub(super) fn check(lane: &Lane<'_>, growth: Option<&Growth>, findings: &mut Fin
 struct Replay<'a> {
     lane: &'a Lane<'a>,
     frontier: Frontier<'a>,
-    /// Writes without an answer that have not begun yet, the next one last.
+    /// Indeterminate writes not yet invoked, the earliest last.
     to_come: Vec<Operation>,
-    /// Those that may have happened by now.
+    /// Indeterminate writes that may have taken effect by now.
     unknown: Vec<Pending>,
     free: u64,
     unknown_answers: u64,
@@ -94,7 +93,7 @@ struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     fn new(lane: &'a Lane<'a>, growth: Option<&'a Growth>) -> Self {
-        // A write whose answer has no place counts as one without an answer.
+        // A write whose response has no index counts as indeterminate.
         let unplaced = |operation: &Operation| {
             let may_be = !matches!(operation.outcome, Outcome::Refused { .. });
             (may_be && operation.is_write() && operation.index().is_none())
@@ -124,19 +123,18 @@ impl<'a> Replay<'a> {
             }
             Taken::Impossible => {
                 let state = self.frontier.example().unwrap_or(State::Any);
-                findings.note(kind_of(state, operation), || self.words(index, operation, state));
-                self.go_on_behind(operation);
+                findings.note(kind_of(state, operation), || self.describe(index, operation, state));
+                self.resume_after(operation);
             }
             Taken::OutOfBudget => {
                 self.unknown_answers += 1;
-                self.go_on_behind(operation);
+                self.resume_after(operation);
             }
         }
         true
     }
 
-    /// Adds the writes without an answer that had begun by then: they may have taken effect. `false`: there
-    /// are more than can be told apart.
+    /// Adds the indeterminate writes invoked by `returned_ns`, which may have taken effect. `false`: too many to track.
     fn admit(&mut self, returned_ns: u64) -> bool {
         while let Some(next) = self.to_come.pop_if(|next| next.invoked_ns <= returned_ns) {
             let bit = self.free & self.free.wrapping_neg();
@@ -149,19 +147,19 @@ impl<'a> Replay<'a> {
         true
     }
 
-    /// Goes on with the state that the answer tells, also where it contradicts the one before.
-    fn go_on_behind(&mut self, operation: &Operation) {
+    /// Continues from the state that the response implies, even if it contradicts the previous state.
+    fn resume_after(&mut self, operation: &Operation) {
         self.frontier.restart(State::Any.step(operation).unwrap_or(State::Any));
     }
 
-    fn words(&self, index: u64, operation: &Operation, state: State) -> String {
+    fn describe(&self, index: u64, operation: &Operation, state: State) -> String {
         let (name, reply) = (&self.lane.name, operation.reply());
         let told = reply.map_or(String::new(), |reply| format!("{reply:?}"));
-        format!("{operation} at place {index} of {name} was told {told}, it was {state:?}")
+        format!("{operation} at index {index} of {name} got {told}, but the state was {state:?}")
     }
 }
 
-/// The same with the version that its place gives it.
+/// The operation, with the version that it stored set to its log index.
 fn placed_at(operation: &Operation, index: u64) -> Operation {
     match operation.outcome {
         Outcome::Done { returned_ns, index: told, reply: Reply::Stored { .. } } => Operation {
@@ -172,7 +170,7 @@ fn placed_at(operation: &Operation, index: u64) -> Operation {
     }
 }
 
-/// What to call an answer that no order explains.
+/// Classifies a response that no order explains.
 fn kind_of(state: State, operation: &Operation) -> Kind {
     match (operation.call, operation.reply(), state) {
         (Call::Put(_) | Call::Append(_), _, _) => Kind::Reordered,

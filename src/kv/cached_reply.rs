@@ -1,15 +1,15 @@
-//! What a session keeps of each request that was executed, until its client has the answer: a kind and two numbers, in
-//! memory as in a snapshot.
+//! The reply that a session caches for each executed request until the client acknowledges it: a kind and two numbers, both in
+//! memory and in snapshots.
 //!
 //! | kind   | stands for                        | first            | second                |
 //! |--------|-----------------------------------|------------------|-----------------------|
 //! | 1 to 5 | a write that was executed         | version          | length                |
 //! | 6 to 8 | a write outside the limits        | length           | limit                 |
-//! | 9      | a transaction that was done       | version          | number                |
+//! | 9      | a transaction that was executed   | version          | number                |
 //! | 10     | one with a condition unmet        | which condition  | what was found        |
-//! | 11     | one that could not be done        | which step       | what stood in its way |
+//! | 11     | one that was aborted              | which step       | the abort reason      |
 //!
-//! A number that a kind does not use is 0. From 9 on they stand in contents of version 2 alone.
+//! Unused numbers are 0. Kinds 9 and above occur only in snapshot format version 2.
 
 use super::command::Reply;
 use super::limits::LimitError;
@@ -23,8 +23,8 @@ pub(super) struct Kept {
     pub(super) second: u64,
 }
 
-/// Obstacles by their numbers, from 1.
-const OBSTACLES: [AbortReason; 5] = [
+/// Abort reasons in the order of their codes, which start at 1.
+const ABORT_REASONS: [AbortReason; 5] = [
     AbortReason::NoNumber,
     AbortReason::Overflow,
     AbortReason::TooLong,
@@ -54,7 +54,7 @@ impl From<Result<Transacted, Aborted>> for Kept {
             Ok(Transacted::Done { version, number }) => (9, version, number.cast_unsigned()),
             Ok(Transacted::Unmet { condition, current }) => (10, condition as u64, current),
             Err(Aborted { step, why }) => {
-                let place = OBSTACLES.iter().position(|obstacle| *obstacle == why);
+                let place = ABORT_REASONS.iter().position(|reason| *reason == why);
                 (11, step as u64, place.map_or(0, |place| place as u64 + 1))
             }
         };
@@ -63,7 +63,7 @@ impl From<Result<Transacted, Aborted>> for Kept {
 }
 
 impl Kept {
-    /// The reply to a write; `None`: it was none.
+    /// The reply to a write; `None` if this is not a write's reply.
     pub(super) fn reply(self) -> Option<Reply> {
         Some(match (self.kind, self.first, self.second) {
             (1, version, 0) => Reply::Put { version },
@@ -82,21 +82,21 @@ impl Kept {
         })
     }
 
-    /// What came of a transaction; `None`: it was none.
+    /// The result of a transaction; `None` if this is not a transaction's result.
     pub(super) fn transacted(self) -> Option<Result<Transacted, Aborted>> {
         let place = |number: u64| usize::try_from(number).ok();
         Some(match (self.kind, self.first, self.second) {
             (9, version, number) => Ok(Transacted::Done { version, number: number.cast_signed() }),
             (10, condition, current) => Ok(Transacted::Unmet { condition: place(condition)?, current }),
-            (11, step, obstacle) => {
-                let why = *OBSTACLES.get(place(obstacle.checked_sub(1)?)?)?;
+            (11, step, reason) => {
+                let why = *ABORT_REASONS.get(place(reason.checked_sub(1)?)?)?;
                 Err(Aborted { step: place(step)?, why })
             }
             _ => return None,
         })
     }
 
-    /// Whether it stands for anything in a content of this version.
+    /// Whether this is a valid reply in the given snapshot format version.
     pub(super) fn is_known(self, version: u8) -> bool {
         self.reply().is_some() || version > FIRST_VERSION && self.transacted().is_some()
     }

@@ -1,13 +1,13 @@
-//! The map's vocabulary: what a log entry asks of it, and what it answers.
+//! The requests that log entries make of the map, and their results.
 //!
 //! | type       | says                                                                  |
 //! |------------|-----------------------------------------------------------------------|
 //! | `Proposal` | a request, stamped with log time by the leader that writes it          |
 //! | `Request`  | open, close or use a session                                          |
 //! | `Command`  | one change of the map                                                  |
-//! | `Write`    | a command under a number, executed exactly once                        |
+//! | `Write`    | a command with its request id, executed exactly once                   |
 //! | `Reply`    | what the command did; small, kept until the client acknowledges it     |
-//! | `Outcome`  | what became of the request                                            |
+//! | `Outcome`  | the result of the request                                             |
 //!
 //! Encoded by bincode: new variants and fields go to the end.
 
@@ -22,19 +22,19 @@ use super::transaction::{Aborted, Transact, Transacted};
 use super::write::Change;
 use crate::codec::{self, CodecError, octets};
 
-/// Log time in milliseconds: the leader's monotonic clock, carried by the entries. It has no date, never goes
-/// back, and stands still while there is no leader, so an outage ages nothing.
+/// Log time in milliseconds: the leader's monotonic clock, carried by the entries. It is not a date, never goes back, and stops
+/// while there is no leader, so nothing expires because of an outage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 
 impl LogTime {
-    /// Whether something last used at `self` has outlived `ttl_ms` now. The boundary itself is over.
+    /// Whether something last used at `self` has expired by `now`. The boundary counts as expired.
     pub(super) fn is_over(self, ttl_ms: u64, now: Self) -> bool {
         self.0.saturating_add(ttl_ms) <= now.0
     }
 }
 
-/// A session: the log index of the entry that opened it, so never used twice.
+/// A session id: the log index of the entry that opened the session, so it is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
@@ -44,16 +44,14 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// Who opened a session: a hash of the identity in the client's certificate. Filled in by the server, never
-/// by the client.
+/// A session's owner: a hash of the identity in the client's certificate. Set by the server, never by the client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Owner(pub [u8; 16]);
 
-/// One change of the map. A version is the log index of the last change of a key: it rises, with gaps; 0 is
-/// absent.
+/// One change to the map. A key's version is the log index of its last change: it increases, with gaps; 0 means absent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Store `value` under `key`, whatever was there.
+    /// Store `value` under `key`, replacing any old value.
     Put {
         /// Not empty, at most [`Limits::key_bytes`].
         #[serde(with = "octets")]
@@ -62,7 +60,7 @@ pub enum Command {
         #[serde(with = "octets")]
         value: Bytes,
     },
-    /// Put `value` behind what is stored under `key`; an absent key counts as empty and is created.
+    /// Append `value` to the value of `key`; an absent key counts as empty and is created.
     Append {
         /// Not empty, at most [`Limits::key_bytes`].
         #[serde(with = "octets")]
@@ -90,18 +88,17 @@ pub enum Command {
     },
 }
 
-/// Tells one command from another by a few bytes of its checksum. Kept in memory alone: no file and no
-/// message holds it.
+/// A checksum that distinguishes commands. Kept in memory only, never in a file or a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub u32);
 
 impl Command {
-    /// Equal for equal commands; for two that differ equal once in four thousand million.
+    /// Equal for equal commands; different commands collide with a chance of about 1 in 2^32.
     pub fn fingerprint(&self) -> Fingerprint {
         Change::from(self).fingerprint()
     }
 
-    /// The key it is about.
+    /// The key that the command changes.
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Put { key, .. }
@@ -111,7 +108,7 @@ impl Command {
         }
     }
 
-    /// Bytes of the value it carries.
+    /// The length of the command's value in bytes.
     pub fn value_len(&self) -> usize {
         match self {
             Self::Put { value, .. } | Self::Append { value, .. } | Self::CompareAndPut { value, .. } => {
@@ -121,8 +118,8 @@ impl Command {
         }
     }
 
-    /// Whether `limits` allow it, as far as that can be told without the map: to be asked before it is
-    /// proposed. What an append makes of a stored value is checked when it is applied.
+    /// Checks the command against `limits`; call this before proposing it. The total length after an append depends on the map,
+    /// and is checked when the command is applied.
     ///
     /// # Errors
     /// [`LimitError`] says which limit and by how much.
@@ -134,12 +131,12 @@ impl Command {
 /// The identity of a write or a transaction. The map executes each one once, however often it arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestId {
-    /// The session it is numbered in.
+    /// The session that the sequence number belongs to.
     pub session: SessionId,
-    /// Its number in the session, counted from 1. The same number is the same write.
+    /// The sequence number in the session, from 1. A retry uses the same number.
     pub sequence: u64,
-    /// The client has the outcome of every write numbered below this, and will not ask for them again: their
-    /// replies may be forgotten. Only rises; at most `sequence`.
+    /// The client has received the outcome of every write with a lower sequence number and will not retry it, so those cached
+    /// replies may be dropped. Never decreases; at most `sequence`.
     pub acked_below: u64,
 }
 
@@ -152,32 +149,32 @@ pub struct Write {
     pub command: Command,
 }
 
-/// What a command did. Never holds a value, so that a session's kept replies stay small.
+/// The result of a command. Never holds a value, so that a session's cached replies stay small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Reply {
     /// Stored.
     Put {
-        /// The key's version from now on.
+        /// The key's new version.
         version: u64,
     },
     /// Appended.
     Append {
-        /// The key's version from now on.
+        /// The key's new version.
         version: u64,
-        /// Bytes of the whole value from now on.
+        /// The new length of the value in bytes.
         length: u64,
     },
-    /// The key is absent from now on.
+    /// The key is now absent.
     Delete {
-        /// Whether it was there.
+        /// Whether the key existed.
         existed: bool,
     },
     /// The version was the expected one, and the value is stored.
     Swapped {
-        /// The key's version from now on.
+        /// The key's new version.
         version: u64,
     },
-    /// The version was another one, and nothing changed.
+    /// The version differed, and nothing changed.
     Mismatch {
         /// The version found; 0: the key is absent.
         current: u64,
@@ -186,44 +183,44 @@ pub enum Reply {
     OutsideLimits(LimitError),
 }
 
-/// What one log entry asks of the map, stamped by the leader that wrote it.
+/// The request in one log entry, timestamped by the leader that appended it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The leader's log time. One that lies before the map's log time counts as that.
+    /// The leader's log time. If it is earlier than the map's log time, the map's is used.
     pub at: LogTime,
-    /// What is asked.
+    /// The request.
     pub request: Request,
 }
 
-/// What is asked of the map.
+/// A request to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Open a session. Two of these open two: one whose outcome never arrived is left to expire.
+    /// Open a session. Not idempotent: a retry opens a second session, and the first is left to expire.
     Open {
-        /// To whom it will belong.
+        /// The new session's owner.
         owner: Owner,
     },
-    /// Close a session, and forget its replies.
+    /// Close a session and drop its cached replies.
     Close {
-        /// Who asks.
+        /// The requesting client.
         owner: Owner,
         /// The session.
         session: SessionId,
     },
     /// Execute a command exactly once.
     Write {
-        /// Who asks.
+        /// The requesting client.
         owner: Owner,
-        /// The command, and its number.
+        /// The command and its request id.
         write: Write,
     },
-    /// Only move log time on, so that idle sessions expire where nothing else is written.
+    /// Advance log time only, so that idle sessions expire when nothing else is written.
     Tick,
-    /// Carry out a transaction exactly once. Only where the cluster's level is 2: members of 0.1.0 stop at it.
+    /// Execute a transaction exactly once. Requires cluster version 2: members running 0.1.0 stop at this entry.
     Transact {
-        /// Who asks.
+        /// The requesting client.
         owner: Owner,
-        /// The transaction, and its number.
+        /// The transaction and its request id.
         transact: Transact,
     },
 }
@@ -238,7 +235,7 @@ impl Request {
         }
     }
 
-    /// The fingerprint of such a request's command or transaction.
+    /// The fingerprint of the request's command or transaction, if it has one.
     pub fn fingerprint(&self) -> Option<Fingerprint> {
         match self {
             Self::Write { write, .. } => Some(write.command.fingerprint()),
@@ -249,15 +246,15 @@ impl Request {
 }
 
 impl Proposal {
-    /// Appends its bytes to `out` (which may hold the entry's kind already).
+    /// Appends the encoded proposal to `out`, which may already hold the entry's kind.
     ///
     /// # Errors
-    /// [`CodecError::TooLong`] where key and value are over `limits`; `out` is then as it was.
+    /// [`CodecError::TooLong`] if key and value exceed `limits`; `out` is then unchanged.
     pub fn encode_into(&self, out: &mut Vec<u8>, limits: &Limits) -> Result<(), CodecError> {
         codec::encode_into(self, out, limits.proposal_bytes())
     }
 
-    /// The proposal that `bytes` are. Key and value are copied out of them.
+    /// Decodes a proposal. Key and value are copied out of `bytes`.
     ///
     /// # Errors
     /// [`CodecError`] where `bytes` are not exactly one proposal, or more than `limits` allow.
@@ -266,12 +263,12 @@ impl Proposal {
     }
 }
 
-/// What became of a request.
+/// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
     /// The session is open.
     Opened {
-        /// Its name: the index of this entry.
+        /// The session id: the index of this entry.
         session: SessionId,
     },
     /// There are [`Limits::sessions`] already, none of them known to be expired: try again later.
@@ -282,57 +279,55 @@ pub enum Outcome {
     Executed {
         /// This entry's index.
         at: Index,
-        /// What it did.
+        /// The command's result.
         reply: Reply,
     },
     /// The command was executed by an earlier entry, and this one did nothing.
     Duplicate {
         /// That earlier entry's index.
         at: Index,
-        /// What it did then.
+        /// The cached result.
         reply: Reply,
     },
-    /// Log time moved on.
+    /// Log time advanced.
     Ticked,
-    /// Not done by this entry.
+    /// This entry did not execute the request.
     Refused {
-        /// Why.
+        /// The reason.
         reason: SessionError,
     },
-    /// The transaction was carried out, by this entry or an earlier one.
+    /// The transaction was executed, by this entry or an earlier one.
     Transacted {
-        /// That entry's index.
+        /// The index of the entry that executed it.
         at: Index,
-        /// What came of it.
+        /// The transaction's result.
         result: Result<Transacted, Aborted>,
     },
 }
 
-/// Why a request was not done by this entry. Whether an earlier entry did it is another question.
+/// Why this entry did not execute a request. An earlier entry may still have executed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum SessionError {
-    /// The number is below what the client has acknowledged (numbers begin at 1): it had its outcome, and the
-    /// reply is forgotten. Never run again.
-    #[error("numbers below {acked_below} have been acknowledged and are never executed again")]
+    /// The client has already acknowledged this sequence number (they start at 1), so the cached reply was dropped. The request
+    /// is never executed again.
+    #[error("sequence numbers below {acked_below} have been acknowledged and are never executed again")]
     BelowAcknowledged {
-        /// Numbers below this one are settled.
+        /// Lower sequence numbers are acknowledged.
         acked_below: u64,
     },
-    /// The session is not there: expired, closed, or never opened. What became of its unanswered requests can
-    /// no longer be asked here.
+    /// The session expired, was closed, or was never opened. The outcome of its pending requests can no longer be retrieved.
     #[error("no such session: it expired, was closed or never opened")]
     SessionExpired,
-    /// The session belongs to someone else.
+    /// The session has a different owner.
     #[error("the session belongs to another certificate")]
     NotOwner,
-    /// The number is [`Limits::window`] or more above the lowest that is not acknowledged: acknowledge first.
-    /// Not run.
-    #[error("the window ends at number {below}: acknowledge earlier replies first")]
+    /// The sequence number is [`Limits::window`] or more above the lowest unacknowledged one: acknowledge first. Not executed.
+    #[error("the window ends at sequence number {below}: acknowledge earlier replies first")]
     WindowExceeded {
-        /// The lowest number that is refused for now.
+        /// The lowest sequence number that is currently refused.
         below: u64,
     },
-    /// The number belongs to another command: two clients number in one session. Not run.
-    #[error("another command was executed under this number")]
+    /// The sequence number was used for a different command: two clients share one session. Not executed.
+    #[error("another command was executed with this sequence number")]
     NumberTaken,
 }

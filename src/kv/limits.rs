@@ -1,5 +1,5 @@
-//! What every replica must agree on: how long keys and values may be, how many sessions there are and how
-//! long they last. The limits are replicated (bootstrap entry, snapshots), because the map decides by them.
+//! Limits on key and value length, and on the number and TTL of sessions. They affect what the map does, so they are replicated
+//! (in the bootstrap entry and in snapshots).
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -9,11 +9,11 @@ use crate::codec::{self, CodecError};
 
 /// The longest key that any cluster may allow: 64 KiB.
 pub const KEY_BYTES_MAX: u32 = 64 * 1024;
-/// The longest value that any cluster may allow: 1 MiB. An entry goes to followers in one frame, and a call
-/// must get its answer before its client takes the server for dead; both would have to grow with it.
+/// The longest value that any cluster may allow: 1 MiB. An entry is sent to followers in one frame, and a request must complete
+/// before the client considers the server dead; a larger value would need a larger frame and a longer timeout.
 pub const VALUE_BYTES_MAX: u32 = 1024 * 1024;
 
-/// The least window that any cluster may have: a clerk may have as many writes under way.
+/// The smallest window that any cluster may have: a client may have this many writes in flight.
 pub const WINDOW_MIN: u32 = 1_024;
 
 /// Bytes that a [`Proposal`](super::Proposal) takes beyond its key and its value, at most.
@@ -30,17 +30,16 @@ const ENCODED_MAX: usize = 64;
 pub struct Limits {
     /// Bytes of the longest key, 1 to 64 KiB. Default 4 KiB.
     pub key_bytes: u32,
-    /// Bytes of the longest value, 1 to 1 MiB, also of one that appends have made. Default 1 MiB.
+    /// The maximum value length in bytes, 1 to 1 MiB, which also limits the result of appends. Default 1 MiB.
     pub value_bytes: u32,
-    /// Sessions open at one time, 1 to 1,048,576. One more is refused until another is closed or expires. An
-    /// idle session costs each member less than 200 bytes of memory. Default 131,072.
+    /// The maximum number of open sessions, 1 to 1,048,576. Further sessions are refused until one is closed or expires. An idle
+    /// session costs each member less than 200 bytes of memory. Default 131,072.
     pub sessions: u32,
-    /// Milliseconds of log time after which a session that was not used expires, at least 1. Default one
-    /// hour.
+    /// Milliseconds of log time after which a session that was not used expires, at least 1. Default one hour.
     pub session_ttl_ms: u64,
-    /// Requests of one session in flight, 1,024 (so many a clerk has) to 16,384: a sequence is below
-    /// `acked_below + window`. Each reply that its client has not acknowledged costs 48 to 96 bytes of
-    /// memory; `sessions * window` bounds their number. Default 1,024.
+    /// Requests in flight per session, 1,024 (as many as a client may have) to 16,384: a sequence number must be below
+    /// `acked_below + window`. Each unacknowledged reply costs 48 to 96 bytes of memory; `sessions * window` bounds their number.
+    /// Default 1,024.
     pub window: u32,
 }
 
@@ -59,7 +58,7 @@ impl Limits {
         window: 1_024,
     };
 
-    /// The longest keys and values that any cluster may allow. A clerk refuses longer ones before it sends them.
+    /// The longest keys and values that any cluster may allow. A client refuses longer ones before sending them.
     pub const WIDEST: Self = Self { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Self::DEFAULT };
 
     /// Whether every limit is in its range.
@@ -70,8 +69,7 @@ impl Limits {
         self.check_from(WINDOW_MIN)
     }
 
-    /// Whether a map can work by these limits. Clerks ask for more; that is [`validate`](Self::validate)'s
-    /// matter.
+    /// Checks that a map can work with these limits. [`validate`](Self::validate) also requires the window that clients need.
     ///
     /// # Errors
     /// [`LimitsError`] names the first one that is not in its range.
@@ -95,7 +93,7 @@ impl Limits {
         Ok(())
     }
 
-    /// Whether `key` may be a key.
+    /// Checks that `key` is neither empty nor too long.
     ///
     /// # Errors
     /// [`LimitError::KeyEmpty`], [`LimitError::KeyTooLong`].
@@ -142,7 +140,7 @@ impl Limits {
         data + (PAGE_PAIRS as usize + 1) * PAIR_OVERHEAD
     }
 
-    /// The bytes of these limits: equal limits give equal bytes.
+    /// Encodes the limits; equal limits give equal bytes.
     ///
     /// # Errors
     /// None in practice; the codec's are passed on.
@@ -150,10 +148,10 @@ impl Limits {
         codec::encode(self, ENCODED_MAX)
     }
 
-    /// The limits that `bytes` are. Call [`Limits::validate`] before use.
+    /// Decodes limits. Call [`Limits::validate`] before use.
     ///
     /// # Errors
-    /// [`CodecError`] where `bytes` are not exactly such limits.
+    /// [`CodecError`] if `bytes` are not exactly one encoded set of limits.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode(bytes, ENCODED_MAX)
     }
@@ -165,18 +163,18 @@ impl Limits {
 pub struct LimitsError {
     /// The field's name.
     pub limit: &'static str,
-    /// What it is.
+    /// The configured value.
     pub found: u64,
-    /// What it must be at least.
+    /// The minimum.
     pub min: u64,
-    /// What it may be at most.
+    /// The maximum.
     pub max: u64,
 }
 
 /// A key or value that the limits do not allow. Such a command changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 pub enum LimitError {
-    /// The key is empty. A value may be, a key may not: "after no key" is where a scan begins.
+    /// The key is empty. Values may be empty, but the empty key marks the start of a scan.
     #[error("{}, give it at least one byte", Self::KEY_EMPTY)]
     KeyEmpty,
     /// The key is longer than [`Limits::key_bytes`].
@@ -187,7 +185,7 @@ pub enum LimitError {
         /// Bytes allowed.
         limit: u32,
     },
-    /// The value, or what an append would have made of it, is longer than [`Limits::value_bytes`].
+    /// The value, or the result of an append, is longer than [`Limits::value_bytes`].
     #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::VALUE_TOO_LONG)]
     ValueTooLong {
         /// Bytes of the value.

@@ -20,8 +20,7 @@ use super::transaction::Transact;
 use super::write::{self, Change};
 use crate::codec::CodecError;
 
-/// The map and its sessions at one place in the log. A clone is one pointer for each tree and shares everything that
-/// neither side changes afterwards.
+/// The map and its sessions at one log position. Cloning copies one pointer per tree; the clones share data copy-on-write.
 ///
 /// ```
 /// use bytes::Bytes;
@@ -43,7 +42,7 @@ use crate::codec::CodecError;
 #[derive(Clone)]
 pub struct StateMachine {
     pub(super) limits: Limits,
-    /// Of its content: it rises with the first entry that older members do not know.
+    /// The snapshot format version. Raised by the first entry that members of older releases cannot apply.
     pub(super) version: u8,
     pub(super) log_time: LogTime,
     pub(super) applied: Position,
@@ -67,8 +66,8 @@ impl StateMachine {
     /// Applies the committed entry at `position`. No proposal makes it panic.
     ///
     /// # Panics
-    /// Where `position` is not the one behind [`StateMachine::applied`]: an entry left out or applied twice would make
-    /// this replica differ from the others.
+    /// If `position` does not directly follow [`StateMachine::applied`]: skipping or repeating an entry would make this replica
+    /// diverge.
     pub fn apply(&mut self, position: Position, proposal: Proposal) -> Outcome {
         self.apply_decoded(position, proposal, &mut |_: &[u8], _: Effect<'_>| {})
     }
@@ -91,8 +90,8 @@ impl StateMachine {
         }
     }
 
-    /// As [`StateMachine::apply`], for a proposal that is still in the bytes of its entry: of a write nothing is copied
-    /// but what the map keeps. The `observer` is told of each key that changes.
+    /// As [`StateMachine::apply`], for an encoded proposal. A write is read in place, and only what the map stores is copied.
+    /// `observer` is called for each key that changes.
     ///
     /// # Errors
     /// As [`Proposal::decode`], and then nothing has changed.
@@ -119,7 +118,7 @@ impl StateMachine {
         self.pairs.remove_expired(self.log_time, ended_most, observer);
     }
 
-    /// Passes over a committed entry that carries no proposal: a leader's first, the bootstrap entry.
+    /// Skips a committed entry that carries no proposal, such as a leader's no-op or the bootstrap entry.
     ///
     /// # Panics
     /// As [`StateMachine::apply`].
@@ -127,10 +126,10 @@ impl StateMachine {
         self.move_to(position);
     }
 
-    /// Leaves out everything up to `position`, where the log of a restored cluster begins.
+    /// Jumps ahead to `position`, where the log of a restored cluster starts.
     ///
     /// # Panics
-    /// Where that is not behind [`StateMachine::applied`].
+    /// If `position` is not after [`StateMachine::applied`].
     pub fn pass_to(&mut self, position: Position) {
         assert!(position.index > self.applied.index, "back from {} to {position}", self.applied);
         self.applied = position;
@@ -220,17 +219,17 @@ impl StateMachine {
         self.applied
     }
 
-    /// The last entry's index: what a read has to wait for.
+    /// The index of the last applied entry, which reads wait for.
     pub fn applied_index(&self) -> Index {
         self.applied.index
     }
 
-    /// The highest log time that an entry carried. A new leader goes on from here.
+    /// The highest log time of any applied entry. A new leader continues from it.
     pub fn log_time(&self) -> LogTime {
         self.log_time
     }
 
-    /// The limits it decides by.
+    /// The limits that the map enforces.
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
@@ -245,7 +244,7 @@ impl StateMachine {
         self.pairs.scan(scan)
     }
 
-    /// The earliest log time at which a [`Request::Tick`] may remove a key; `None` where all live for ever.
+    /// The earliest log time at which a [`Request::Tick`] may remove a key; `None` if no key has a TTL.
     pub fn next_key_expiry(&self) -> Option<LogTime> {
         self.pairs.ttls.next().map(|(end, _)| *end)
     }
@@ -261,7 +260,7 @@ impl StateMachine {
         Some(std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0)))
     }
 
-    /// Keys that do not live for ever.
+    /// Number of keys with a TTL.
     pub fn ttls_len(&self) -> usize {
         self.pairs.ttls.ends.len()
     }
@@ -281,17 +280,17 @@ impl StateMachine {
         self.pairs.bytes
     }
 
-    /// Sessions in the table, expired ones that were not cleared away yet included.
+    /// Number of sessions, including expired ones that have not been removed yet.
     pub fn sessions_len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Replies that clients have not acknowledged, in all sessions.
+    /// Number of cached replies that clients have not acknowledged, in all sessions.
     pub fn replies_len(&self) -> usize {
         self.sessions.replies_len()
     }
 
-    /// The earliest log time at which a [`Request::Tick`] may clear a session away; `None` where there is no session.
+    /// The earliest log time at which a [`Request::Tick`] may remove a session; `None` if there are no sessions.
     pub fn next_expiry(&self) -> Option<LogTime> {
         self.sessions.next_expiry(&self.limits)
     }
@@ -308,7 +307,7 @@ impl StateMachine {
     }
 }
 
-/// Its numbers, not its content: that may be a gibibyte.
+/// Prints counts only: the content may be a gibibyte.
 impl fmt::Debug for StateMachine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StateMachine")

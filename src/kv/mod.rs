@@ -1,8 +1,8 @@
 //! The replicated map and its sessions: a pure function of the log.
 //!
-//! Committed entries go in, in the order of their indexes, and every replica that has applied the same
-//! entries holds the same state, down to its [digest](StateMachine::digest). There is no clock here (log time
-//! comes with the entries), no thread, no file and no random number; and every order is the order of keys.
+//! Committed entries are applied in index order, and replicas that have applied the same entries hold the same state and
+//! [digest](StateMachine::digest). This module uses no clock (entries carry log time), threads, files or random numbers, and
+//! always iterates in key order.
 
 #![deny(clippy::disallowed_methods)]
 

@@ -1,5 +1,5 @@
-//! How a transaction is carried out: its steps are played beside the map, each sees what those before it did, and what
-//! has come of them is written once all have succeeded.
+//! Executes a transaction. Steps run against an overlay on the map, so each sees the effects of earlier ones; the overlay is
+//! written to the map once all have succeeded.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::query::scan::Keys;
 use super::store::pairs::Pairs;
 use super::transaction::{AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction};
 
-/// What the steps so far have made of the map.
+/// The pending changes of the steps so far.
 struct Overlay<'a> {
     pairs: &'a Pairs,
     limits: &'a Limits,
@@ -20,11 +20,11 @@ struct Overlay<'a> {
     now: LogTime,
     /// New values by key; `None`: removed.
     changed: BTreeMap<Bytes, Option<Bytes>>,
-    /// New ends of lives by key; `None`: there is none.
+    /// New expiry times by key; `None`: no TTL.
     ends: BTreeMap<Bytes, Option<LogTime>>,
-    /// Bytes of all values that were stored, one over the other.
+    /// Bytes of all values stored, including those that a later step overwrote.
     stored: u64,
-    /// Pairs that clearings have looked at.
+    /// Pairs examined by clear steps.
     cleared: usize,
     number: i64,
 }
@@ -47,7 +47,7 @@ impl Pairs {
             }
             Condition::Count { keys, pairs, since } => {
                 let mut count = 0;
-                // One more than allowed tells that there are too many.
+                // One pair over the bound is enough to show that there are too many.
                 for pair in self.within(keys).take(pairs.end().saturating_add(1) as usize) {
                     if pair.version > *since {
                         return Some(pair.version);
@@ -59,7 +59,7 @@ impl Pairs {
         }
     }
 
-    /// Carries out a transaction for the entry at `version`: all of it, or nothing.
+    /// Executes a transaction atomically for the entry at index `version`.
     pub(super) fn transact(
         &mut self,
         transaction: &Transaction,
@@ -148,7 +148,7 @@ impl<'a> Overlay<'a> {
         self.changed.insert(key, None);
     }
 
-    /// What is there now.
+    /// The key's value, including pending changes.
     fn value(&self, key: &[u8]) -> Option<&[u8]> {
         match self.changed.get(key) {
             Some(changed) => changed.as_deref(),
@@ -159,11 +159,11 @@ impl<'a> Overlay<'a> {
     fn number_of(&self, key: &[u8]) -> Result<i64, AbortReason> {
         let Some(value) = self.value(key) else { return Ok(0) };
         let text = std::str::from_utf8(value).map_err(|_| AbortReason::NoNumber)?;
-        // As additions write them: `007` or `+49` is more likely a name than a count.
+        // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
         text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(AbortReason::NoNumber)
     }
 
-    /// Appends to one value, over and over, could copy far more than the transaction is long: hence a limit for all.
+    /// The total is limited too: repeated appends to one value could copy far more bytes than the transaction holds.
     fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), AbortReason> {
         let length = value.len() as u64;
         self.stored += length;

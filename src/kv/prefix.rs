@@ -1,4 +1,4 @@
-//! The same requests, about keys that lie behind a prefix: several maps in one.
+//! Adds a key prefix to requests, so that one map can hold several namespaces.
 
 use bytes::Bytes;
 
@@ -8,9 +8,9 @@ use super::query::select::{Select, Wanted};
 use super::query::watch::{Through, WatchRequest};
 use super::transaction::{Condition, Step, Transaction};
 
-/// Whatever names keys.
+/// A type that contains keys.
 pub trait Prefixed {
-    /// Puts `prefix` before each of them.
+    /// Prepends `prefix` to each key.
     fn put_behind(&mut self, prefix: &[u8]);
 }
 
@@ -37,7 +37,7 @@ impl Prefixed for Keys {
     }
 }
 
-/// The first key behind all that begin with `prefix`; `None` where there is none.
+/// The first key after all keys that start with `prefix`; `None` if there is none.
 fn end_of(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat().into())

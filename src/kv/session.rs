@@ -1,25 +1,23 @@
-//! Sessions: why a request that arrives twice counts once (thesis 6.3).
+//! Client sessions, which deduplicate retried requests (Raft thesis 6.3).
 //!
-//! A client numbers its requests in a session. The session keeps the reply to each executed number until the
-//! client acknowledges it, so a number is in one of four states:
+//! A client gives each request a sequence number in its session. The session caches the reply to each executed request until the
+//! client acknowledges it, so a sequence number is in one of four states:
 //!
 //! | number                         | state                                          |
 //! |--------------------------------|------------------------------------------------|
-//! | below `acked_below`            | settled; the reply is forgotten, refused       |
-//! | with a reply                   | executed; answered from the reply, if the command is the same |
+//! | below `acked_below`            | acknowledged; the reply was dropped; refused   |
+//! | with a reply                   | executed; a retry gets the cached reply        |
 //! | below `acked_below + window`   | open; executed when it comes, in any order     |
 //! | above                          | refused until the client acknowledges          |
 //!
-//! A session has one client. Where a program's memory was copied, or a log was begun anew under the feet of
-//! its clients, it has two, who draw the same numbers: the fingerprint beside each reply keeps the second one
-//! from being answered with what the first one did. It is no replicated state, for snapshots do not hold it:
-//! a reply that was restored from one answers every command under its number. Either way such an entry
-//! changes nothing, so replicas stay equal.
+//! A session normally has one client. If a process's memory was cloned, or the log started over while clients kept running, two
+//! clients may use the same sequence numbers. The fingerprint cached with each reply keeps the second client from receiving the
+//! first one's reply. Fingerprints are not replicated state, because snapshots omit them: a reply loaded from a snapshot matches
+//! any command with its sequence number. Either way such an entry changes nothing, so replicas stay equal.
 //!
-//! Everything else here is replicated state and decided by the log alone. That includes the expiry queue: it
-//! holds each session once, under the last use that was known when it was put in, and is worked off lazily, a
-//! bounded number an entry. How far a replica has got with that shows in its table, so a snapshot carries the
-//! queue as well.
+//! Everything else here is replicated state, determined by the log alone. That includes the expiry queue, which holds each
+//! session once, keyed by its last use when it was queued. Each entry processes a bounded number of queued sessions. The progress
+//! affects the session table, so snapshots carry the queue as well.
 
 use std::sync::Arc;
 
@@ -32,23 +30,23 @@ use super::command::RequestId;
 use super::command::{Fingerprint, LogTime, Owner, SessionError, SessionId};
 use super::limits::Limits;
 
-/// Sessions that one entry takes from the expiry queue, at most: the rest waits for the next entry, so that
-/// no entry takes long. More than the one session that an entry can open, so the queue is always worked off.
+/// The maximum number of sessions that one entry takes from the expiry queue, so that no entry takes long. An entry opens at most
+/// one session, so expiry always keeps up.
 const EXPIRED_PER_ENTRY: usize = 64;
 
-/// A request that was executed, as its session remembers it.
+/// An executed request with its cached reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Executed {
     pub(super) sequence: u64,
     /// The entry that executed it.
     pub(super) at: Index,
     pub(super) reply: Kept,
-    /// Of what was asked; unknown where the reply came out of a snapshot.
+    /// The request's fingerprint; `None` if the reply was loaded from a snapshot.
     pub(super) fingerprint: Option<Fingerprint>,
 }
 
 impl Executed {
-    /// Whether this is another request than the one that was executed, as far as that is known.
+    /// Whether `asked` is known to differ from the executed request.
     pub(super) fn is_another(&self, asked: Fingerprint) -> bool {
         self.fingerprint.is_some_and(|executed| executed != asked)
     }
@@ -59,13 +57,12 @@ pub(super) struct Session {
     pub(super) owner: Owner,
     /// Log time of its last request.
     pub(super) last_used: LogTime,
-    /// Its place in the expiry queue; at most `last_used`.
+    /// Its key in the expiry queue; at most `last_used`.
     pub(super) queued: LogTime,
-    /// At least 1. Only rises.
+    /// At least 1. Never decreases.
     pub(super) acked_below: u64,
-    /// Sequences rising, each in `acked_below..acked_below + window`. One lies in the session itself, so that
-    /// a client with one request at a time costs no further memory. Windows are short: moving the rest up is
-    /// cheap.
+    /// Sorted by sequence number, each in `acked_below..acked_below + window`. One reply is stored inline, so a client with one
+    /// request at a time needs no extra memory. Windows are short, so shifting elements is cheap.
     pub(super) replies: SmallVec<[Executed; 1]>,
 }
 
@@ -87,7 +84,7 @@ impl Sessions {
         self.replies
     }
 
-    /// Whether a write under this number would be answered from its session, and not executed.
+    /// Whether a request with this id would get a cached reply instead of being executed.
     pub(super) fn has_executed(&self, RequestId { session, sequence, .. }: RequestId) -> bool {
         let session = self.table.get(&session);
         session.is_some_and(|session| session.look_up(sequence, u32::MAX).is_ok_and(|found| found.is_some()))
@@ -129,8 +126,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Takes in what a request says about its session, and tells whether its number was executed before.
-    /// `Ok(None)`: it is to be executed now, and to be recorded.
+    /// Updates the session's last use and acknowledgements, and returns the cached reply if the request was executed before. On
+    /// `Ok(None)` the caller executes the request and records it.
     pub(super) fn begin(
         &mut self,
         owner: Owner,
@@ -148,7 +145,7 @@ impl Sessions {
         found
     }
 
-    /// Keeps the reply to a number that [`Sessions::begin`] found open.
+    /// Caches the reply to a request for which [`Sessions::begin`] returned `Ok(None)`.
     pub(super) fn record(&mut self, id: SessionId, executed: Executed) {
         if let Some(session) = self.table.get_mut(&id) {
             Arc::make_mut(session).record(executed);
@@ -156,8 +153,7 @@ impl Sessions {
         }
     }
 
-    /// The session, if there still is one and it is the caller's. One that is due but still waits in the
-    /// queue has expired like any other.
+    /// The session, if it exists and belongs to `owner`. A session past its TTL is expired even if it is still queued.
     fn live(
         &mut self,
         id: SessionId,
@@ -182,8 +178,7 @@ impl Sessions {
         }
     }
 
-    /// Works off the head of the expiry queue: a session that was used since it was queued goes back in,
-    /// another goes.
+    /// Processes the head of the expiry queue: requeues sessions used since they were queued, and removes the others.
     pub(super) fn expire(&mut self, now: LogTime, limits: &Limits) {
         for _ in 0..EXPIRED_PER_ENTRY {
             match self.queue.get_min().copied() {
@@ -217,7 +212,7 @@ impl Session {
         self.acked_below = self.acked_below.max(acked_below);
         let kept_from = self.replies.partition_point(|kept| kept.sequence < self.acked_below);
         self.replies.drain(..kept_from);
-        // A burst is over: give its memory back, so that an idle session is small whatever it did before.
+        // Release memory after a burst, so that an idle session is always small.
         if self.replies.spilled() && self.replies.len() * 4 <= self.replies.capacity() {
             self.replies.shrink_to_fit();
         }

@@ -1,4 +1,4 @@
-//! Transactions: conditions, then steps, in one entry. All steps are done, or none.
+//! Transactions: conditions, then steps, in one log entry. The steps are applied atomically.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -12,22 +12,21 @@ use super::limits::{LimitError, Limits};
 use super::query::scan::Keys;
 use crate::codec::{self, octets};
 
-/// Conditions and steps of a transaction together, at most.
+/// The maximum number of conditions and steps in one transaction.
 pub const PARTS_MAX: usize = 1_024;
-/// Pairs that a condition counts, at most; and that all steps of a transaction clear.
+/// The maximum number of pairs that one condition counts, and that all steps of a transaction clear in total.
 pub const COUNTED_MAX: u32 = 1_024;
-/// Pairs that all conditions of a transaction count, at most.
+/// The maximum number of pairs that all conditions of a transaction count in total.
 const COUNTED_TOGETHER_MAX: u64 = 4_096;
-/// Digits that [`Transaction::insert`] puts behind a prefix.
+/// The number of digits that [`Transaction::insert`] appends to a prefix.
 pub(super) const INSERTED_DIGITS: usize = 19;
 
-/// Several changes of the map that are done together or not at all, and only if its conditions are met:
-/// [`Clerk::commit`](crate::Clerk::commit).
+/// Several changes that are applied atomically, and only if all conditions are met: see [`Clerk::commit`](crate::Clerk::commit).
 ///
 /// ```
 /// use raftmap::{Condition, Transaction};
 ///
-/// // Rename a key, unless somebody has changed it since version 7, or has taken the new name.
+/// // Rename a key, unless it has changed since version 7 or the new name is taken.
 /// let rename = Transaction::new()
 ///     .when(Condition::at("draft/1", 7))
 ///     .when(Condition::absent("paper/1"))
@@ -36,9 +35,8 @@ pub(super) const INSERTED_DIGITS: usize = 19;
 /// # drop(rename);
 /// ```
 ///
-/// Conditions are tested first, all of them. Steps are done in the order in which they were added, each sees what
-/// those before it did. It has room for 1,024 conditions and steps, and for as many bytes as the longest key and the
-/// longest value together.
+/// All conditions are tested first. Steps run in the order in which they were added, and each sees the effects of earlier ones. A
+/// transaction holds up to 1,024 conditions and steps, and as many bytes as the longest key plus the longest value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
@@ -47,7 +45,7 @@ pub struct Transaction {
     pub(super) steps: Vec<Step>,
 }
 
-/// What must be so for a [`Transaction`] to be done.
+/// A precondition of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Condition {
@@ -59,7 +57,7 @@ pub enum Condition {
         /// Its version.
         version: u64,
     },
-    /// The key is there.
+    /// The key exists.
     Present {
         /// The key.
         #[serde(with = "octets")]
@@ -74,14 +72,14 @@ pub enum Condition {
         #[serde(with = "octets")]
         value: Bytes,
     },
-    /// So many pairs lie in a stretch of the map, and none of them was changed behind a version. Where the number is
-    /// the one that a scan has found, and `since` the place in the log that it has read, nothing there has changed.
+    /// The number of keys in the range is within `pairs`, and none has a version above `since`. With the count that a scan
+    /// returned and the log index at which it read, this shows that the range is unchanged.
     Count {
-        /// Where they lie.
+        /// The key range.
         keys: Keys,
-        /// How many there may be. The end is at most 1,024.
+        /// The allowed number of keys. The upper bound is at most 1,024.
         pairs: RangeInclusive<u32>,
-        /// The highest version that they may have; `u64::MAX`: any.
+        /// The highest allowed version; `u64::MAX`: any.
         since: u64,
     },
 }
@@ -97,19 +95,19 @@ pub enum Step {
         /// Its new value.
         #[serde(with = "octets")]
         value: Bytes,
-        /// Milliseconds of log time; `None`: it lives for ever.
+        /// The TTL in milliseconds of log time; `None`: the key never expires.
         life_ms: Option<u64>,
     },
-    /// Put more behind a value.
+    /// Append to a value.
     Append {
-        /// The key; created where it is absent.
+        /// The key; created if it is absent.
         #[serde(with = "octets")]
         key: Bytes,
-        /// What comes behind it.
+        /// The bytes to append.
         #[serde(with = "octets")]
         value: Bytes,
     },
-    /// Remove a key, if it is there.
+    /// Remove a key if it exists.
     Delete {
         /// The key.
         #[serde(with = "octets")]
@@ -120,38 +118,38 @@ pub enum Step {
         /// The key; an absent one counts as 0.
         #[serde(with = "octets")]
         key: Bytes,
-        /// What is added.
+        /// The increment.
         by: i64,
-        /// Milliseconds of log time that a key lives which this creates; `None`: for ever.
+        /// The TTL in milliseconds of log time, set only if this step creates the key; `None`: no TTL.
         life_ms: Option<u64>,
     },
-    /// Store a value under a key that is behind all that were inserted with this prefix before.
+    /// Store a value under a new key that sorts after all keys previously inserted with this prefix.
     Insert {
-        /// What the key begins with.
+        /// The new key's prefix.
         #[serde(with = "octets")]
         prefix: Bytes,
         /// Its value.
         #[serde(with = "octets")]
         value: Bytes,
-        /// Milliseconds of log time; `None`: it lives for ever.
+        /// The TTL in milliseconds of log time; `None`: the key never expires.
         life_ms: Option<u64>,
     },
-    /// Remove all keys of a stretch.
+    /// Remove all keys in a range.
     Clear {
-        /// Where they lie.
+        /// The key range.
         keys: Keys,
     },
-    /// Give a key that is there another life. Its version stays.
+    /// Set the TTL of an existing key. Its version is unchanged.
     Touch {
         /// The key.
         #[serde(with = "octets")]
         key: Bytes,
-        /// Milliseconds of log time from now on; `None`: for ever.
+        /// The new TTL in milliseconds of log time; `None` removes the TTL.
         life_ms: Option<u64>,
     },
-    /// Store a value, and leave the key's life as it is.
+    /// Store a value and keep the key's TTL.
     Replace {
-        /// The key; created where it is absent.
+        /// The key; created if it is absent.
         #[serde(with = "octets")]
         key: Bytes,
         /// Its new value.
@@ -169,76 +167,74 @@ pub struct Transact {
     pub transaction: Transaction,
 }
 
-/// What came of a [`Transaction`]. Neither is an error.
+/// The result of a [`Transaction`]. Neither variant is an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[must_use = "a transaction whose conditions were not met has changed nothing"]
 pub enum Transacted {
-    /// All conditions were met, and all steps are done.
+    /// All conditions were met, and all steps were applied.
     Done {
-        /// The version of everything that was stored: the transaction's place in the log.
+        /// The version of every stored key: the transaction's log index.
         version: u64,
-        /// What the last addition made, how many pairs the last clearing removed, or 1 if the last touched key was there:
-        /// whichever came last, 0 where there was none of these.
+        /// The result of the last add, clear or touch step: the sum, the number of pairs removed, or 1 if the touched key
+        /// existed. 0 if there was no such step.
         number: i64,
     },
     /// A condition was not met, and nothing has changed.
     Unmet {
-        /// Which one, the first is 0.
+        /// The index of the condition, from 0.
         condition: usize,
-        /// The version found, 0 where the key is absent; of a count the number of pairs, or the version that was too
-        /// high.
+        /// The version found, 0 if the key is absent. For a count: the number of pairs, or the version that was too high.
         current: u64,
     },
 }
 
-/// Why a transaction was not done although its conditions were met. Nothing has changed.
+/// A transaction was aborted although its conditions were met. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 #[error("{why} (step {step}, the first is 0)")]
 pub struct Aborted {
-    /// Which step could not be done, the first is 0.
+    /// The index of the step that failed, from 0.
     pub step: usize,
-    /// What stood in its way.
+    /// Why the step failed.
     pub why: AbortReason,
 }
 
-/// What stands in the way of a step.
+/// Why a step aborted its transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AbortReason {
-    /// Additions take decimal numbers, as additions write them.
-    #[error("the value is no whole number of 64 bits, so nothing can be added to it")]
+    /// An add step needs a decimal integer in canonical form, as add steps write it.
+    #[error("the value is not a 64-bit integer, so nothing can be added to it")]
     NoNumber,
-    /// The sum has more than 64 bits.
-    #[error("the sum would leave the range of 64 bits")]
+    /// The sum overflows 64 bits.
+    #[error("the sum would overflow a 64-bit integer")]
     Overflow,
-    /// A value may be as long as [`Limits::value_bytes`] says; and so may all be together that a transaction stores,
-    /// and 64 KiB.
+    /// A value exceeds [`Limits::value_bytes`], or all values that the transaction stores exceed that limit plus 64 KiB.
     #[error("the values would be longer than the cluster's limit")]
     TooLong,
-    /// Clearings look at 1,024 pairs at most, all of a transaction together.
+    /// The clear steps of one transaction may examine at most 1,024 pairs in total.
     #[error("there are more than 1,024 pairs to clear, clear them in parts")]
     TooMany,
-    /// The limits of this cluster do not allow it. Servers refuse such a transaction before it is written.
+    /// The transaction is outside the cluster's limits. Servers refuse such a transaction before it reaches the log.
     #[error("a key or value is outside the cluster's limits")]
     Outside,
 }
 
-/// Why a transaction cannot be asked for.
+/// Why a transaction cannot be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TransactionError {
     /// A key or a value is outside the limits.
     #[error(transparent)]
     Outside(#[from] LimitError),
-    /// It has too many parts.
+    /// The transaction has too many conditions and steps.
     #[error("transaction of {found} conditions and steps is over the limit of {PARTS_MAX}, make several")]
     Parts {
-        /// How many it has.
+        /// Their number.
         found: usize,
     },
-    /// It is too long.
+    /// The encoded transaction is too long.
     #[error("transaction of {length} bytes is over the cluster's limit of {limit}, make several")]
     Length {
-        /// Its bytes.
+        /// Its length in bytes.
         length: usize,
         /// Bytes allowed.
         limit: usize,
@@ -248,7 +244,7 @@ pub enum TransactionError {
         "conditions that count up to {found} pairs are over the limit: {COUNTED_MAX} for each, {COUNTED_TOGETHER_MAX} together"
     )]
     Counted {
-        /// What one counts, or all together.
+        /// The count of one condition, or the total.
         found: u64,
     },
 }
@@ -259,12 +255,12 @@ impl Condition {
         Self::At { key: copy(key), version }
     }
 
-    /// The key is not there.
+    /// The key does not exist.
     pub fn absent(key: impl AsRef<[u8]>) -> Self {
         Self::at(key, 0)
     }
 
-    /// The key is there.
+    /// The key exists.
     pub fn present(key: impl AsRef<[u8]>) -> Self {
         Self::Present { key: copy(key) }
     }
@@ -274,7 +270,7 @@ impl Condition {
         Self::Holds { key: copy(key), value: copy(value) }
     }
 
-    /// How many pairs it looks at, at most.
+    /// The maximum number of pairs that the condition counts.
     pub(super) fn counted(&self) -> u32 {
         match self {
             Self::At { .. } | Self::Present { .. } | Self::Holds { .. } => 0,
@@ -282,7 +278,6 @@ impl Condition {
         }
     }
 
-    /// Bytes of the longest key it names.
     pub(super) fn longest_key(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => key.len(),
@@ -290,7 +285,7 @@ impl Condition {
         }
     }
 
-    /// Bytes of its keys and its value.
+    /// The total length of the keys and the value.
     pub(super) fn length(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } => key.len(),
@@ -319,7 +314,7 @@ impl Step {
         }
     }
 
-    /// Bytes of its keys and its value.
+    /// The total length of the keys and the value.
     pub(super) fn length(&self) -> usize {
         match self {
             Self::Put { key, value, .. }
@@ -333,43 +328,43 @@ impl Step {
 }
 
 impl Transaction {
-    /// Without conditions and steps: it is always done, and changes nothing.
+    /// An empty transaction, which always succeeds and changes nothing.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Only if this is so.
+    /// Adds a condition.
     #[must_use]
     pub fn when(mut self, condition: Condition) -> Self {
         self.conditions.push(condition);
         self
     }
 
-    /// Stores `value` under `key`, whatever was there. It lives for ever.
+    /// Stores `value` under `key`, replacing any old value and removing any TTL.
     #[must_use]
     pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.step(Step::Put { key: copy(key), value: copy(value), life_ms: None })
     }
 
-    /// The same for a time, after which `key` goes by itself.
+    /// Stores `value` under `key`, which expires after `ttl`.
     #[must_use]
     pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
         self.step(Step::Put { key: copy(key), value: copy(value), life_ms: Some(milliseconds(ttl)) })
     }
 
-    /// Stores `value` under `key`, which goes by itself when it would have gone anyway.
+    /// Stores `value` under `key` and keeps the key's TTL.
     #[must_use]
     pub fn replace(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.step(Step::Replace { key: copy(key), value: copy(value) })
     }
 
-    /// Appends `value` to what `key` holds, creating it where it is absent.
+    /// Appends `value` to the value of `key`, creating the key if it is absent.
     #[must_use]
     pub fn append(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.step(Step::Append { key: copy(key), value: copy(value) })
     }
 
-    /// Removes `key` if it is there.
+    /// Removes `key` if it exists.
     #[must_use]
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
         self.step(Step::Delete { key: copy(key) })
@@ -381,38 +376,38 @@ impl Transaction {
         self.step(Step::Add { key: copy(key), by, life_ms: None })
     }
 
-    /// The same. If that creates the key, it goes by itself after `ttl`, however often it is added to meanwhile.
+    /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`; later additions do not extend the TTL.
     #[must_use]
     pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Self {
         self.step(Step::Add { key: copy(key), by, life_ms: Some(milliseconds(ttl)) })
     }
 
-    /// Stores `value` under a new key: `prefix`, then 19 hexadecimal digits that make it the last of all that were
-    /// inserted with this prefix. They are the transaction's version in 16 digits, and the step in 3.
+    /// Stores `value` under a new key that sorts after all keys previously inserted with this prefix: `prefix`, then 19
+    /// hexadecimal digits (16 for the transaction's version, 3 for the step).
     #[must_use]
     pub fn insert(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: None })
     }
 
-    /// The same for a time, after which the new key goes by itself.
+    /// As [`insert`](Self::insert), but the new key expires after `ttl`.
     #[must_use]
     pub fn insert_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
         self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: Some(milliseconds(ttl)) })
     }
 
-    /// Lets `key`, if it is there, live for another `ttl` from now on. Its value and its version stay.
+    /// Sets `key`, if it exists, to expire `ttl` from now. Its value and version are unchanged.
     #[must_use]
     pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
         self.step(Step::Touch { key: copy(key), life_ms: Some(milliseconds(ttl)) })
     }
 
-    /// Lets `key`, if it is there, live for ever. Its value and its version stay.
+    /// Removes the TTL of `key`, if the key exists. Its value and version are unchanged.
     #[must_use]
     pub fn keep(self, key: impl AsRef<[u8]>) -> Self {
         self.step(Step::Touch { key: copy(key), life_ms: None })
     }
 
-    /// Removes all keys of a stretch, 1,024 at most.
+    /// Removes all keys in a range, which may hold at most 1,024.
     #[must_use]
     pub fn clear(self, keys: Keys) -> Self {
         self.step(Step::Clear { keys })
@@ -423,35 +418,33 @@ impl Transaction {
         self
     }
 
-    /// What it consists of, for those who check the map.
+    /// The conditions and steps, for tests that model the map.
     #[doc(hidden)]
     pub fn parts(&self) -> (&[Condition], &[Step]) {
         (&self.conditions, &self.steps)
     }
 
-    /// Whether it has any condition.
     pub(crate) fn has_conditions(&self) -> bool {
         !self.conditions.is_empty()
     }
 
-    /// Whether it has no steps.
     pub(crate) fn changes_nothing(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Bytes of memory that it holds, about.
+    /// The approximate memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         let conditions = self.conditions.iter().map(|condition| size_of::<Condition>() + condition.length());
         let steps = self.steps.iter().map(|step| size_of::<Step>() + step.length());
         conditions.chain(steps).sum()
     }
 
-    /// Equal for equal transactions; for two that differ equal once in four thousand million.
+    /// Equal for equal transactions; different transactions collide with a chance of about 1 in 2^32.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint(codec::checksum(self))
     }
 
-    /// Whether `limits` allow it, as far as that can be told without the map: to be asked before it is proposed.
+    /// Checks the transaction against `limits`, as far as is possible without the map; call this before proposing it.
     ///
     /// # Errors
     /// [`TransactionError`] says which limit and by how much.
@@ -461,7 +454,7 @@ impl Transaction {
         if length > limit { Err(TransactionError::Length { length, limit }) } else { Ok(()) }
     }
 
-    /// The same, of one that came in an entry, which is no longer than it may be.
+    /// As [`check`](Self::check) without the length check, for a transaction decoded from an entry, whose length is bounded.
     ///
     /// # Errors
     /// As [`check`](Self::check).
@@ -478,7 +471,7 @@ impl Transaction {
     }
 }
 
-/// A life is never shorter than it was said to be.
+/// Rounds up, so that a TTL is never shorter than requested.
 fn milliseconds(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

@@ -1,18 +1,18 @@
-//! A write as it stands in its log entry: nothing of it is copied until the map stores it.
+//! Zero-copy decoding of a write from its log entry: nothing is copied until the map stores it.
 //!
-//! This reads what most entries are, without serde, and exactly what [`Proposal::decode`](super::Proposal::decode)
-//! takes: the tests hold the two against each other.
+//! Most entries are writes, so this path avoids serde. It accepts exactly the writes that
+//! [`Proposal::decode`](super::Proposal::decode) accepts; the tests compare the two.
 
 use super::command::{Command, Fingerprint, LogTime, Owner, RequestId, SessionId};
 use super::limits::{LimitError, Limits};
 use crate::codec::Reader;
 
-/// A [`Command`] whose bytes lie elsewhere.
+/// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Change<'a> {
     pub(super) verb: Verb,
     pub(super) key: &'a [u8],
-    /// Of a deletion empty.
+    /// Empty for a delete.
     pub(super) value: &'a [u8],
 }
 
@@ -61,15 +61,15 @@ impl Change<'_> {
     }
 }
 
-/// The write that `bytes`, a [`Proposal`](super::Proposal), ask for, with its log time and who asks. `None` where they
-/// are none; whether they are another request or damaged is for `Proposal::decode` to say.
+/// Decodes the write in an encoded [`Proposal`](super::Proposal), with its log time and owner. `None` for another kind of request
+/// and for malformed bytes; `Proposal::decode` distinguishes those.
 pub(super) fn read<'a>(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Owner, RequestId, Change<'a>)> {
     if bytes.len() > limits.proposal_bytes() {
         return None;
     }
     let mut rest = Reader(bytes);
     let at = LogTime(rest.number()?);
-    // The variants of `Request` and `Command` by their numbers.
+    // `Request` and `Command` variants are matched by their bincode tags.
     if rest.number()? != 2 {
         return None;
     }

@@ -1,9 +1,8 @@
-//! A history: one operation a line, with the fields `client`, `operation`, `key`, `value`, `invoked_ns`,
+//! A history: one operation per line, with the fields `client`, `operation`, `key`, `value`, `invoked_ns`,
 //! `returned_ns`, `result` and `index`. docs/torture.md describes them.
 //!
-//! Bytes that are not UTF-8 are given as everywhere: as base64, under a name with `_base64` behind it. A
-//! recorder that must not lose an operation writes its line twice, before it is sent and when its end is
-//! known: client and `invoked_ns` say which is which.
+//! Bytes that are not UTF-8 are written as base64, under a field name with the suffix `_base64`. A recorder that must not lose an
+//! operation writes its line twice, before sending and once the outcome is known; `client` and `invoked_ns` pair the two.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -14,10 +13,10 @@ use serde_json::{Map, Value, json};
 use super::{LineError, insert_bytes, next_line, text, text_or_base64};
 use crate::check::{Call, Content, History, KeyId, Operation, Outcome, Reply};
 
-/// Operations that are taken from one file, at about 100 bytes of memory each.
+/// The maximum number of operations read from one file, at about 100 bytes of memory each.
 const OPERATIONS_MAX: usize = 20_000_000;
 
-/// An operation's line, without its end. `value` is what was to be written, or what a get found.
+/// An operation's line, without the newline. `value` is the value to write, or the value that a get read.
 pub fn line(operation: &Operation, key: &[u8], value: Option<&[u8]>) -> String {
     let mut object = Map::new();
     object.insert("client".into(), operation.client.into());
@@ -68,21 +67,21 @@ fn result(outcome: Outcome, value: &[u8]) -> Value {
     }
 }
 
-/// Reads a history. Of each key the newest get is its last.
+/// Reads a history. The newest get of each key is recorded as its last get.
 ///
 /// # Errors
-/// The first line that is no operation, and what is wrong with it.
+/// The first invalid line, and what is wrong with it.
 pub fn read(input: impl BufRead) -> Result<History, LineError> {
     let mut whole = History::default();
     read_parts(input, |_| 0, 1, |history| whole = history)?;
     Ok(whole)
 }
 
-/// Reads a history that is too long for memory part by part. `part` tells from a key to which one it belongs.
-/// Once there are more than `open` parts, the first one is over and goes to `done`; at the end all others do.
+/// Reads a history that is too large for memory in parts. `part` maps a key to its part. Once more than `open` parts are open,
+/// the lowest is closed and passed to `done`; the rest follow at the end.
 ///
 /// # Errors
-/// As [`read`]; also an operation of a part that was over.
+/// As [`read`], and for an operation in a part that is already closed.
 pub fn read_parts(
     mut input: impl BufRead,
     part: impl Fn(&[u8]) -> u64,
@@ -104,7 +103,7 @@ pub fn read_parts(
         let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref()).map_err(error)?;
         let part = part(&key);
         if part < over {
-            return Err(error(format!("belongs to part {part}, which was over")));
+            return Err(error(format!("belongs to part {part}, which is already closed")));
         }
         readers.entry(part).or_default().take(line, &raw, &key).map_err(error)?;
         if readers.len() > open
@@ -120,12 +119,12 @@ pub fn read_parts(
 
 fn wrong(cause: &serde_json::Error, bytes: &[u8]) -> String {
     if cause.is_eof() && !bytes.ends_with(b"\n") {
-        return "is cut off, as by the end of whoever wrote it: without it the others can be checked".into();
+        return "is cut off, as if its writer had stopped: remove it to check the other lines".into();
     }
     cause.to_string()
 }
 
-/// A line, as it is spelled.
+/// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Raw {
@@ -141,15 +140,15 @@ struct Raw {
     index: Option<u64>,
 }
 
-/// How new what a get saw is.
+/// How recent a get's result is: (log index, version, invocation time).
 type Age = (u64, u64, u64);
 
 #[derive(Default)]
 struct Reader {
     history: History,
-    /// Of each key: how new the newest get is, where it stands, what it found.
+    /// For each key: the recency, position and value of its newest get.
     newest: BTreeMap<KeyId, (Age, usize, Vec<u8>)>,
-    /// Operations without an end so far, by client and begin.
+    /// Operations without an outcome so far, by client and invocation time.
     open: BTreeMap<(u32, u64), usize>,
 }
 
@@ -176,7 +175,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Its own, or that of the line with which it began.
+    /// Records the operation and returns its position, which is that of its invocation line if it had one.
     fn place(&mut self, operation: Operation) -> usize {
         let name = (operation.client, operation.invoked_ns);
         let is_its_begin = |place: &usize| {
@@ -226,18 +225,18 @@ fn call(raw: &Raw) -> Result<Call, String> {
                 .value
                 .as_ref()
                 .and_then(Value::as_object)
-                .ok_or("compares, so its `value` is an object")?;
+                .ok_or("is a compare, so its `value` must be an object")?;
             let version = version_of(pair)?;
             Ok(Call::Compare { version, value: Content::of(&value_of(pair)?) })
         }
         "delete" => Ok(Call::Delete),
         "get" => Ok(Call::Get),
-        other => Err(format!("`{other}` is no operation: put, append, compare, delete or get")),
+        other => Err(format!("`{other}` is not an operation: put, append, compare, delete or get")),
     }
 }
 
 fn version_of(object: &Map<String, Value>) -> Result<u64, String> {
-    object.get("version").and_then(Value::as_u64).ok_or_else(|| "has no `version` where one belongs".into())
+    object.get("version").and_then(Value::as_u64).ok_or_else(|| "has no `version` where one is required".into())
 }
 
 fn value_of(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
@@ -245,7 +244,7 @@ fn value_of(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
     text_or_base64("value", text("value"), text("value_base64"))
 }
 
-/// With the bytes that a get found.
+/// The outcome, and the bytes that a get read.
 fn outcome(raw: &Raw) -> Result<(Outcome, Vec<u8>), String> {
     let (result, returned_ns) = match (&raw.result, raw.returned_ns) {
         (None, None) => return Ok((Outcome::Unknown, Vec::new())),
@@ -258,7 +257,7 @@ fn outcome(raw: &Raw) -> Result<(Outcome, Vec<u8>), String> {
     if result == "refused" {
         return Ok((Outcome::Refused { returned_ns }, Vec::new()));
     }
-    let object = result.as_object().ok_or_else(|| format!("`{result}` is no result"))?;
+    let object = result.as_object().ok_or_else(|| format!("`{result}` is not a result"))?;
     let (reply, seen) = reply(&raw.operation, object)?;
     Ok((Outcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
 }
@@ -282,7 +281,7 @@ fn reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>
     Ok((Reply::Found { version, value: Content::of(&value) }, value))
 }
 
-/// Whether the result is one of the operation's kind.
+/// Checks that the result matches the kind of operation.
 fn fits(operation: &Operation) -> Result<(), String> {
     let fits = match (operation.call, operation.reply()) {
         (_, None) => true,
@@ -292,7 +291,7 @@ fn fits(operation: &Operation) -> Result<(), String> {
         (Call::Get, Some(Reply::Absent | Reply::Found { .. })) => true,
         (_, Some(_)) => false,
     };
-    fits.then_some(()).ok_or_else(|| format!("has a result that is none of a {}", name(operation.call)))
+    fits.then_some(()).ok_or_else(|| format!("has a result that does not fit a {}", name(operation.call)))
 }
 
 #[cfg(test)]
@@ -379,7 +378,7 @@ mod tests {
             (&good.replace("\"client\":3,", ""), "missing field `client`"),
             (&good.replace("client\":3", "client\":3,\"more\":1"), "unknown field `more`"),
             (&good.replace("\"key\":\"k\",", ""), "has no `key`"),
-            (&good.replace("delete", "remove"), "`remove` is no operation"),
+            (&good.replace("delete", "remove"), "`remove` is not an operation"),
             (&good.replace("\"result\":null", "\"result\":\"refused\""), "and not the other"),
             (
                 &good.replace("null,\"value\"", "5,\"value\"").replace("\"result\":null", "\"result\":{}"),
@@ -389,9 +388,9 @@ mod tests {
                 &good
                     .replace("null,\"value\"", "25,\"value\"")
                     .replace("\"result\":null", "\"result\":{\"mismatch\":1}"),
-                "none of a delete",
+                "does not fit a delete",
             ),
-            (&good.replace("\"delete\"", "\"compare\""), "is an object"),
+            (&good.replace("\"delete\"", "\"compare\""), "must be an object"),
             (&good.replace("\"delete\"", "\"put\""), "has no `value`"),
         ] {
             let error = read(format!("{good}\n\n{bad}\n").as_bytes()).map(|history| history.len());

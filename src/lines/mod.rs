@@ -1,6 +1,6 @@
-//! Files of JSON lines, one object a line, also as editors and other systems save them.
+//! JSON Lines files: one object per line, tolerating the variations that editors and other systems introduce.
 //!
-//! Bytes that are not UTF-8 stand as base64 under a name with `_base64` behind it.
+//! Bytes that are not UTF-8 are written as base64, under a field name with the suffix `_base64`.
 
 mod history;
 pub mod pairs;
@@ -15,10 +15,10 @@ use serde_json::{Map, Value};
 
 pub use self::history::{line, read, read_parts};
 
-/// Bytes of the longest line: a largest value, each byte escaped as six, and some.
+/// The maximum line length: the largest value with every byte escaped as six, plus a margin.
 const LINE_MAX: usize = 8 * 1024 * 1024;
 
-/// Bytes as a member of a JSON object, under `name` or `name_base64`.
+/// Inserts `bytes` into a JSON object, under `name` or `name_base64`.
 pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
@@ -39,7 +39,7 @@ impl fmt::Display for LineError {
     }
 }
 
-/// `false`: there is none.
+/// Reads one line into `bytes`; `false` at the end of the input.
 fn next_line(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<bool, String> {
     bytes.clear();
     let mut limited = std::io::Read::take(input, LINE_MAX as u64 + 1);
@@ -50,7 +50,7 @@ fn next_line(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<bool, Stri
     Ok(!bytes.is_empty())
 }
 
-/// Some editors begin a file with a mark that says which Unicode it is.
+/// Strips the byte order mark that some editors put at the start of a file.
 fn text(line: usize, bytes: &[u8]) -> &[u8] {
     let marked = if line == 1 { bytes.strip_prefix("\u{feff}".as_bytes()) } else { None };
     marked.unwrap_or(bytes)
@@ -60,7 +60,7 @@ fn text_or_base64(name: &str, text: Option<&str>, base64: Option<&str>) -> Resul
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(base64)) => {
-            STANDARD.decode(base64).map_err(|error| format!("`{name}_base64` is no base64: {error}"))
+            STANDARD.decode(base64).map_err(|error| format!("`{name}_base64` is not base64: {error}"))
         }
         (None, None) => Err(format!("has no `{name}`")),
         (Some(_), Some(_)) => Err(format!("has both `{name}` and `{name}_base64`")),

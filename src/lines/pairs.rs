@@ -1,5 +1,5 @@
-//! The pairs of a map: one a line, with `key`, `value`, `version` and what is left of a TTL as `for_ms`, and a last line that says how many
-//! there are. A file without it was cut off.
+//! The export format: one pair per line, with `key`, `value`, `version` and the remaining TTL as `for_ms`, then a trailer line
+//! with the number of pairs. A file without the trailer is truncated.
 
 use std::io::BufRead;
 use std::num::NonZeroU64;
@@ -13,9 +13,9 @@ use serde_json::{Map, Value, json};
 
 use super::{LineError, insert_bytes, next_line, text, text_or_base64};
 
-/// What a line is to look like.
+/// The hint shown after a malformed line.
 const EXAMPLE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
-/// The fields of a line of ours.
+/// The fields of raftmap's own format.
 const FIELDS: [&str; 8] =
     ["key", "key_base64", "value", "value_base64", "version", "for_ms", "pairs", "index"];
 
@@ -31,7 +31,7 @@ pub fn pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Va
     object.into()
 }
 
-/// The last line of so many pairs: the map had them when it had applied `index`, or later.
+/// The trailer for `pairs` pairs, which were read at the applied index `index` or later.
 pub fn end(pairs: u64, index: u64) -> Value {
     json!({ "pairs": pairs, "index": index })
 }
@@ -39,7 +39,7 @@ pub fn end(pairs: u64, index: u64) -> Value {
 /// A line of a file of pairs.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Pair {
-    /// Its number, from 1.
+    /// The line number, from 1.
     pub line: usize,
     /// The key.
     pub key: Vec<u8>,
@@ -51,8 +51,8 @@ pub struct Pair {
     pub version: u64,
 }
 
-/// Whether a file that begins so is meant to have a pair on each line: its first line names a key or a value, or is a last line.
-/// So is a pair that is spread over several lines, which is refused: its fields might be meant as two pairs.
+/// Whether a file that starts with `head` is meant to be in this format: its first line has a key or a value, or is a trailer. A
+/// pair spread over several lines also counts, so that it is refused rather than imported as one pair per field.
 pub fn begins(head: &[u8]) -> bool {
     let head = String::from_utf8_lossy(text(1, head));
     let Some(members) = head.trim_start().strip_prefix('{') else { return false };
@@ -91,13 +91,13 @@ pub struct Foreign {
 }
 
 impl Foreign {
-    /// Its key and value. Only if `lossy` is what it has beside them dropped.
+    /// The key and value. A lease or flags are dropped if `lossy` is set, and refused otherwise.
     ///
     /// # Errors
-    /// What is wrong with it, in words.
+    /// A message that says what is wrong with the pair.
     pub fn pair(self, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
         let decode = |name, text: &str| {
-            STANDARD.decode(text).map_err(|error| format!("`{name}` is no base64: {error}"))
+            STANDARD.decode(text).map_err(|error| format!("`{name}` is not base64: {error}"))
         };
         let key = match (self.mod_revision, self.flags) {
             (Some(_), None) => decode("key", &self.key)?,
@@ -110,12 +110,12 @@ impl Foreign {
         };
         if !lossy && self.lease.is_some_and(|lease| lease != 0 && lease != "0") {
             return Err(
-                "has a lease of etcd, whose TTL is not in the export; --lossy stores it without a TTL".into(),
+                "has an etcd lease, whose TTL is not in the export; --lossy stores it without a TTL".into(),
             );
         }
         if !lossy && self.flags.is_some_and(|flags| flags != 0) {
             return Err(
-                "has flags of Consul, which a pair here has not; --lossy stores it without them".into()
+                "has Consul flags, which raftmap does not support; --lossy stores it without them".into()
             );
         }
         Ok((key, decode("value", self.value.as_deref().unwrap_or_default())?))
@@ -127,18 +127,18 @@ pub struct Pairs<R> {
     input: R,
     bytes: Vec<u8>,
     line: usize,
-    /// Since the last line that said how many.
+    /// Pairs since the last trailer.
     counted: u64,
     whole: bool,
-    /// Lines may have been taken out.
+    /// Lines may have been removed, so the trailer's count is not checked.
     partial: bool,
     /// See [`Foreign::pair`].
     lossy: bool,
-    /// The highest `index` of a last line.
+    /// The highest `index` of any trailer.
     index: u64,
 }
 
-/// A line, as it is spelled.
+/// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Raw {
@@ -167,13 +167,13 @@ impl<R: BufRead> Pairs<R> {
         }
     }
 
-    /// Takes the pairs that are there, whatever a line says of their number.
+    /// Accepts the pairs even if a trailer gives a different count.
     #[must_use]
     pub fn partial(self, partial: bool) -> Self {
         Self { partial, ..self }
     }
 
-    /// Takes lines of etcd and Consul without their leases and flags.
+    /// Accepts etcd and Consul lines, dropping their leases and flags.
     #[must_use]
     pub fn lossy(self, lossy: bool) -> Self {
         Self { lossy, ..self }
@@ -184,12 +184,12 @@ impl<R: BufRead> Pairs<R> {
         self.line
     }
 
-    /// Whether the last line that was read said that nothing is missing.
+    /// Whether the last line read was a trailer, which marks the file as complete.
     pub fn is_whole(&self) -> bool {
         self.whole
     }
 
-    /// The log index that the exporting cluster had reached, as the last lines so far give it; 0 if none does.
+    /// The log index that the exporting cluster had reached, as the trailers so far give it; 0 if none does.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -202,9 +202,9 @@ impl<R: BufRead> Pairs<R> {
                 continue;
             }
             if text.starts_with(b"RAFTSNP") {
-                return Err("is a backup: `raftmap export --from` makes lines of it".into());
+                return Err("is a backup: `raftmap export --from` converts it to JSON lines".into());
             }
-            std::str::from_utf8(text).map_err(|_| "is no UTF-8: save the file with that encoding")?;
+            std::str::from_utf8(text).map_err(|_| "is not UTF-8: save the file with that encoding")?;
             let raw: Raw = match serde_json::from_slice(text) {
                 Ok(raw) => raw,
                 Err(error) => {
@@ -251,7 +251,7 @@ impl<R: BufRead> Pairs<R> {
     }
 }
 
-/// The line is named already.
+/// Omits serde's line number, because the caller reports the line.
 fn malformed(error: &serde_json::Error) -> String {
     let words = error.to_string();
     let what = words.split(" at line ").next().unwrap_or_default();
@@ -327,7 +327,7 @@ mod tests {
             (r#"{"key":"a","value":12}"#, "integer `12`"),
             (r#"{"key":"a","value":"x","ttl":5}"#, "unknown field `ttl`"),
             (r#"{"key":"a"}"#, "has no `value`"),
-            (r#"{"key_base64":"?","value":"x"}"#, "no base64"),
+            (r#"{"key_base64":"?","value":"x"}"#, "not base64"),
             (r#"{"pairs":3}"#, "there are 3 pairs before it, and there are 1"),
             (r#"{"pairs":null,"key":"a"}"#, "has no `value`"),
         ] {

@@ -1,4 +1,4 @@
-//! The conditions and steps of a transaction, one a line.
+//! The conditions and steps of a transaction, one per line.
 
 use std::io::BufRead;
 use std::num::NonZeroU64;
@@ -8,24 +8,24 @@ use serde::Deserialize;
 
 use super::{LineError, next_line, text, text_or_base64};
 
-/// What a line is to look like.
+/// The hint shown after a malformed line.
 const EXAMPLE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
 
-/// Bytes of all keys and values that a transaction has in any cluster, at most: the longest key and the longest value.
+/// The maximum total size of a transaction's keys and values in any cluster: the longest key plus the longest value.
 pub const BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
-/// A condition or a step, with what it needs.
+/// A condition or a step, with its argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
     /// The key has this version.
     At(u64),
-    /// The key is there.
+    /// The key exists.
     Present,
     /// The key has this value.
     Holds(Vec<u8>),
     /// Store a value.
     Put(Vec<u8>),
-    /// Put more behind a value.
+    /// Append to a value.
     Append(Vec<u8>),
     /// Remove the key.
     Delete,
@@ -35,7 +35,7 @@ pub enum Part {
     Insert(Vec<u8>),
     /// Remove all keys that begin with this one.
     Clear,
-    /// Give the key another life.
+    /// Set the key's TTL.
     Touch,
 }
 
@@ -51,17 +51,17 @@ impl Part {
 /// A line of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// Its number, from 1.
+    /// The line number, from 1.
     pub line: usize,
     /// Its key.
     pub key: Vec<u8>,
-    /// What is asked of that.
+    /// The condition or step for the key.
     pub part: Part,
-    /// After which time the key goes by itself.
+    /// The key's TTL.
     pub life: Option<Duration>,
 }
 
-/// A line, as it is spelled.
+/// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Raw {
@@ -75,7 +75,7 @@ struct Raw {
     version: Option<u64>,
     by: Option<i64>,
     for_ms: Option<NonZeroU64>,
-    /// Of `clear`, in place of a key.
+    /// For `clear`: the whole map, instead of a key.
     #[serde(default)]
     all: bool,
 }
@@ -104,33 +104,33 @@ impl Raw {
                 ));
             }
             (None, None) | (Some(_), Some(_)) => {
-                return Err(format!("has to have `when` or `do`; {EXAMPLE}"));
+                return Err(format!("needs either `when` or `do`; {EXAMPLE}"));
             }
         };
-        // What is written and not meant would be overlooked.
+        // Refuse fields that do not apply, which would otherwise be silently ignored.
         let takes_value = matches!(part, Part::Holds(_) | Part::Put(_) | Part::Append(_) | Part::Insert(_));
         let has_value = self.value.is_some() || self.value_base64.is_some();
-        let takes_life = matches!(part, Part::Put(_) | Part::Add(_) | Part::Insert(_) | Part::Touch);
+        let takes_ttl = matches!(part, Part::Put(_) | Part::Add(_) | Part::Insert(_) | Part::Touch);
         let takes_version = self.when.as_deref() == Some("at");
         for (name, has, takes) in [
             ("value", has_value, takes_value),
             ("version", self.version.is_some(), takes_version),
             ("by", self.by.is_some(), matches!(part, Part::Add(_))),
-            ("for_ms", self.for_ms.is_some(), takes_life),
+            ("for_ms", self.for_ms.is_some(), takes_ttl),
             ("all", self.all, part == Part::Clear && self.key.is_none() && self.key_base64.is_none()),
         ] {
             if has && !takes {
-                return Err(format!("has a `{name}`, which means nothing here"));
+                return Err(format!("has a `{name}`, which does not apply here"));
             }
         }
         Ok(part)
     }
 }
 
-/// Reads a transaction: a line a part, empty lines between them.
+/// Reads a transaction, one condition or step per line. Empty lines are skipped.
 ///
 /// # Errors
-/// [`LineError`] names the first line with a mistake; there may be no more than `most` parts, with [`BYTES_MAX`] together.
+/// [`LineError`] names the first invalid line. There may be at most `most` parts, with [`BYTES_MAX`] bytes in total.
 pub fn read(mut input: impl BufRead, most: usize) -> Result<Vec<Line>, LineError> {
     let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
     loop {

@@ -7,7 +7,7 @@
 //! | a snapshot's header, also of a corrupt file    | always                                                    |
 //! | the newest configuration in the log            | if `CLUSTER` or an earlier configuration has the same id  |
 //! | the file `CLUSTER`                             | always                                                    |
-//! | the id entry, the first command at level 1     | never                                                     |
+//! | the id entry, the first command at version 1   | never                                                     |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use crate::node::membership::id_entry;
 use crate::raft::entry::{self, Kind};
 use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, Configuration, GONE};
 
-/// See the module's description.
+/// What one source shows of its cluster.
 pub(super) struct Evidence {
     pub(super) path: PathBuf,
     /// The last entry that the source has, or had.
@@ -34,13 +34,13 @@ pub(super) struct Evidence {
     /// The certificate authority.
     pub(super) authority: Option<ClusterId>,
     pub(super) claim: Option<Claim>,
-    /// The id that the cluster had at level 1, where it is not that of `claim`.
+    /// The id that the cluster had at cluster version 1, if it differs from that of `claim`.
     pub(super) earlier_id: Option<ClusterUuid>,
-    /// Whether any configuration can be read, of whatever level.
+    /// Whether any configuration can be read, of any cluster version.
     pub(super) has_configuration: bool,
     /// Whether a snapshot or a client's write can be read.
     pub(super) has_data: bool,
-    /// The source's own data directory, and all that its configurations name.
+    /// The disk id of the source, and all disk ids in its configurations.
     pub(super) disks: BTreeSet<DiskId>,
     /// The entries that can be read.
     pub(super) entries: BTreeMap<Index, Fingerprint>,
@@ -56,7 +56,7 @@ pub(super) struct Claim {
     pub(super) pending: Option<Term>,
     /// The id is in a configuration.
     pub(super) configured: bool,
-    /// The configuration's leader did not know the id of level 1: [`Configuration::replaces_cluster_id`].
+    /// The configuration's leader did not know the id used at cluster version 1: [`Configuration::replaces_cluster_id`].
     pub(super) replaces: bool,
 }
 

@@ -1,8 +1,8 @@
-//! What is left of a cluster: the newest sound snapshot among all sources, and the log behind it, each entry from whoever
-//! has it whole.
+//! Recovers a cluster's state: the newest intact snapshot among all sources and the log after it, each entry taken from any
+//! source that has it intact.
 //!
-//! Two logs that share an entry agree on everything before it (the Log Matching property, Raft paper 5.3). So from the last
-//! entry of the best log downwards it is known which logs, and which pieces of damaged ones, have the entries that belong there.
+//! Two logs that share an entry agree on all earlier entries (the Log Matching property, Raft paper 5.3). Walking back from the
+//! last entry of the most up-to-date log therefore shows which logs, and which pieces of damaged logs, have the right entries.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,24 +20,24 @@ use crate::kv::StateMachine;
 use crate::node::snapshot::jobs;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
-/// Everything that could be put together.
+/// The recovered state.
 pub(super) struct Left<F: Fs> {
     pub(super) sources: Vec<Source>,
     pub(super) cluster: ClusterId,
     /// The id of the cluster whose history this is.
     pub(super) cluster_id: Option<ClusterUuid>,
     pub(super) map: StateMachine,
-    /// The newest that the map has passed.
+    /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
-    /// The highest that anybody has seen.
+    /// The highest term in any source.
     pub(super) term: Term,
-    /// The first entry that no source has whole, though a later one tells that it was there.
+    /// The first entry that no source has intact, although a later entry shows that it existed.
     pub(super) missing: Option<Index>,
-    /// Nobody starts on a source while it is read, or while its cluster begins elsewhere.
+    /// Keeps the sources locked, so that no node starts from one while it is read or restored.
     _held: Vec<Opened<F>>,
 }
 
-/// Reads the sources and puts together what they have.
+/// Reads the sources and merges their content.
 pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf]) -> Result<Left<F>, RestoreError> {
     let mut opened = paths.iter().map(|path| Opened::new(fs, path)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
@@ -71,7 +71,7 @@ pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf]) -> Result<Left<F>, Restor
     Ok(left)
 }
 
-/// The newest sound snapshot, or an empty map where a log has its first entry.
+/// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
 fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Option<(ClusterId, Configuration, StateMachine)> {
     let mut snapshots: Vec<&Reader> = opened.iter().filter_map(|source| source.snapshot.as_ref()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(rank(snapshot.id().position)));
@@ -84,11 +84,11 @@ fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Option<(ClusterId, Configurati
     Some((bootstrap.cluster, Configuration::first(&bootstrap.voters), map))
 }
 
-/// Of each piece of each log the highest entry that belongs into the whole: everything before it in that piece does, too.
+/// For each piece of each log, the highest entry that belongs to the recovered history. All earlier entries of the piece do too.
 type Belongs = BTreeMap<(usize, Piece), Index>;
 
 impl<F: Fs> Left<F> {
-    /// Executes what stands behind the map, up to the first entry that nobody has whole.
+    /// Applies the entries after the map's position, stopping at the first that no source has intact.
     fn replay(&mut self, opened: &mut [&mut Opened<F>]) -> Result<(), RestoreError> {
         let mut logs: Vec<&mut Salvaged<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
@@ -125,10 +125,10 @@ impl<F: Fs> Left<F> {
     }
 }
 
-/// From the best last entry up to `limit` down to `base`.
+/// Finds the log pieces that belong to the history, from the most up-to-date last entry at or below `limit` down to `base`.
 ///
 /// # Errors
-/// The highest entry of which nobody can tell which one belongs there.
+/// The highest index at which the sources do not determine the right entry.
 fn put_together<F: Fs>(
     logs: &[&mut Salvaged<F>],
     base: Position,

@@ -6,14 +6,14 @@
 //! | two differ at one index and term, in an entry or in the map                    | `Diverged`     |
 //! | the newest lacks an entry that another one knew to be committed                | `Diverged`     |
 //! | one has no id and no link to the others, and goes beyond what they restore     | `Unidentified` |
-//! | the same, but it does not                                                      | it is ignored  |
+//! | one has no id and no link to the others, and does not go beyond it             | it is ignored  |
 //!
 //! Two sources are *linked* if they share something random: a cluster id, the id of a data directory that one of them is or
 //! that a configuration names, a client's write, or a map that was written to. Links are transitive.
 //!
-//! One cluster can show two ids. A leader may have died before its id was committed, and a leader of version 0.2.0 draws a new id
-//! when it raises a cluster to level 2. Logs at level 1 that released versions began have no id at all: where no source has one,
-//! a damaged source counts as linked to every source with a configuration.
+//! One cluster can show two ids: a leader may have died before its id was committed, and a leader of release 0.2.0 generates a
+//! new id when it raises the cluster version to 2. Logs that released versions bootstrapped at cluster version 1 have no id at
+//! all. If no source has an id, a damaged source counts as linked to every source with a configuration.
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
@@ -77,7 +77,7 @@ impl<'a> Lineage<'a> {
         }
     }
 
-    /// Refuses a result that ends at `end` if an ignored source goes beyond it: that one may be the cluster that is wanted.
+    /// Refuses a result that ends at `end` if an ignored source goes further: that source may be from the intended cluster.
     pub(super) fn check_ignored(&self, end: Position) -> Result<(), RestoreError> {
         for source in self.all().filter(|source| !self.uses(*source)).map(|source| &self.sources[source]) {
             let outranks = !source.entries.is_empty() && rank(source.last) > rank(end);
@@ -104,8 +104,8 @@ impl<'a> Lineage<'a> {
         self.groups.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
     }
 
-    /// An id that is not known to be committed is void if a log of a later term went on without it. That log must be linked to
-    /// this one, unless this one has nothing but an id entry: logs at level 1 have no link before their first write.
+    /// An id not known to be committed is void if a log of a later term continued without it. The two logs must be linked, unless
+    /// the first holds only an id entry: at cluster version 1, logs have no link before their first write.
     fn drop_uncommitted_ids(&mut self) {
         for (at, source) in self.sources.iter().enumerate() {
             let Some(Claim { id, pending: Some(term), configured, .. }) = source.claim else { continue };
@@ -136,7 +136,7 @@ impl<'a> Lineage<'a> {
         Ok(())
     }
 
-    /// Whether the id of `raised` took the place of the id that `behind` still has at level 1.
+    /// Whether the id of `raised` replaced the id that `behind` still has at cluster version 1.
     fn has_replaced(&self, raised: usize, behind: usize) -> bool {
         let (Some(new), Some(old)) = (self.claims[raised], self.claims[behind]) else { return false };
         let is_linked = self.groups[raised] == self.groups[behind];
@@ -185,7 +185,7 @@ impl<'a> Lineage<'a> {
         };
         let anchor =
             self.all().max_by_key(|at| (standing(*at), rank(self.sources[*at].last))).unwrap_or_default();
-        // A sound source needs no other, so nothing is assumed of two such sources without an id.
+        // An undamaged source needs no other, so two undamaged sources without an id are not assumed to be linked.
         let is_needed = |at: usize| {
             self.claims[at].is_some() || [at, anchor].iter().any(|at| opened[*at].damage.is_some())
         };

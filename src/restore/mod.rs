@@ -1,8 +1,8 @@
-//! A cluster begun anew from what is left of one that has lost its majority for good: from backups, and from the
-//! directories of stopped members.
+//! Disaster recovery: creates a new cluster from backups and from the data directories of stopped members, after a cluster has
+//! permanently lost its quorum.
 //!
-//! The new cluster has one member. The others are started with empty directories and join it. What was acknowledged and is
-//! in no source is lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
+//! The new cluster has one member; the others start with empty data directories and join it. Acknowledged writes that are in no
+//! source are lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
 //!
 //! The result is one history. Sources of different clusters are refused, and so are sources whose logs contradict each other.
 //! The new cluster gets a random cluster id, and its configuration records the id of the sources' cluster.
@@ -24,7 +24,7 @@
 //! assert_eq!((found.pairs(), found.missing()), (1, None));
 //! let options = NodeOptions::of(NodeConfig::new(1, &new, address));
 //! let restored = found.restore(&options, AcceptLostWrites)?;
-//! assert!(restored.index > version + u64::from(u32::MAX)); // no version comes twice
+//! assert!(restored.index > version + u64::from(u32::MAX)); // versions are never reused
 //!
 //! let node = Node::start(options).await?;
 //! assert_eq!(node.get("colour").await?.map(|found| found.version), Some(version));
@@ -65,12 +65,12 @@ use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
 
-/// Places in the log that the new cluster leaves out. Versions and sessions are named by them, and those that the lost members
-/// may have given after what is left must never come again with another meaning.
+/// The number of log indexes that the new cluster skips. Versions and session ids are log indexes, and those that the lost
+/// members may have assigned after the end of the sources must never be reused.
 const GAP: u64 = 1 << 32;
 
-/// The word without which nothing is written: what was acknowledged later than anything in the sources, or by members
-/// that are not among them, is lost.
+/// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by
+/// members that are not among the sources, are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcceptLostWrites;
 
@@ -80,20 +80,20 @@ pub struct AcceptLostWrites;
 pub struct Source {
     /// The backup, or the directory.
     pub path: PathBuf,
-    /// Its last entry.
+    /// The index of its last entry.
     pub index: u64,
-    /// The term of that.
+    /// The term of its last entry.
     pub term: u64,
-    /// What is damaged, in words: other sources stand in for it as far as they can.
+    /// A description of the damage, if any. Other sources replace the damaged parts as far as they can.
     pub damage: Option<String>,
-    /// The cluster id that the source shows. A source may have none: a backup of a cluster at level 1, a log that version
-    /// 0.2.0 or earlier began at that level, or a damaged one.
+    /// The cluster id that the source shows. There may be none in a backup taken at cluster version 1, in a log that release
+    /// 0.2.0 or earlier bootstrapped at that cluster version, or in a damaged source.
     pub cluster_id: Option<ClusterUuid>,
     /// Nothing is taken from this source, because nothing shows that it belongs to the cluster of the others.
     pub ignored: bool,
 }
 
-/// What the sources have, put together. The directories among them stay locked for as long as it lives.
+/// The state recovered from the sources. Their data directories stay locked until this value is dropped.
 pub struct Found<F: Fs = OsFs>(Left<F>, F);
 
 impl<F: Fs> std::fmt::Debug for Found<F> {
@@ -102,14 +102,14 @@ impl<F: Fs> std::fmt::Debug for Found<F> {
     }
 }
 
-/// A cluster that has begun anew.
+/// A restored cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Restored {
-    /// How often this cluster was begun anew. Members of different eras refuse each other.
+    /// The restore epoch: how often this cluster has been restored. Members of different epochs refuse each other.
     #[doc(alias("epoch"))]
     pub era: u32,
-    /// Where its log begins.
+    /// The index at which its log starts.
     pub index: u64,
     /// Pairs in its map.
     pub pairs: u64,
@@ -124,28 +124,28 @@ pub struct Restored {
 #[non_exhaustive]
 pub enum RestoreError {
     /// Nothing to restore from.
-    #[error("there is no source: name a backup, or the directory of a stopped member")]
+    #[error("there is no source: name a backup, or the data directory of a stopped member")]
     NoSource,
-    /// A member's directory cannot be looked at.
+    /// A member's data directory cannot be read.
     #[error("cannot restore from {}", path.display())]
     Directory {
         /// The directory.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: OpenError,
     },
-    /// A snapshot or a backup is not there, of a later version, or cannot be written.
+    /// A snapshot or a backup is missing, has a newer format version, or cannot be written.
     #[error(transparent)]
     Snapshot(SnapshotError),
-    /// Two sources have nothing in common.
+    /// Two sources belong to different clusters.
     #[error(
-        "{} and {} are of different clusters, or of one cluster before and after it was restored: keep both, and name sources of one",
+        "{} and {} are from different clusters, or from one cluster before and after a restore: keep both, and use the sources of only one",
         one.display(), other.display()
     )]
     OtherCluster {
-        /// The one.
+        /// The first source.
         one: PathBuf,
-        /// The other.
+        /// The second source.
         other: PathBuf,
     },
     /// Every snapshot is damaged, and no log goes back to its first entry.
@@ -153,15 +153,15 @@ pub enum RestoreError {
         "no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories"
     )]
     NoBeginning,
-    /// A sound entry that this version cannot execute.
+    /// An intact entry that this release cannot apply.
     #[error("entry {index} cannot be executed: {what}")]
     Entry {
-        /// Which.
+        /// The entry's index.
         index: u64,
-        /// Why not.
+        /// The cause.
         what: String,
     },
-    /// The new member's settings do not fit, or its disk has no room.
+    /// The new member's settings are invalid, or its disk is full.
     #[error(transparent)]
     Node(#[from] StartError),
     /// The new directory has a log.
@@ -170,24 +170,24 @@ pub enum RestoreError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The new directory cannot be made. It may be tried again.
+    /// The new data directory cannot be created. The restore may be retried.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The new directory's disk has failed. Name another new directory for the next try.
+    /// A write to the new data directory failed. Retry with another new directory.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Two sources hold different histories: they differ at one index and term, or the newest log lacks an entry that the
     /// other source knew to be committed.
     #[error(
-        "{} and {} hold different histories at entry {index}, so they are of different clusters, or of copies that ran apart: \
-         keep both, look at each alone, and name sources of one",
+        "{} and {} hold different histories at entry {index}, so they are from different clusters, or from copies that diverged: \
+         keep both, inspect each separately, and use the sources of only one",
         one.display(), other.display()
     )]
     #[non_exhaustive]
     Diverged {
-        /// The one.
+        /// The first source.
         one: PathBuf,
-        /// The other.
+        /// The second source.
         other: PathBuf,
         /// An index at which they differ.
         index: u64,
@@ -195,7 +195,7 @@ pub enum RestoreError {
     /// A source without a cluster id would decide the result, and nothing shows that it belongs to the cluster of the others.
     #[error(
         "{} shows no cluster id and goes beyond what the other sources restore, and nothing shows that it belongs to the \
-         cluster of {}: keep both, look at each alone, and name sources of one",
+         cluster of {}: keep both, inspect each separately, and use the sources of only one",
         path.display(), other.display()
     )]
     #[non_exhaustive]
@@ -207,16 +207,16 @@ pub enum RestoreError {
     },
 }
 
-/// Reads everything that `sources` have: backups, and the directories of stopped members, damaged ones too. An entry that is
-/// damaged in one is taken from another. Changes nothing.
+/// Reads `sources`: backups and the data directories of stopped members, including damaged ones. An entry that is damaged in one
+/// source is taken from another. Changes nothing.
 ///
 /// # Errors
-/// See [`RestoreError`]. Damage alone is none, as long as something whole can be put together.
+/// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
 pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
     look_on(OsFs, sources)
 }
 
-/// As [`look`], on another disk than the operating system's.
+/// As [`look`], on the given file system.
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
     Ok(Found(left::gather(&fs, sources)?, fs))
@@ -240,7 +240,7 @@ impl<F: Fs> Found<F> {
         &self.0.sources
     }
 
-    /// Everything up to this entry would be restored.
+    /// The index of the last entry that would be restored.
     pub fn index(&self) -> u64 {
         self.0.map.applied().index.0
     }
@@ -250,7 +250,7 @@ impl<F: Fs> Found<F> {
         self.0.map.len() as u64
     }
 
-    /// The first entry that is damaged in every source that has it: it is lost, and so is all behind it.
+    /// The first entry that is damaged in every source that has it. That entry and all later ones are lost.
     pub fn missing(&self) -> Option<u64> {
         self.0.missing.map(|index| index.0)
     }
@@ -266,8 +266,8 @@ impl<F: Fs> Found<F> {
         self.sources().iter().filter(|source| source.index > self.index()).collect()
     }
 
-    /// Makes the directory of a new cluster whose only member is the node of `options`. Start that node then, and the others with
-    /// empty directories. Until this returns, the directory has no log that counts.
+    /// Creates the data directory of a new cluster whose only member is the node of `options`. Afterwards start that node, and
+    /// the others with empty data directories. The directory has no valid log until this returns.
     ///
     /// # Errors
     /// See [`RestoreError`].
@@ -331,7 +331,7 @@ fn record_id<F: Fs>(files: &StateFiles<F>, id: ClusterUuid, dir: &Path) -> Resul
     })
 }
 
-/// Where the others will call the new member.
+/// The address at which peers will reach the new member.
 fn address(options: &NodeOptions) -> Result<Address, StartError> {
     options.validate()?;
     let address = options.address();
@@ -350,7 +350,7 @@ fn next_era(
     incarnation: Member,
     dir: &Path,
 ) -> Result<Configuration, OpenError> {
-    let failed = |source| OpenError::Io { op: "draw a cluster id for", path: dir.to_path_buf(), source };
+    let failed = |source| OpenError::Io { op: "generate a cluster id for", path: dir.to_path_buf(), source };
     let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).origin(None);
     let mut configuration = Configuration {
         cluster_version: before.cluster_version.max(Version::V2),

@@ -15,20 +15,18 @@ use crate::node::snapshot::jobs;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
 use crate::raft::membership::configuration::Configuration;
 
-/// A source, open.
 pub(super) struct Opened<F: Fs> {
     pub(super) path: PathBuf,
-    /// A backup's, or the newest sound one in a directory.
+    /// The backup itself, or the newest intact snapshot in a data directory.
     pub(super) snapshot: Option<Reader>,
-    /// The readable headers of all its snapshot files, sound or not, the newest first.
+    /// The readable headers of all its snapshot files, intact or not, newest first.
     pub(super) headers: Vec<SnapshotHeader>,
     pub(super) log: Option<Salvaged<F>>,
     pub(super) damage: Option<String>,
-    /// Why a start would refuse it as an older copy. What it holds is sound.
+    /// Why a node would refuse to start from this source as a stale copy. Its content is intact.
     pub(super) outdated: Option<String>,
 }
 
-/// What a snapshot file says ahead of its content.
 pub(super) struct SnapshotHeader {
     pub(super) path: PathBuf,
     pub(super) position: Position,
@@ -88,7 +86,7 @@ impl<F: Fs> Opened<F> {
         if last.index < entry.index {
             return last.term > entry.term;
         }
-        // An earlier piece of a damaged log may hold entries that were replaced since.
+        // An earlier piece of a damaged log may hold entries that have since been overwritten.
         let term = self.log.as_ref().and_then(|log| {
             let (term, piece) = log.place(entry.index)?;
             (log.place(last.index)?.1 == piece).then_some(term)
@@ -155,7 +153,7 @@ pub(super) fn rank(position: Position) -> (Term, Index) {
     (position.term, position.index)
 }
 
-/// The one of the higher [`rank`].
+/// The position with the higher [`rank`].
 pub(super) fn later(one: Position, other: Position) -> Position {
     if rank(one) < rank(other) { other } else { one }
 }

@@ -1,14 +1,14 @@
-//! The latest changes of the map, for those who follow it. It is no part of the replicated state: each member
-//! has as much of it as it has applied by itself, and has room for.
+//! The map's recent changes, which serve watches. The history is not replicated state: each member holds the changes that it
+//! applied itself, up to a memory limit.
 //!
-//! Changes are copied one behind the other into blocks, so that a write costs no allocation here.
+//! Changes are appended to blocks, so that a write needs no allocation of its own here.
 
 use std::collections::VecDeque;
 use std::iter;
 
 use bytes::{Buf, BufMut};
 
-/// Bytes of a block; a longer change has a block of its own. A reader looks through one to find its place.
+/// The block size; a longer change gets its own block. A reader scans one block to find its starting index.
 const BLOCK_BYTES: usize = 16 << 10;
 /// Index (8), kind (1), bytes of the key (4) and of the value (4).
 const HEAD_BYTES: usize = 17;
@@ -18,25 +18,25 @@ const HEAD_BYTES: usize = 17;
 pub enum Effect<'a> {
     /// The key has this value from now on.
     Stored(&'a [u8]),
-    /// Somebody removed the key.
+    /// A request removed the key.
     Removed,
-    /// The key's life was over.
+    /// The key's TTL expired.
     Expired,
 }
 
-/// Whoever is told of each key that an entry changes.
+/// A callback for each key that an entry changes.
 pub trait Observer: FnMut(&[u8], Effect<'_>) {}
 
 impl<F: FnMut(&[u8], Effect<'_>)> Observer for F {}
 
-/// See the module's description.
+/// A bounded buffer of the map's most recent changes.
 #[derive(Debug)]
 pub struct History {
     blocks: VecDeque<Block>,
-    /// Every change behind this index is here.
+    /// The history holds every change after this index.
     since: u64,
     bytes: usize,
-    /// Beyond it the oldest changes go.
+    /// Above this size the oldest changes are evicted.
     bytes_max: usize,
 }
 
@@ -48,27 +48,27 @@ struct Block {
 }
 
 impl History {
-    /// Takes `bytes_max` of memory at most, and begins with the log.
+    /// An empty history at the start of the log that uses at most `bytes_max` of memory.
     pub fn new(bytes_max: usize) -> Self {
         Self { blocks: VecDeque::new(), since: 0, bytes: 0, bytes_max }
     }
 
-    /// The map comes from a snapshot of `index`: nothing is known of the way there.
+    /// Resets the history after the map was loaded from a snapshot at `index`: earlier changes are unknown.
     pub fn begin_at(&mut self, index: u64) {
         *self = Self { since: index, ..Self::new(self.bytes_max) };
     }
 
-    /// Another bound, from the next change on.
+    /// Sets the memory limit, effective from the next change.
     pub fn allow(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
     }
 
-    /// Every change behind this index is here.
+    /// The history holds every change after this index.
     pub fn since(&self) -> u64 {
         self.since
     }
 
-    /// Notes what the entry at `index` has done to `key`. Indexes never fall.
+    /// Records what the entry at `index` did to `key`. Indexes never decrease.
     pub fn note(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
         let (kind, value) = match effect {
             Effect::Stored(value) => (0, value),
@@ -105,7 +105,7 @@ impl History {
         self.blocks.push_back(Block { last: self.since, records });
     }
 
-    /// The changes behind `index` that are here, in order, each with the index of its entry.
+    /// The retained changes after `index`, in order, each with its log index.
     pub(in crate::kv) fn after(&self, index: u64) -> impl Iterator<Item = (u64, &[u8], Effect<'_>)> {
         let first = self.blocks.partition_point(|block| block.last <= index);
         self.blocks.range(first..).flat_map(Block::changes).skip_while(move |(at, ..)| *at <= index)

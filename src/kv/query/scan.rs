@@ -1,5 +1,4 @@
-//! Reading many keys in order, a page at a time. A page is cut from one state of the map; the next page may
-//! see a later one.
+//! Paginated scans in key order. Each page comes from one state of the map; the next page may see a later state.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,36 +7,35 @@ use crate::codec::{self, octets, optional_octets};
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::store::pairs::Pairs;
 
-/// Pairs in a page, at most, whatever was asked for.
+/// The maximum number of pairs in a page, whatever the request's limit.
 pub const PAGE_PAIRS: u32 = 10_000;
-/// A page ends where its keys and values would take more bytes than this: 1 MiB. The first pair is always in
-/// it.
+/// The maximum size of a page's keys and values: 1 MiB. The first pair is always included, whatever its size.
 pub const PAGE_BYTES: u64 = 1024 * 1024;
 
 /// Which keys to read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scan {
-    /// Where they lie.
+    /// The key range.
     pub keys: Keys,
-    /// Only keys behind this one: the last key of the page before.
+    /// Return only keys after this one, the last key of the previous page.
     #[serde(with = "optional_octets")]
     pub after: Option<Bytes>,
-    /// Pairs wanted at most, 1 to [`PAGE_PAIRS`]; other numbers count as the nearer end.
+    /// The maximum number of pairs, clamped to between 1 and [`PAGE_PAIRS`].
     pub limit: u32,
 }
 
 impl Scan {
-    /// Everything whose key begins with `prefix`, in pages as large as they may be.
+    /// A scan of all keys that start with `prefix`, with the largest page size.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         Self { keys: Keys::prefix(prefix), after: None, limit: PAGE_PAIRS }
     }
 
-    /// Bytes of the longest key it names.
+    /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         self.keys.longest().max(self.after.as_ref().map_or(0, Bytes::len))
     }
 
-    /// Where to go on behind `page`, which this scan has found; `None` where it was the last one.
+    /// The scan for the page after `page`, which this scan returned; `None` if that was the last page.
     #[must_use]
     pub fn next(self, page: &Page) -> Option<Self> {
         let last = page.pairs.last().filter(|_| page.more)?;
@@ -45,17 +43,17 @@ impl Scan {
     }
 }
 
-/// A stretch of the map, in the order of bytes.
+/// A range of keys, in byte order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Keys {
-    /// Keys that begin with these bytes; all keys where it is empty.
+    /// Keys with this prefix; all keys if it is empty.
     Prefix(#[serde(with = "octets")] Bytes),
-    /// Keys from `start` on and before `end`. Nothing where `end` is not behind `start`.
+    /// Keys from `start` up to but excluding `end`. Empty if `end` is not after `start`.
     Range {
-        /// The first key that counts; empty: from the first key there is.
+        /// The inclusive lower bound; empty: unbounded.
         #[serde(with = "octets")]
         start: Bytes,
-        /// The first key that no longer counts; `None`: up to the last key there is.
+        /// The exclusive upper bound; `None`: unbounded.
         #[serde(with = "optional_octets")]
         end: Option<Bytes>,
     },
@@ -74,13 +72,13 @@ pub struct Pair {
     pub version: u64,
 }
 
-/// What a scan found, keys rising.
+/// One page of a scan's results, in ascending key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     /// At most [`PAGE_PAIRS`] and about [`PAGE_BYTES`].
     #[serde(deserialize_with = "codec::at_most::<{ PAGE_PAIRS as usize }, _, _>")]
     pub pairs: Vec<Pair>,
-    /// Whether keys of the scan lie behind the last pair here.
+    /// Whether the range has more keys after this page.
     pub more: bool,
 }
 
@@ -90,12 +88,12 @@ impl Keys {
         Self::Prefix(Bytes::copy_from_slice(prefix.as_ref()))
     }
 
-    /// Whether `key` lies in it.
+    /// Whether `key` is in the range.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         key.as_ref() >= self.first() && self.holds(key.as_ref())
     }
 
-    /// What all of its keys begin with.
+    /// A prefix common to all keys in the range.
     pub(crate) fn shared(&self) -> &[u8] {
         match self {
             Self::Prefix(prefix) => prefix,
@@ -106,7 +104,7 @@ impl Keys {
         }
     }
 
-    /// Bytes of the keys that bound it.
+    /// The total length of the bounds.
     pub(in crate::kv) fn length(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
@@ -114,7 +112,7 @@ impl Keys {
         }
     }
 
-    /// Bytes of the longer one.
+    /// The length of the longer bound.
     pub(in crate::kv) fn longest(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
@@ -129,7 +127,7 @@ impl Keys {
         }
     }
 
-    /// Whether `key`, which is not before [`Keys::first`], is still in.
+    /// Whether `key`, which must not be before [`Keys::first`], is in the range.
     pub(in crate::kv) fn holds(&self, key: &[u8]) -> bool {
         match self {
             Self::Prefix(prefix) => key.starts_with(prefix),
@@ -139,7 +137,7 @@ impl Keys {
 }
 
 impl Pairs {
-    /// The pairs whose keys lie there, rising.
+    /// The pairs in the range, in ascending key order.
     pub(in crate::kv) fn within<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = StoredPair<'a>> {
         let pairs = self.tree.pages_from(keys.first()).flat_map(|page| page.pairs());
         pairs.skip_while(|pair| pair.key < keys.first()).take_while(|pair| keys.holds(pair.key))

@@ -1,4 +1,4 @@
-//! Reading under conditions: what a transaction reads belongs to one state, or it begins anew.
+//! Conditional reads: all reads of a transaction see one state, or the transaction starts again.
 
 use std::time::Duration;
 
@@ -12,32 +12,32 @@ use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::Versioned;
 use crate::kv::transaction::{Condition, PARTS_MAX};
 
-/// Bytes of all values of one answer, at most: 2 MiB.
+/// The maximum total size of the values in one response: 2 MiB.
 pub const SELECTED_BYTES_MAX: usize = 2 << 20;
 
-/// A question that is answered only if its conditions are met.
+/// A read that is served only if its conditions are met.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Select {
-    /// What must be so.
+    /// The conditions that must hold.
     #[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")]
     pub conditions: Vec<Condition>,
-    /// What is asked for.
+    /// The data to read.
     pub wanted: Wanted,
 }
 
-/// What is read at once.
+/// The data that one [`Select`] reads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wanted {
     /// The values of some keys.
     Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
     /// A page of pairs.
     Page(Scan),
-    /// The values of some keys, and how long they live.
+    /// The values of some keys, with their remaining TTLs.
     Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
 }
 
 impl Wanted {
-    /// The keys that it names one by one.
+    /// The individually listed keys; empty for a page.
     pub fn keys(&self) -> &[WantedKey] {
         match self {
             Self::Keys(keys) | Self::Ttls(keys) => keys,
@@ -46,24 +46,24 @@ impl Wanted {
     }
 }
 
-/// A value, and how long its key lives.
+/// A value and its key's remaining TTL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct WithTtl {
     /// The value and its version.
     pub found: Versioned,
-    /// What is left of its life; `None`: it lives for ever.
+    /// The remaining TTL; `None`: the key never expires.
     pub left: Option<Duration>,
 }
 
-/// One of many keys.
+/// One key of a multi-key read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedKey(#[serde(with = "octets")] pub Bytes);
 
-/// What was found, all of it in one state of the map.
+/// The result of a [`Select`], read from one state of the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Selected {
-    /// The values of the keys, in the order in which they were asked for.
+    /// The values of the keys, in request order.
     Values(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Versioned>>),
     /// The pairs.
     Page(Page),
@@ -71,16 +71,16 @@ pub enum Selected {
     Unmet,
     /// The values have more bytes than [`SELECTED_BYTES_MAX`].
     TooLong,
-    /// As `Values`, with their lives.
+    /// As `Values`, with their remaining TTLs.
     Ttls(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<WithTtl>>),
 }
 
 impl Selected {
-    /// Bytes that were read for it, about.
+    /// The approximate number of bytes read.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Values(values) => values.iter().flatten().map(|found| found.value.len()).sum(),
-            Self::Ttls(ttls) => ttls.iter().flatten().map(|living| living.found.value.len()).sum(),
+            Self::Ttls(ttls) => ttls.iter().flatten().map(|with_ttl| with_ttl.found.value.len()).sum(),
             Self::Page(page) => {
                 page.pairs.iter().map(|pair| size_of_val(pair) + pair.key.len() + pair.value.len()).sum()
             }
@@ -91,7 +91,7 @@ impl Selected {
 }
 
 impl Select {
-    /// Bytes of the longest key it names.
+    /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         let conditions = self.conditions.iter().map(Condition::longest_key).max().unwrap_or_default();
         conditions.max(match &self.wanted {
@@ -102,14 +102,14 @@ impl Select {
         })
     }
 
-    /// How many pairs it looks at, about.
+    /// The approximate number of pairs that the read examines.
     pub fn cost(&self) -> usize {
         let conditions: usize =
             self.conditions.iter().map(|condition| 1 + condition.counted() as usize).sum();
         conditions + self.wanted.keys().len()
     }
 
-    /// Bytes of memory that it holds, about.
+    /// The approximate memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         let keys: usize = self.wanted.keys().iter().map(|key| 32 + key.0.len()).sum();
         keys + self
@@ -121,13 +121,13 @@ impl Select {
 }
 
 impl StateMachine {
-    /// What is there, if the conditions are met. Lives are counted from `now` on, or from the map's log time if
+    /// Reads the wanted data if the conditions are met. Remaining TTLs are measured from `now`, or from the map's log time if
     /// that is later.
     pub fn select(&self, select: &Select, now: LogTime) -> Selected {
         if self.pairs.first_unmet(&select.conditions).is_some() {
             return Selected::Unmet;
         }
-        let living = |key: &[u8], found| {
+        let with_ttl = |key: &[u8], found| {
             let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
             WithTtl { found, left: self.pairs.ttls.ends.get(key).map(left) }
         };
@@ -136,11 +136,11 @@ impl StateMachine {
             Wanted::Keys(keys) => {
                 self.each(keys, |_, found| found).map_or(Selected::TooLong, Selected::Values)
             }
-            Wanted::Ttls(keys) => self.each(keys, living).map_or(Selected::TooLong, Selected::Ttls),
+            Wanted::Ttls(keys) => self.each(keys, with_ttl).map_or(Selected::TooLong, Selected::Ttls),
         }
     }
 
-    /// What `tell` makes of each value; `None` where they are too long together.
+    /// Maps each key's value through `tell`; `None` if the values exceed [`SELECTED_BYTES_MAX`] in total.
     fn each<T>(&self, keys: &[WantedKey], tell: impl Fn(&[u8], Versioned) -> T) -> Option<Vec<Option<T>>> {
         let mut bytes = 0;
         let one = |WantedKey(key): &WantedKey| {

@@ -1,5 +1,5 @@
-//! Following: one question, "what has changed in these keys since that index?", which any member answers and none
-//! remembers. After each answer the asker's copy is the map at the answer's index, as far as the copy goes.
+//! Watches. A request asks what has changed in a key range since a log index; any member serves it, and keeps no state for it.
+//! After each response, the keys that the client's mirror has loaded so far equal the map at the response's index.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,68 +9,67 @@ use super::scan::{Keys, PAGE_PAIRS, Page, Scan};
 use crate::codec::{self, octets, optional_octets};
 use crate::kv::machine::StateMachine;
 
-/// Bytes of the changes in one answer, at most. An entry that changes more is told as a gap, and then asked for in parts.
+/// The maximum size of the changes in one response. A larger entry is reported as a gap, and then requested in parts.
 const CHANGES_BYTES: usize = 2 << 20;
-/// What a change counts for beside its key and value.
+/// The size charged for each change in addition to its key and value.
 const CHANGE_BYTES: usize = 256;
-/// Changes in one answer, at most.
 const CHANGES_MAX: usize = CHANGES_BYTES / CHANGE_BYTES;
 
-/// "I hold these keys up to `through`, as they were at `after`. What now?"
+/// Requests the changes after the index `after`, for a mirror that has loaded `keys` up to `through`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchRequest {
-    /// Which keys.
+    /// The watched range.
     pub keys: Keys,
-    /// The index of the asker's copy.
+    /// The log index of the client's mirror.
     pub after: u64,
-    /// How far the copy goes.
+    /// How much of the range the mirror has loaded.
     pub through: Through,
-    /// How long the member may wait for a change where there is none.
+    /// How long the member may wait for a change if there is none yet (long polling).
     pub wait_ms: u32,
 }
 
-/// How many of the followed keys a copy has.
+/// How much of the watched range a mirror has loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Through {
     /// None yet.
     Nothing,
-    /// Those up to this one.
+    /// The keys up to and including this one.
     Key(#[serde(with = "octets")] Bytes),
-    /// All; or the asker keeps no copy.
+    /// All keys, or the client keeps no mirror.
     All,
 }
 
-/// The answer to a [`WatchRequest`].
+/// The response to a [`WatchRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchResponse {
-    /// Where `changes` begin. Another index than was asked for: what lies between is not known here.
+    /// The index after which `changes` start. If it differs from the requested index, this member lacks the changes between.
     pub after: u64,
-    /// Where they end.
+    /// The index at which `changes` end.
     pub index: u64,
-    /// What entries have done to the keys of the copy, in order, each entry whole.
+    /// The changes to the mirrored keys, in log order, in whole entries.
     #[serde(deserialize_with = "codec::at_most::<CHANGES_MAX, _, _>")]
     pub changes: Vec<Changed>,
-    /// The pairs behind the copy's last key as they are at `index`.
+    /// The pairs after the mirror's last key, as of `index`.
     pub page: Option<Page>,
 }
 
 /// What an entry has done to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changed {
-    /// The entry, and so the version of the value.
+    /// The entry's index, which is also the value's version.
     pub index: u64,
     /// The key.
     #[serde(with = "octets")]
     pub key: Bytes,
-    /// `None`: the key is gone.
+    /// The new value; `None`: the key was removed.
     #[serde(with = "optional_octets")]
     pub value: Option<Bytes>,
-    /// The key went because its life was over.
+    /// Whether the key was removed because its TTL expired.
     pub expired: bool,
 }
 
 impl WatchRequest {
-    /// Bytes of the longest key it names.
+    /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         self.keys.longest().max(if let Through::Key(key) = &self.through { key.len() } else { 0 })
     }
@@ -91,26 +90,26 @@ impl Changed {
         Self { index, key: Bytes::copy_from_slice(key), value, expired: effect == Effect::Expired }
     }
 
-    /// What it counts for in an answer.
+    /// The size charged against a response's limit.
     fn bytes(&self) -> usize {
         CHANGE_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
 impl WatchResponse {
-    /// Nothing has changed between two indexes.
+    /// A response that reports no changes between two indexes.
     pub fn nothing(between: std::ops::Range<u64>) -> Self {
         Self { after: between.start, index: between.end, changes: Vec::new(), page: None }
     }
 
-    /// Whether this answer is so long that it may end before the member's latest entry.
+    /// Whether this response is so long that it may end before the member's latest entry.
     pub(crate) fn may_be_cut_short(&self) -> bool {
         self.changes.iter().map(Changed::bytes).sum::<usize>() > CHANGES_BYTES / 4
     }
 }
 
 impl StateMachine {
-    /// Answers from this map and the `history` of its changes.
+    /// Serves a watch request from this map and the `history` of its changes.
     pub fn watch(&self, history: &History, watch: &WatchRequest) -> WatchResponse {
         let applied = self.applied.index.0;
         let mut response = match watch.through {
@@ -128,8 +127,8 @@ impl StateMachine {
         response
     }
 
-    /// The changes of the first entry that has any, but for the first `skip`. Until the last of them is told, the answer's index is
-    /// the one before that entry.
+    /// The changes of the first entry that has any, omitting the first `skip`. Until the last of them is included, the response's
+    /// index is the one before that entry.
     pub(crate) fn watch_entry(&self, history: &History, watch: &WatchRequest, skip: u32) -> WatchResponse {
         let (applied, mut bytes) = (self.applied.index.0, 0);
         let after = watch.after.max(history.since()).min(applied);
@@ -148,7 +147,7 @@ impl StateMachine {
     }
 }
 
-/// As many whole entries as fit into an answer.
+/// As many whole entries as fit into one response.
 fn changes(history: &History, watch: &WatchRequest, applied: u64) -> WatchResponse {
     let after = watch.after.max(history.since()).min(applied);
     let (mut response, mut bytes) = (WatchResponse::nothing(after..applied), 0);

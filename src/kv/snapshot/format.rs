@@ -1,4 +1,4 @@
-//! The bytes of a snapshot's content. Equal states give equal bytes; integers are little-endian.
+//! The format of a snapshot's content. Equal states encode to equal bytes; integers are little-endian.
 //!
 //! ```text
 //! content := version (1) head pair* session* ttl*
@@ -9,15 +9,15 @@
 //! |---------|------------------------------------------------------------------------------------------|
 //! | head    | limits: key 4, value 4, sessions 4, window 4, time to live 8;                            |
 //! |         | log time 8, applied index 8, its term 8, number of pairs 8, number of sessions 8         |
-//! |         | in version 2: number of lives 8                                                          |
+//! |         | in version 2: number of TTLs 8                                                           |
 //! | pair    | version 8, key length 4, key, value                                                      |
 //! | session | id 8, owner 16, last used 8, queued 8, acknowledged below 8, replies                     |
-//! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `kept`  |
-//! | life    | end 8, key: of those pairs that do not live for ever                                     |
+//! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `Kept` |
+//! | ttl     | expiry time 8, key; one record for each pair with a TTL                                  |
 //!
-//! Pairs and lives rise by key, sessions by id, replies by sequence. There is no checksum: the file around it has them.
+//! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
-//! Version 1 is what every release reads. A map has version 2 from the first entry on that not all of them know.
+//! Every release reads version 1. A map switches to version 2 at the first entry that not every release can apply.
 
 use bytes::BufMut;
 use raftmap_storage::types::{Index, Position};
@@ -29,9 +29,9 @@ use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::{Executed, Session};
 
-/// The first byte of a content that every release reads.
+/// The format version that every release reads.
 pub(in crate::kv) const FIRST_VERSION: u8 = 1;
-/// The first byte of the others.
+/// The newest format version.
 pub(in crate::kv) const VERSION: u8 = 2;
 /// Bytes before a record's body.
 pub(in crate::kv) const RECORD_HEADER: usize = 5;
@@ -41,7 +41,7 @@ const PAIR_FIXED: usize = 12;
 const SESSION_FIXED: usize = 48;
 const REPLY: usize = 33;
 
-/// Kinds of records, in the order in which they stand.
+/// Record kinds, in file order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::kv) enum Kind {
     Head = 1,
@@ -50,7 +50,7 @@ pub(in crate::kv) enum Kind {
     Life = 4,
 }
 
-/// What stands before everything else.
+/// The first record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::kv) struct Head {
     pub(in crate::kv) limits: Limits,
@@ -67,7 +67,7 @@ impl Kind {
         [Self::Head, Self::Pair, Self::Session, Self::Life].into_iter().find(|kind| *kind as u8 == byte)
     }
 
-    /// Bytes that a body of this kind can have, at most: checked before any is taken in.
+    /// The maximum body length for this kind, checked before the body is buffered.
     pub(in crate::kv) fn body_max(self, version: u8, limits: &Limits) -> usize {
         match self {
             Self::Head => Head::length(version),
@@ -119,7 +119,7 @@ impl Head {
     }
 }
 
-/// A pair where it lies.
+/// A pair borrowed from its record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::kv) struct StoredPair<'a> {
     pub(in crate::kv) key: &'a [u8],
@@ -129,7 +129,7 @@ pub(in crate::kv) struct StoredPair<'a> {
 }
 
 impl StoredPair<'_> {
-    /// Bytes of its record.
+    /// The length of the pair's record in bytes.
     pub(in crate::kv) fn length(&self) -> usize {
         RECORD_HEADER + PAIR_FIXED + self.key.len() + self.value.len()
     }
@@ -143,7 +143,7 @@ impl StoredPair<'_> {
     }
 }
 
-/// The pairs whose records these bytes are, one behind the other, and nothing else.
+/// Iterates over a slice that holds only consecutive pair records.
 #[derive(Clone)]
 pub(in crate::kv) struct Pairs<'a>(pub(in crate::kv) &'a [u8]);
 
@@ -193,7 +193,7 @@ pub(in crate::kv) fn take_life(mut body: Body<'_>) -> Option<(LogTime, &[u8])> {
     Some((LogTime(body.u64()?), body.0))
 }
 
-/// The session in a content of this version.
+/// Decodes a session record of this format version.
 pub(in crate::kv) fn take_session(version: u8, mut body: Body<'_>) -> Option<(SessionId, Session)> {
     let id = SessionId(body.u64()?);
     let owner = Owner(body.array()?);
@@ -217,13 +217,12 @@ fn put_header(out: &mut impl BufMut, kind: Kind, body: usize) {
     out.put_u32_le(length(body));
 }
 
-/// Lengths here are sums of limits of at most 16 MiB each, so they fit; a length that did not would be read
-/// back as damage.
+/// Lengths are sums of limits of at most 16 MiB each, so they fit. One that did not would be read back as corrupt.
 fn length(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// What is left to read of a record.
+/// The unread rest of a record.
 pub(in crate::kv) struct Body<'a>(pub(in crate::kv) &'a [u8]);
 
 impl Body<'_> {

@@ -1,5 +1,4 @@
-//! The way back from a snapshot's content to a state machine: bytes in, in pieces of any size, each record
-//! checked as if anyone could have written it.
+//! Rebuilds a state machine from a snapshot's content, fed in chunks of any size. Every record is validated as untrusted input.
 
 use thiserror::Error;
 
@@ -13,7 +12,7 @@ use crate::kv::store::pairs::{Builder, Pairs};
 use crate::kv::store::ttl::Ttls;
 use crate::kv::transaction::PARTS_MAX;
 
-/// Why a content is not restored. Nothing of it is used then.
+/// Why a snapshot's content was rejected. No part of it is used then.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RestoreError {
     /// Written by a later version of this program.
@@ -24,15 +23,15 @@ pub enum RestoreError {
         /// The version found.
         found: u8,
     },
-    /// Not what an [`Image`](crate::kv::Image) writes: take another copy of the snapshot.
+    /// The content is not what an [`Image`](crate::kv::Image) writes: use another copy of the snapshot.
     #[error("snapshot content is damaged in the record at byte {at}: {what}")]
     Damaged {
-        /// Where the record begins, counted from the first byte of the content.
+        /// The record's byte offset in the content.
         at: u64,
-        /// Which rule it breaks.
+        /// The check that failed.
         what: &'static str,
     },
-    /// Ends too early: feed the rest, or take another copy of the snapshot.
+    /// The content is truncated: feed the rest, or use another copy of the snapshot.
     #[error("snapshot content ends after {at} bytes, before its last record is complete")]
     Incomplete {
         /// Bytes fed.
@@ -40,7 +39,7 @@ pub enum RestoreError {
     },
 }
 
-/// Takes the content of a snapshot in. Holds the state so far and at most one record beside it.
+/// A streaming decoder of a snapshot's content. Holds the state so far and buffers at most one record.
 ///
 /// ```
 /// use raftmap::kv::{Limits, Restore, StateMachine};
@@ -56,33 +55,30 @@ pub enum RestoreError {
 #[derive(Debug)]
 pub struct Restore {
     machine: StateMachine,
-    /// The machine's pairs so far.
     pairs: Builder,
     ttls: Ttls,
     version: u8,
     head: Head,
     next: Expected,
-    /// The part of the next header or body that is here already.
+    /// The part of the next header or body received so far.
     pending: Vec<u8>,
-    /// Bytes taken in.
+    /// Bytes consumed.
     fed: u64,
-    /// Where the current record begins.
+    /// The offset of the current record.
     record: u64,
-    /// The first error, given again ever after.
+    /// The first error, which every later call returns too.
     failed: Option<RestoreError>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Expected {
     Version,
-    /// Of a record of this kind.
     Header(Kind),
     Body(Kind, usize),
     End,
 }
 
 impl Expected {
-    /// Bytes that it takes.
     fn length(self) -> usize {
         match self {
             Self::Version => 1,
@@ -100,7 +96,7 @@ impl Default for Restore {
 }
 
 impl Restore {
-    /// Ready for the first byte.
+    /// A decoder that expects the first byte.
     pub fn new() -> Self {
         let head = Head::default();
         Self {
@@ -117,10 +113,10 @@ impl Restore {
         }
     }
 
-    /// Takes the next bytes in, however many.
+    /// Consumes the next chunk, of any length.
     ///
     /// # Errors
-    /// [`RestoreError`], and the same again from then on.
+    /// [`RestoreError`]. Every later call returns the same error.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         if self.failed.is_none() {
             self.failed = self.take(bytes).err();
@@ -128,17 +124,17 @@ impl Restore {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// The state machine, once the whole content is in.
+    /// Returns the state machine, once the whole content has been fed.
     ///
     /// # Errors
-    /// [`RestoreError::Incomplete`] where something is missing, and whatever [`Restore::feed`] gave.
+    /// [`RestoreError::Incomplete`] if the content is truncated, or the error that [`Restore::feed`] returned.
     pub fn finish(self) -> Result<StateMachine, RestoreError> {
         match (self.failed, self.next) {
             (Some(error), _) => Err(error),
             (None, Expected::End) => {
                 let pairs = self.pairs.finish();
                 if self.ttls.ends.keys().any(|key| pairs.find(key).is_none()) {
-                    return Err(RestoreError::Damaged { at: self.record, what: "life of no key" });
+                    return Err(RestoreError::Damaged { at: self.record, what: "TTL of an absent key" });
                 }
                 Ok(StateMachine { pairs: Pairs { ttls: self.ttls, ..pairs }, ..self.machine })
             }
@@ -152,7 +148,7 @@ impl Restore {
         while !bytes.is_empty() {
             let wanted = self.next.length().saturating_sub(self.pending.len());
             if wanted == 0 {
-                return Err(self.damaged("bytes behind the last record"));
+                return Err(self.damaged("bytes after the last record"));
             }
             let (here, rest) = bytes.split_at(wanted.min(bytes.len()));
             self.fed += here.len() as u64;
@@ -172,7 +168,7 @@ impl Restore {
         Ok(())
     }
 
-    /// What was expected is here, whole.
+    /// Processes the expected item, which `bytes` hold completely.
     fn advance(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         match self.next {
             Expected::Version => self.version(bytes),
@@ -192,7 +188,7 @@ impl Restore {
         }
     }
 
-    /// The head has told how many records of each kind there are.
+    /// The next record to expect, according to the counts in the head.
     fn following(&self) -> Expected {
         if self.pairs.length() < self.head.pairs {
             Expected::Header(Kind::Pair)
@@ -221,7 +217,7 @@ impl Restore {
     fn header(&mut self, expected: Kind, bytes: &[u8]) -> Result<(), RestoreError> {
         let mut header = Body(bytes);
         let kind = header.array().and_then(|[byte]| Kind::from_byte(byte));
-        self.check(kind == Some(expected), "another kind of record stands here")?;
+        self.check(kind == Some(expected), "unexpected record kind")?;
         let length = header.u32().map_or(usize::MAX, |length| length as usize);
         self.check(length <= expected.body_max(self.version, &self.head.limits), "length over the limits")?;
         // No body is empty, and an empty one would never be complete.
@@ -232,14 +228,14 @@ impl Restore {
 
     fn head(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         let head =
-            Head::take(self.version, Body(bytes)).ok_or_else(|| self.damaged("head of another length"))?;
+            Head::take(self.version, Body(bytes)).ok_or_else(|| self.damaged("wrong head length"))?;
         self.check(head.limits.check_workable().is_ok(), "limits out of range")?;
         self.check(head.sessions <= u64::from(head.limits.sessions), "more sessions than the limits allow")?;
-        // Each was made by an entry of its own, but for pairs that transactions stored together.
+        // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
         let together = if self.version == FIRST_VERSION { 1 } else { PARTS_MAX as u64 };
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
         self.check(made <= head.applied.index.0, "more records than entries")?;
-        self.check(head.ttls <= head.pairs, "more lives than pairs")?;
+        self.check(head.ttls <= head.pairs, "more TTLs than pairs")?;
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
         self.machine.applied = head.applied;
@@ -253,43 +249,43 @@ impl Restore {
         let limits = &self.head.limits;
         self.check(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
         self.check(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
-        self.check(pair.key > self.pairs.last_key(), "keys do not rise")?;
-        self.check((1..=self.head.applied.index.0).contains(&pair.version), "version of no entry")?;
+        self.check(pair.key > self.pairs.last_key(), "keys out of order")?;
+        self.check((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
         self.pairs.push(pair);
         Ok(())
     }
 
     fn session(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         let (id, session) = take_session(self.version, Body(bytes))
-            .ok_or_else(|| self.damaged("session of no possible shape"))?;
+            .ok_or_else(|| self.damaged("malformed session"))?;
         let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
-        self.check(rises, "sessions do not rise")?;
-        self.check((1..=self.head.applied.index.0).contains(&id.0), "session of no entry")?;
+        self.check(rises, "sessions out of order")?;
+        self.check((1..=self.head.applied.index.0).contains(&id.0), "session id out of range")?;
         self.check(session.queued <= session.last_used, "session queued after its last use")?;
-        self.check(session.last_used <= self.head.log_time, "session used after the end")?;
+        self.check(session.last_used <= self.head.log_time, "session used in the future")?;
         self.check_replies(id, &session)?;
         self.machine.sessions.insert(id, session);
         Ok(())
     }
 
     fn ttl(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let (end, key) = take_life(Body(bytes)).ok_or_else(|| self.damaged("life without an end"))?;
+        let (end, key) = take_life(Body(bytes)).ok_or_else(|| self.damaged("TTL without an expiry time"))?;
         let rises = self.ttls.ends.get_max().is_none_or(|(last, _)| last[..] < *key);
-        self.check(rises, "lives do not rise")?;
+        self.check(rises, "TTLs out of order")?;
         self.ttls.set(key, Some(end));
         Ok(())
     }
 
     fn check_replies(&self, id: SessionId, session: &Session) -> Result<(), RestoreError> {
-        self.check(session.acked_below > 0, "numbers begin at 1")?;
+        self.check(session.acked_below > 0, "sequence numbers start at 1")?;
         let rising = session.replies.is_sorted_by(|one, next| one.sequence < next.sequence);
-        self.check(rising, "replies do not rise")?;
+        self.check(rising, "replies out of order")?;
         let window = u64::from(self.head.limits.window);
         let entries = id.0.saturating_add(1)..=self.head.applied.index.0;
         for executed in &session.replies {
             let distance = executed.sequence.checked_sub(session.acked_below);
             self.check(distance.is_some_and(|distance| distance < window), "reply outside the window")?;
-            self.check(entries.contains(&executed.at.0), "reply of no entry")?;
+            self.check(entries.contains(&executed.at.0), "reply index out of range")?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A state held still, and its way out as bytes while the map goes on.
+//! A point-in-time view of the state, serialized while the map keeps changing.
 
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ use crate::kv::store::tree::Pages;
 /// A chunk ends with the record that fills it to this many bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// The state at one place in the log. Cheap to take and to clone, may be read in another thread; memory is shared with
-/// the map until the map changes it.
+/// The state at one log position. Cheap to take and to clone, and readable from another thread; it shares memory with the map
+/// copy-on-write.
 #[derive(Clone, Debug)]
 pub struct Image {
     machine: StateMachine,
@@ -33,8 +33,8 @@ impl Image {
         self.machine.applied()
     }
 
-    /// The content of a snapshot, for [`Restore`](crate::kv::Restore): never empty, in chunks of at most 64 KiB and one
-    /// record, each made when it is asked for. The same state gives the same chunks.
+    /// The content of a snapshot, for [`Restore`](crate::kv::Restore): never empty, in lazily built chunks of at most 64 KiB plus
+    /// one record. Equal states give equal chunks.
     pub fn chunks(&self) -> Chunks<'_> {
         let mut start = vec![self.machine.version];
         Head::of(&self.machine).put(self.machine.version, &mut start);
@@ -56,10 +56,10 @@ impl Image {
 
 /// The content of an [`Image`], piece by piece.
 pub struct Chunks<'a> {
-    /// Version and head, until they have left.
+    /// The version and the head, until the first chunk takes them.
     start: Vec<u8>,
     pages: Pages<'a>,
-    /// What is left of the last page.
+    /// The remaining pairs of the current page.
     pairs: format::Pairs<'a>,
     sessions: ordmap::Iter<'a, SessionId, Arc<Session>, DefaultSharedPtr>,
     ttls: ordmap::Iter<'a, Key, LogTime, DefaultSharedPtr>,
@@ -89,7 +89,7 @@ impl<'a> Chunks<'a> {
         true
     }
 
-    /// Puts the next chunk in the place of what is there; `false` where there is none.
+    /// Overwrites `chunk` with the next chunk; `false` if there is none.
     fn fill(&mut self, chunk: &mut Vec<u8>) -> bool {
         chunk.clear();
         chunk.append(&mut self.start);

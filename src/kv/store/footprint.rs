@@ -7,9 +7,9 @@ use crate::kv::query::history::Effect;
 use crate::kv::transaction::INSERTED_DIGITS;
 use crate::kv::write::{Change, Verb};
 
-/// Bytes that a pair takes beside its key and value: its header, and its share of a page and of the tree.
+/// The overhead of a pair: its header, and its share of a page and of the tree.
 const PAIR_BYTES: u64 = 64;
-/// Bytes that a TTL takes beside two more copies of its key.
+/// The overhead of a TTL, in addition to two more copies of its key.
 const TTL_BYTES: u64 = 160;
 /// Digits of the longest number that an addition stores.
 const NUMBER_DIGITS: u64 = 20;
@@ -17,9 +17,10 @@ const NUMBER_DIGITS: u64 = 20;
 /// What a write would add to [`StateMachine::footprint`], in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
-    /// Less what it frees; nothing if its conditions are not met now.
+    /// Bytes added minus bytes freed; 0 if the request's conditions are not met now.
     pub net: u64,
-    /// Without what it frees under other keys. A concurrent write may free the same bytes, or meet its conditions.
+    /// Bytes added, ignoring the conditions and what is freed under other keys: a concurrent write may free the same bytes, or
+    /// make the conditions true.
     pub gross: u64,
 }
 
@@ -52,7 +53,7 @@ impl Request {
 }
 
 impl StateMachine {
-    /// Bytes of all keys and values, and of what each pair and each TTL takes beside them.
+    /// Bytes of all keys and values, plus the overhead of each pair and each TTL.
     pub fn footprint(&self) -> u64 {
         self.pairs.footprint()
     }
@@ -76,7 +77,7 @@ impl StateMachine {
             Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
                 let mut steps = transact.transaction.clone();
                 steps.conditions.retain(|_| checks_conditions);
-                let _undone_adds_nothing =
+                let _aborted_adds_nothing =
                     trial.transact(&steps, version, self.log_time, &self.limits, &mut observer);
             }
             Request::Write { .. }

@@ -1,4 +1,4 @@
-//! A key as the map keeps it.
+//! The in-memory representation of a key.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -8,9 +8,8 @@ use std::sync::Arc;
 /// The longest short key: a UUID as text is one.
 const SHORT_MAX: usize = 30;
 
-/// Bytes, in their order. Short ones lie in the map's nodes themselves: a write compares a dozen keys, and to
-/// follow a pointer for each was a fifth of its cost. Long ones are shared, so that a node is copied quickly
-/// while a snapshot is written.
+/// A key, ordered by its bytes. Short keys are stored inline in the tree's nodes: a write compares a dozen keys, and chasing a
+/// pointer for each was a fifth of its cost. Long keys are shared, so that nodes are cheap to copy during a snapshot.
 #[derive(Clone, Debug)]
 pub(in crate::kv) enum Key {
     Short { length: u8, bytes: [u8; SHORT_MAX] },
@@ -23,7 +22,7 @@ impl Default for Key {
     }
 }
 
-/// The first 16 bytes as a number, filled up with zeros. Where two heads differ, their keys compare as they do.
+/// The first 16 bytes as a number, zero-padded. If two heads differ, they compare as their keys do.
 #[inline]
 pub(in crate::kv) fn head(key: &[u8]) -> u128 {
     u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(|| {
@@ -42,7 +41,7 @@ impl Key {
         }
     }
 
-    /// A copy of its own, which keeps nothing else in memory.
+    /// An owned copy, which keeps no larger buffer alive.
     pub(in crate::kv) fn copy(key: &[u8]) -> Self {
         let mut bytes = [0; SHORT_MAX];
         match bytes.get_mut(..key.len()) {

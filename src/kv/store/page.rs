@@ -1,5 +1,5 @@
-//! Pairs in one piece of memory, in the bytes that a snapshot has them in: so a pair costs no allocation of its
-//! own, a snapshot is written by copying, and whoever shares a page follows one pointer for all that is in it.
+//! A page holds pairs contiguously, in the snapshot record format. A pair needs no allocation of its own, a snapshot is written
+//! by copying, and sharing a page takes one pointer.
 
 use std::cmp::Ordering;
 use std::iter;
@@ -11,21 +11,21 @@ use bytes::{BufMut, Bytes};
 use super::key::Key;
 use crate::kv::snapshot::format::{Pairs, StoredPair};
 
-/// Bytes of a page, at most; a longer pair has a page of its own. Writes beside a snapshot copy each page once,
-/// so longer ones make them dearer; shorter ones take more memory around them.
+/// The maximum page size; a longer pair gets its own page. Writes during a snapshot copy each page once, so larger pages make
+/// them more expensive; smaller pages have more memory overhead.
 pub(in crate::kv) const PAGE_BYTES: usize = 1_000;
 
-/// Pairs, keys rising.
+/// Pair records in ascending key order.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct Page(Arc<[u8]>);
 
 impl Page {
-    /// A copy of the records of pairs whose keys rise.
+    /// Copies pair records, which must be in ascending key order.
     pub(in crate::kv) fn copy(pairs: &[u8]) -> Self {
         Self(pairs.into())
     }
 
-    /// The records before and after a pair, and its own.
+    /// A page of the records `before`, then `pair`, then the records `after`.
     fn with(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
         let mut page: Arc<[u8]> = iter::repeat_n(0, before.len() + pair.length() + after.len()).collect();
         if let Some(mut room) = Arc::get_mut(&mut page) {
@@ -53,8 +53,7 @@ impl Page {
         Pairs(&self.0[self.place(key)]).next()
     }
 
-    /// The value of a pair in this page: shared where it is most of the page, else a copy that keeps nothing else in
-    /// memory.
+    /// The value of a pair in this page: shared if it is most of the page, otherwise copied so as not to keep the page alive.
     pub(in crate::kv) fn value(&self, pair: StoredPair<'_>) -> Bytes {
         if pair.value.len() * 2 <= self.0.len() {
             return Bytes::copy_from_slice(pair.value);
@@ -64,8 +63,8 @@ impl Page {
         page.slice(end - pair.value.len()..end)
     }
 
-    /// Stores a pair, over the old value if that is as long and nobody shares the page. Gives back the bytes of the
-    /// old value if there was one, and what did not fit: pages that belong behind this one.
+    /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
+    /// if any, and the pages split off, which belong after this one.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {
         let (place, length) = (self.place(pair.key), pair.length());
         let replaced = (pair.value.len() + place.len()).checked_sub(length).filter(|_| !place.is_empty());
@@ -78,7 +77,7 @@ impl Page {
         let (before, after) = (&self.0[..place.start], &self.0[place.end..]);
         let kept = |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::copy(part) };
         let fits = |others: usize| others == 0 || others + length <= PAGE_BYTES;
-        // Cut where the new pair stands: keys that only rise leave full pages behind, untouched.
+        // Split at the new pair, so that inserts in ascending order leave full pages untouched.
         let (first, more) = if fits(before.len() + after.len()) {
             (Self::with(before, pair, after), [None, None])
         } else if before.len() <= after.len() && fits(before.len()) {
@@ -92,7 +91,6 @@ impl Page {
         (replaced, more)
     }
 
-    /// Removes `key` if it is there.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
         let place = self.place(key);
         if !place.is_empty() {
@@ -100,7 +98,7 @@ impl Page {
         }
     }
 
-    /// Where the pair of `key` stands; empty where it would stand.
+    /// The byte range of the record of `key`; if it is absent, an empty range at the insertion point.
     fn place(&self, key: &[u8]) -> Range<usize> {
         let mut start = 0;
         for pair in self.pairs() {

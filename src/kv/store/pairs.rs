@@ -1,4 +1,4 @@
-//! The pairs themselves, and what each command does to them.
+//! The key-value pairs, and the effect of each command on them.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ use crate::kv::query::history::{Effect, Observer};
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::write::{Change, Verb};
 
-/// A value and the log index of the entry that made it.
+/// A value and its version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versioned {
     /// The value, byte for byte.
@@ -33,7 +33,7 @@ pub(in crate::kv) struct Pairs {
     pub(in crate::kv) length: usize,
     /// Bytes of all keys and values.
     pub(in crate::kv) bytes: u64,
-    /// Those of keys that are there.
+    /// Holds existing keys only.
     pub(in crate::kv) ttls: Ttls,
 }
 
@@ -48,7 +48,7 @@ impl Pairs {
         Some(Versioned { value: page.value(found), version: found.version })
     }
 
-    /// Carries out one change for the entry at `version`.
+    /// Executes one change for the entry at index `version`.
     pub(in crate::kv) fn execute(
         &mut self,
         change: Change<'_>,
@@ -91,7 +91,7 @@ impl Pairs {
         observer(key, Effect::Stored(value));
     }
 
-    /// Whether the key was there.
+    /// Returns whether the key existed.
     pub(in crate::kv) fn remove(&mut self, key: &[u8], observer: &mut impl Observer) -> bool {
         let existed = self.delete(key);
         if existed {
@@ -138,14 +138,14 @@ impl Pairs {
         true
     }
 
-    /// `key`, which is there, lives until `end`; `None`: for ever, as most do.
+    /// Sets the expiry time of an existing key; `None`, the common case, removes its TTL.
     pub(in crate::kv) fn let_live(&mut self, key: &[u8], end: Option<LogTime>) {
         if end.is_some() || !self.ttls.is_empty() {
             self.ttls.set(key, end);
         }
     }
 
-    /// Removes pairs whose lives are over, `most` of them at most.
+    /// Removes up to `most` expired pairs.
     pub(in crate::kv) fn remove_expired(&mut self, now: LogTime, most: usize, observer: &mut impl Observer) {
         for _ in 0..most {
             let Some((_, key)) = self.ttls.next().filter(|(end, _)| *end <= now).cloned() else { return };
@@ -156,19 +156,19 @@ impl Pairs {
     }
 }
 
-/// The way from pairs whose keys rise to a map: pages are filled one after the other, and the tree is built over them.
+/// Bulk-loads pairs in ascending key order: fills pages one by one, then builds the tree over them.
 #[derive(Default)]
 pub(in crate::kv) struct Builder {
-    /// All but their tree.
+    /// Everything except the tree.
     pairs: Pairs,
-    /// Whole pages, each with its first key.
+    /// Finished pages, each with its first key.
     pages: Vec<(Key, Page)>,
-    /// The pairs of the next one.
+    /// The records of the page being filled.
     filling: Vec<u8>,
     last_key: Vec<u8>,
 }
 
-/// Its numbers, not its content.
+/// Prints counts only.
 impl fmt::Debug for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder").field("keys", &self.pairs.length).finish_non_exhaustive()
@@ -176,7 +176,6 @@ impl fmt::Debug for Builder {
 }
 
 impl Builder {
-    /// Pairs so far.
     pub(in crate::kv) fn length(&self) -> u64 {
         self.pairs.length as u64
     }
@@ -186,7 +185,7 @@ impl Builder {
         &self.last_key
     }
 
-    /// Takes a pair whose key is behind [`Builder::last_key`].
+    /// Adds a pair whose key is after [`Builder::last_key`].
     pub(in crate::kv) fn push(&mut self, pair: StoredPair<'_>) {
         if self.filling.len() + pair.length() > PAGE_BYTES {
             self.end_page();

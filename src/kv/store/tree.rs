@@ -1,5 +1,4 @@
-//! An ordered tree of pages in which a copy of the whole is one pointer. Whoever changes one of two copies copies
-//! the page and the branches above it, and shares all others.
+//! A copy-on-write ordered tree of pages. A clone is one pointer; a write copies only the page and the branches above it.
 
 use std::sync::Arc;
 use std::{iter, mem, slice};
@@ -20,7 +19,8 @@ pub(in crate::kv) struct Tree {
 
 #[derive(Clone, Debug, Default)]
 struct Child {
-    /// At most the first key in it, and above all keys of the child before; of a branch's first child it says nothing.
+    /// The separator: at most this child's first key, and above all keys of the previous child. Unused for a branch's first
+    /// child.
     from: Key,
     below: Below,
 }
@@ -37,10 +37,10 @@ impl Default for Below {
     }
 }
 
-/// The child that has `key`, if any has.
+/// The index of the child that would hold `key`.
 fn place(children: &[Child], key: &[u8]) -> usize {
     let (rest, head) = (children.get(1..).unwrap_or_default(), key::head(key));
-    // All heads are looked at, so that their cache lines come together: halving would wait for one after the other.
+    // A linear scan of all heads loads their cache lines in parallel; a binary search would wait for each in turn.
     let (below, equal) = rest.iter().map(|child| child.from.head()).fold((0, 0), |(below, equal), other| {
         (below + usize::from(other < head), equal + usize::from(other == head))
     });
@@ -48,23 +48,23 @@ fn place(children: &[Child], key: &[u8]) -> usize {
 }
 
 impl Tree {
-    /// A tree of these pages, each with its first key, which rise.
+    /// Builds a tree from pages in ascending order, each with its first key.
     pub(in crate::kv) fn build(pages: impl IntoIterator<Item = (Key, Page)>) -> Self {
-        let mut cluster_version: Vec<Child> =
+        let mut level: Vec<Child> =
             pages.into_iter().map(|(from, page)| Child { from, below: Below::Page(page) }).collect();
-        while cluster_version.len() > WIDTH {
-            let mut children = cluster_version.into_iter();
-            cluster_version = Vec::new();
+        while level.len() > WIDTH {
+            let mut children = level.into_iter();
+            level = Vec::new();
             while let Some(first) = children.next() {
                 let from = first.from.clone();
                 let branch = iter::once(first).chain(children.by_ref().take(WIDTH - 1)).collect();
-                cluster_version.push(Child { from, below: Below::Branch(branch) });
+                level.push(Child { from, below: Below::Branch(branch) });
             }
         }
-        Self { root: cluster_version.into() }
+        Self { root: level.into() }
     }
 
-    /// The page that has `key`, if any has.
+    /// The page that would hold `key`.
     pub(in crate::kv) fn page(&self, key: &[u8]) -> Option<&Page> {
         let mut children = &self.root;
         loop {
@@ -75,7 +75,7 @@ impl Tree {
         }
     }
 
-    /// Stores a pair, and gives back the bytes of the value that was there.
+    /// Stores a pair and returns the old value's length, if any.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
         let (replaced, right) = put(&mut self.root, pair);
         if let Some(right) = right {
@@ -85,13 +85,13 @@ impl Tree {
         replaced
     }
 
-    /// Removes `key` if it is there. Pages that shrink are not joined: an almost empty one takes no more than a pair in
-    /// a tree of pairs.
+    /// Removes `key` if it exists. Shrinking pages are not merged: an almost empty page costs no more than a pair would in a tree
+    /// of single pairs.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
         remove(&mut self.root, key);
     }
 
-    /// The pages in order, from the one on that has `key`.
+    /// The pages in order, starting with the one that would hold `key`.
     pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> Pages<'_> {
         let (mut way, mut children) = (Vec::new(), &self.root);
         loop {
@@ -111,7 +111,7 @@ impl Tree {
     }
 }
 
-/// Gives back the bytes of the old value, and the right half of a branch that had to be cut.
+/// Returns the old value's length, and the right half of the branch if it was split.
 fn put(branch: &mut Arc<Children>, pair: StoredPair<'_>) -> (Option<usize>, Option<Child>) {
     let at = place(branch, pair.key);
     let children = Arc::make_mut(branch);
@@ -145,7 +145,7 @@ fn put(branch: &mut Arc<Children>, pair: StoredPair<'_>) -> (Option<usize>, Opti
     (replaced, from.map(|from| Child { from, below: Below::Branch(right.into()) }))
 }
 
-/// Whether nothing is left.
+/// Returns whether the branch is now empty.
 fn remove(branch: &mut Arc<Children>, key: &[u8]) -> bool {
     let at = place(branch, key);
     let empty = match Arc::make_mut(branch).get_mut(at).map(|child| &mut child.below) {
@@ -169,7 +169,7 @@ fn remove(branch: &mut Arc<Children>, key: &[u8]) -> bool {
 
 /// The pages of a [`Tree`] in order.
 pub(in crate::kv) struct Pages<'a> {
-    /// What is left of each branch on the way down.
+    /// The remaining children of each branch on the path from the root.
     way: Vec<slice::Iter<'a, Child>>,
 }
 

@@ -1,27 +1,27 @@
-//! Keys that go by themselves. Each has an end in log time, and an entry from then on removes it: so all replicas
-//! agree, reads need no clock, and while nobody leads nothing goes.
+//! Keys with a TTL. Each has an expiry time in log time, and an entry at or after that time removes it. So all replicas agree,
+//! reads need no clock, and nothing expires while there is no leader.
 
 use imbl::{OrdMap, OrdSet};
 
 use super::key::Key;
 use crate::kv::command::{LogTime, Request};
 
-/// Pairs that a write removes because their lives are over, at most. Hundreds of writes are applied together, and
-/// each waits for what all of them remove.
+/// The maximum number of expired pairs that one write removes. Hundreds of writes are applied in a batch, and each waits for the
+/// removals of all of them.
 pub(in crate::kv) const EXPIRED_PER_ENTRY: usize = 1;
-/// The same, of an entry that is there for nothing else.
-const ENDED_PER_TICK: usize = 1_024;
+/// The maximum number of expired pairs that a tick removes.
+const EXPIRED_PER_TICK: usize = 1_024;
 
-/// How many lives an entry ends at most: more than it can begin, so that no load outruns the removals.
+/// The maximum number of expired keys that an entry removes: more than it can give a TTL, so expiry keeps up with any load.
 pub(in crate::kv) fn ended_by(request: &Request) -> usize {
     match request {
-        Request::Tick => ENDED_PER_TICK,
+        Request::Tick => EXPIRED_PER_TICK,
         Request::Transact { transact, .. } => EXPIRED_PER_ENTRY + transact.transaction.steps.len(),
         Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => EXPIRED_PER_ENTRY,
     }
 }
 
-/// The ends of those lives that have one.
+/// The expiry times of the keys with a TTL.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct Ttls {
     pub(in crate::kv) ends: OrdMap<Key, LogTime>,
@@ -31,17 +31,17 @@ pub(in crate::kv) struct Ttls {
 }
 
 impl Ttls {
-    /// Costs those nothing who do not use it.
+    /// Lets maps without TTLs skip all TTL work.
     pub(in crate::kv) fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// The earliest end there is.
+    /// The earliest expiry time, with its key.
     pub(in crate::kv) fn next(&self) -> Option<&(LogTime, Key)> {
         self.queue.get_min()
     }
 
-    /// `key` lives until `end`; `None`: for ever.
+    /// Sets the expiry time of `key`; `None` removes its TTL.
     pub(in crate::kv) fn set(&mut self, key: &[u8], end: Option<LogTime>) {
         if let Some(before) = self.ends.remove(key) {
             self.queue.remove(&(before, Key::copy(key)));

@@ -245,7 +245,7 @@ fn nothing_may_follow_the_last_record() {
     let mut content = whole(&varied().map.image());
     content.push(0);
     for piece in [1, content.len()] {
-        assert_eq!(damaged(restore(&content, piece)), "bytes behind the last record");
+        assert_eq!(damaged(restore(&content, piece)), "bytes after the last record");
     }
 }
 
@@ -297,36 +297,36 @@ fn what_breaks_a_rule_is_refused_by_its_name() {
         broken[place] = byte;
         assert_eq!(damaged(restore(&broken, 1_000)), expected, "byte {place}");
     };
-    check(1, 2, "another kind of record stands here");
-    check(1, 77, "another kind of record stands here");
-    check(2, 63, "head of another length");
+    check(1, 2, "unexpected record kind");
+    check(1, 77, "unexpected record kind");
+    check(2, 63, "wrong head length");
     check(2, 65, "length over the limits");
     check(6, 0, "limits out of range");
     check(14, 0, "limits out of range"); // no sessions at all
     check(38, 1, "more records than entries"); // applied index
     check(54, 2, "more records than entries"); // pairs
     check(62, 5, "more sessions than the limits allow");
-    check(70, 3, "another kind of record stands here");
+    check(70, 3, "unexpected record kind");
     check(71, 255, "length over the limits");
     check(71, 0, "empty body");
     check(71, 11, "pair shorter than its key");
-    check(75, 0, "version of no entry");
-    check(75, 3, "version of no entry");
+    check(75, 0, "version out of range");
+    check(75, 3, "version out of range");
     check(83, 0, "key outside the limits");
     check(83, 6, "pair shorter than its key");
     check(93, 200, "length over the limits");
-    check(93, 80, "session of no possible shape");
-    check(97, 0, "session of no entry");
-    check(97, 3, "session of no entry");
-    check(122, 3, "session used after the end"); // last used
+    check(93, 80, "malformed session");
+    check(97, 0, "session id out of range");
+    check(97, 3, "session id out of range");
+    check(122, 3, "session used in the future"); // last used
     check(130, 3, "session queued after its last use");
-    check(137, 0, "numbers begin at 1");
+    check(137, 0, "sequence numbers start at 1");
     check(137, 3, "reply outside the window");
     check(145, 5, "reply outside the window"); // sequence
-    check(153, 1, "reply of no entry"); // the entry that opened the session
-    check(153, 3, "reply of no entry");
-    check(161, 9, "session of no possible shape"); // kind of reply
-    check(161, 3, "session of no possible shape"); // a delete with two numbers
+    check(153, 1, "reply index out of range"); // the entry that opened the session
+    check(153, 3, "reply index out of range");
+    check(161, 9, "malformed session"); // kind of reply
+    check(161, 3, "malformed session"); // a delete with two numbers
 }
 
 #[test]
@@ -344,12 +344,12 @@ fn records_out_of_order_are_refused() {
         let (two, rest) = rest.split_at(second);
         restore(&[before, two, one, rest].concat(), 1_000)
     };
-    assert_eq!(damaged(swapped(head, pair, pair)), "keys do not rise");
-    assert_eq!(damaged(swapped(head + 2 * pair, session, session + reply)), "sessions do not rise");
+    assert_eq!(damaged(swapped(head, pair, pair)), "keys out of order");
+    assert_eq!(damaged(swapped(head + 2 * pair, session, session + reply)), "sessions out of order");
     let replies = content.len() - 2 * reply;
-    assert_eq!(damaged(swapped(replies, reply, reply)), "replies do not rise");
+    assert_eq!(damaged(swapped(replies, reply, reply)), "replies out of order");
     let twice = [&content[..head + pair], &content[head..head + pair], &content[head + 2 * pair..]].concat();
-    assert_eq!(damaged(restore(&twice, 1_000)), "keys do not rise");
+    assert_eq!(damaged(restore(&twice, 1_000)), "keys out of order");
 }
 
 #[test]

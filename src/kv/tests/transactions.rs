@@ -319,7 +319,7 @@ fn a_snapshot_keeps_lives_and_none_without_its_key() {
     );
     let mut other = content.clone();
     *other.last_mut().unwrap() = b'c';
-    assert!(matches!(restore(&other, 99), Err(RestoreError::Damaged { what: "life of no key", .. })));
+    assert!(matches!(restore(&other, 99), Err(RestoreError::Damaged { what: "TTL of an absent key", .. })));
     for bit in 0..content.len() * 8 {
         let mut flipped = content.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
