@@ -1,4 +1,4 @@
-//! How a command ends: a code that a script can act on, and words.
+//! Exit codes for scripts, and error messages.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -9,24 +9,23 @@ use serde_json::{Map, Value};
 
 use super::terminal::output::{self, Style};
 
-/// What the exit code says.
+/// The documented exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// Done.
     Done = 0,
-    /// No: the key is absent, the version is another one, damage was found.
+    /// A negative result: the key is absent, the version does not match, or corruption was found.
     No = 1,
     /// The arguments or the configuration are wrong. (clap uses the same code.)
     Usage = 2,
     /// A write may have happened or may still happen.
     Unknown = 3,
-    /// It was definitely not done, and never will be.
+    /// The operation did not take effect, and never will.
     NotDone = 4,
-    /// The storage refuses, or is in use.
+    /// A storage error, or the data directory is in use.
     Storage = 5,
 }
 
-/// What the process ends with.
+/// The process's exit code: an [`Exit`], or the status of a child command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Code(u8);
 
@@ -37,7 +36,7 @@ impl From<Exit> for Code {
 }
 
 impl From<ExitStatus> for Code {
-    /// That of a command which was run, as shells have it.
+    /// Follows the shell convention: 128 plus the signal's number if a signal killed the child.
     fn from(status: ExitStatus) -> Self {
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
         Self(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX))
@@ -50,61 +49,55 @@ impl From<Code> for ExitCode {
     }
 }
 
-/// How a command ended, if it came to an end of its own.
 pub(crate) type Outcome = Result<Exit, Failure>;
 
-/// An end with an error.
+/// An error message with its exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     exit: Exit,
-    /// None: there is nothing to say.
-    words: String,
-    /// Fields of its own that the object has besides.
+    /// Empty if nothing should be printed.
+    message: String,
+    /// Extra fields for the `--json` error object.
     details: Map<String, Value>,
 }
 
 impl Failure {
-    /// With a code of its own.
-    pub(crate) fn new(exit: Exit, words: impl ToString) -> Self {
-        Self { exit, words: words.to_string(), details: Map::new() }
+    pub(crate) fn new(exit: Exit, message: impl ToString) -> Self {
+        Self { exit, message: message.to_string(), details: Map::new() }
     }
 
-    /// The same, with more in its object.
     pub(crate) fn with_details(self, details: Map<String, Value>) -> Self {
         Self { details, ..self }
     }
 
-    /// The same, with words behind its own.
-    pub(crate) fn and(self, words: &str) -> Self {
-        Self { words: format!("{}; {words}", self.words), ..self }
+    /// Appends text to the message, after a semicolon.
+    pub(crate) fn and(self, more: &str) -> Self {
+        Self { message: format!("{}; {more}", self.message), ..self }
     }
 
-    /// The same, with another code.
     pub(crate) fn with_exit(self, exit: Exit) -> Self {
         Self { exit, ..self }
     }
 
-    /// What was asked for cannot be asked for.
-    pub(crate) fn usage(words: impl ToString) -> Self {
-        Self::new(Exit::Usage, words)
+    pub(crate) fn usage(message: impl ToString) -> Self {
+        Self::new(Exit::Usage, message)
     }
 
-    /// Nothing happened.
-    pub(crate) fn not_done(words: impl ToString) -> Self {
-        Self::new(Exit::NotDone, words)
+    pub(crate) fn not_done(message: impl ToString) -> Self {
+        Self::new(Exit::NotDone, message)
     }
 
-    /// Says so, on standard error and, where an object is expected, as one.
+    /// Prints the message to stderr, and with `--json` also an error object to stdout.
     pub(crate) fn print(self, style: Style) -> Exit {
-        if self.words.is_empty() {
+        if self.message.is_empty() {
             return self.exit;
         }
-        output::note(&format!("raftmap: {}", self.words));
+        output::note(&format!("raftmap: {}", self.message));
         if style == Style::Json {
             let mut object = self.details;
-            object.insert("error".into(), self.words.into());
+            object.insert("error".into(), self.message.into());
             object.insert("exit_code".into(), (self.exit as u8).into());
-            // The exit code still tells, where nobody reads any more.
+            // If stdout is closed, the exit code still reports the failure.
             let _gone = output::line(&Value::from(object).to_string());
         }
         self.exit
@@ -114,7 +107,7 @@ impl Failure {
 impl From<raftmap::Error> for Failure {
     fn from(error: raftmap::Error) -> Self {
         match error {
-            // Its number ends with this process: who types has only the data to ask.
+            // The request id is lost when this process exits, so the user can learn the outcome only by reading the key.
             raftmap::Error::Unknown(_) => Self::new(
                 Exit::Unknown,
                 "the outcome is unknown: the write was sent, and no answer came in time; read the key to see \
@@ -122,13 +115,13 @@ impl From<raftmap::Error> for Failure {
             ),
             raftmap::Error::SessionExpired => Self::new(Exit::Unknown, chain(&error)),
             raftmap::Error::Connect(error) => Self::usage(chain(&error)),
-            // Every other one means that it was not done; that is the promise of the type.
+            // `Error` guarantees that every other variant means the call had no effect.
             _ => Self::not_done(chain(&error)),
         }
     }
 }
 
-/// The result of a call is in hand but cannot be printed. Whoever closed the pipe has read enough.
+/// A failure to print a result. A broken pipe is not an error: the reader has read all it wants.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {

@@ -1,7 +1,7 @@
-//! The command line: what can be asked for, and how a command ends.
+//! The command line: subcommands, logging and exit codes.
 //!
-//! Each command has a file with its arguments and one function that carries it out. It returns how it ended
-//! as an [`Exit`], or a [`Failure`] with words. Only this file prints failures and sets the exit code.
+//! Each subcommand has a file in `commands` with its arguments and one function that runs it. That function returns an [`Exit`]
+//! or a [`Failure`]. Only this file prints failures and sets the exit code.
 
 mod args;
 mod commands;
@@ -46,18 +46,18 @@ use self::terminal::signals;
 use self::terminal::stderr;
 use self::torture::demo;
 
-/// After a command has ended its tasks get this long to notice.
+/// How long the runtime waits for remaining tasks after a command has finished.
 const LINGER: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
 Examples:
   raftmap demo      three nodes, killed and restarted under load, then checked
-  raftmap serve     a node alone, which these find by themselves:
+  raftmap serve     a standalone node, which these commands find by default:
   raftmap put color green
   raftmap get color
   raftmap status
 
-A cluster of three (one serve for each id), and commands that ask it:
+A cluster of three (one serve for each id), and how to point commands at it:
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\
       --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   raftmap init --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003
@@ -65,21 +65,21 @@ A cluster of three (one serve for each id), and commands that ask it:
 
 Exit codes:
   0  done
-  1  a negative result: key absent, other version, damage found, check failed
-  2  usage: arguments or configuration
+  1  a negative result: key absent, version mismatch, corruption found, check failed
+  2  invalid arguments or configuration
   3  unknown outcome: the write may have happened or may still happen
   4  definitely not done
-  5  the storage refuses, or is in use
+  5  storage error, or the data directory is in use
 
 Sizes: 4096, 64KiB, 512Mi, 1.5GiB, 2GB. Durations: 500ms, 1.5s, 1h30m, 7d.
 Logs go to standard error; RAFTMAP_LOG sets their level, for example `debug` or `warn,raftmap=debug`.";
 
-/// A replicated map: what it has acknowledged is on the disks of a majority, and counts exactly once.
+/// A replicated map on Raft: every acknowledged write is on the disks of a quorum, and is applied exactly once.
 #[derive(Debug, Parser)]
 #[command(name = "raftmap", version, after_help = EXAMPLES, max_term_width = 110)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
-    /// Print one JSON object on one line, last on standard output
+    /// Print the result as one JSON object, on the last line of standard output
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -94,78 +94,77 @@ enum Command {
     Init(init::Args),
     /// Store a value under a key
     Put(calls::Put),
-    /// Append a value to what a key holds, creating it
+    /// Append to a key's value, creating the key if it is absent
     Append(calls::Append),
-    /// Add to the number that a key holds
+    /// Add to the integer stored under a key
     Add(calls::Add),
     /// Print the value of a key, byte for byte
     Get(calls::Get),
-    /// Remove a key, or all that begin with a prefix
+    /// Delete a key, or all keys with a prefix
     Delete(calls::Delete),
-    /// Store a value if the key has this version
+    /// Compare and swap: store a value if the key has the given version
     Cas(calls::Cas),
-    /// Change several keys at once, if conditions are met
+    /// Change several keys atomically, if conditions are met
     Transact(transact::Args),
-    /// Let a key live for another while
+    /// Set or renew a key's TTL
     Touch(calls::Touch),
-    /// Run a command while a lock is held
+    /// Run a command while holding a lock
     Lock(lock::Args),
     /// Print the keys that begin with a prefix, with their values
     Scan(calls::Scan),
-    /// Print each change of the keys that begin with a prefix
+    /// Watch the keys with a prefix, and print each change
     Watch(watch::Args),
     /// Print all pairs as JSON lines, for `import`
     Export(export::Args),
-    /// Put the pairs of a file: JSON lines, CSV, .env, a JSON object, or an export of etcd or Consul
+    /// Import pairs from a file: JSON lines, CSV, .env, a JSON object, or an etcd or Consul export
     Import(import::Args),
-    /// Copy the map of a running cluster into one file
+    /// Back up a running cluster to one file, or verify a backup
     Backup(backup::Args),
-    /// Begin a cluster anew from what is left of one that has lost its majority
+    /// Restore a cluster that has lost its quorum, from backups or data directories
     Restore(restore::Args),
     /// Show the status of each node
     Status(status::Args),
-    /// Show and change who belongs to the cluster
+    /// Show and change the cluster's membership
     #[command(subcommand)]
     Member(member::Command),
     /// Show or set the quota of the map
     Quota(quota::Args),
-    /// Check or print the log of a stopped node
+    /// Verify or dump the write-ahead log of a stopped node
     #[command(subcommand)]
     Log(log::Command),
-    /// Make certificates
+    /// Create, rotate and revoke mTLS certificates
     #[command(subcommand)]
     Cert(cert::Command),
-    /// Measure a cluster under load
+    /// Benchmark a cluster's throughput and latency
     Bench(bench::Args),
-    /// Run three nodes, kill them under load, and check that nothing is lost or counted twice
+    /// Run three nodes, kill them under load, and check that no write is lost or applied twice
     Demo(demo::Args),
-    /// Run a cluster under every fault that needs no privileges, and check that nothing is lost, doubled or
-    /// stale
+    /// Inject every fault that needs no privileges into a cluster, and check for lost or duplicated writes and stale reads
     Torture(torture::Args),
     /// Map, group and reduce files in parallel, with programs in any language
     #[command(subcommand)]
     Mapreduce(mapreduce::Command),
-    /// Check a recorded history: nothing lost, doubled, stale, or out of order
+    /// Check a recorded history for lost, duplicated, stale or reordered operations
     Check(check::Args),
-    /// Print what a shell needs to complete this command's words
+    /// Print a shell completion script
     Completions(completions::Args),
 }
 
-/// Half the processors serve the network: each node has a replica's and a log writer's thread besides, and
-/// threads that pass one request from hand to hand cost more than they carry. At least one, at most eight.
+/// Uses half the CPUs (1 to 8 threads) for network I/O. Each node also has a replica thread and a log writer thread, and with
+/// more workers, passing a request between threads costs more than it gains.
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let threads =
         std::thread::available_parallelism().map_or(1, |processors| (processors.get() / 2).clamp(1, 8));
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
-/// What was asked for. clap prints its own errors and ends with code 2.
+/// On invalid arguments, clap prints the error and exits with code 2.
 fn parse() -> Cli {
     let matches = without_empty_variables(Cli::command()).get_matches();
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// An empty variable of the environment counts as none.
+/// Treats empty environment variables as unset.
 fn without_empty_variables(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let value = arg.get_env().and_then(std::env::var_os);
@@ -174,7 +173,7 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
     command.mut_subcommands(without_empty_variables)
 }
 
-/// Parses the command line, carries the command out, and gives the exit code.
+/// Parses the command line, runs the command, and returns the exit code.
 pub(crate) fn main() -> ExitCode {
     let cli = parse();
     stderr::take_panics();
@@ -228,7 +227,7 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
     ended.map(Code::from)
 }
 
-/// Reads `RAFTMAP_LOG`. A word by itself would pass for the name of a module, and turn off all others.
+/// Parses `RAFTMAP_LOG`. Rejects an unknown bare word: `Targets` would take it for a module name and disable all other logging.
 fn log_targets(asked: &str) -> Result<Targets, String> {
     let directive = |text: &str| {
         let (module, level) =
@@ -243,18 +242,18 @@ fn log_targets(asked: &str) -> Result<Targets, String> {
             Some(module) => Ok(format!("{}={level}", module.trim())),
             None if level.parse::<LevelFilter>().is_ok() => Ok(level),
             None if ["raftmap", "quinn", "rustls"].iter().any(|name| level.starts_with(name)) => Ok(level),
-            None => Err(format!("`{}` is no level", text.trim())),
+            None => Err(format!("`{}` is not a log level", text.trim())),
         }
     };
     let directives = asked.split(',').filter(|text| !text.trim().is_empty()).map(directive);
     directives.collect::<Result<Vec<_>, _>>()?.join(",").parse().map_err(|error| format!("{error}"))
 }
 
-/// A node tells what it does; a command only what went wrong.
+/// Sets up logging. The default level is `info` for `serve` and `warn` for the other commands.
 fn start_log(command: &Command) {
     let usual = Targets::new().with_default(match command {
         Command::Serve(_) => LevelFilter::INFO,
-        // Its nodes start on empty directories, and start and stop one after another: each would warn of that.
+        // The embedded nodes start on empty data directories, and start and stop one by one: each would warn about that.
         Command::Bench(args) if args.embedded => LevelFilter::ERROR,
         _ => LevelFilter::WARN,
     });

@@ -1,15 +1,13 @@
-//! Seeded random numbers: the same seed, the same run. Not for secrets.
+//! Seeded random numbers for reproducible runs. Not for secrets.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
 use raftmap::storage::random::SplitMix64;
 
-/// A stream of random numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(SplitMix64);
 
 impl Random {
-    /// The stream of `seed`.
     pub(crate) fn new(seed: u64) -> Self {
         Self(SplitMix64(seed))
     }
@@ -19,7 +17,6 @@ impl Random {
         Self::new(Self::new(seed).next() ^ Self::new(!number).next())
     }
 
-    /// The next number.
     pub(crate) fn next(&mut self) -> u64 {
         self.0.draw()
     }
@@ -31,7 +28,7 @@ impl Random {
     }
 }
 
-/// A seed that nobody chose, short enough to be typed again.
+/// A random seed that is short enough to retype.
 pub(crate) fn fresh_seed() -> u64 {
     RandomState::new().build_hasher().finish() % 1_000_000_000
 }

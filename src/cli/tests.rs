@@ -121,7 +121,7 @@ fn a_refused_argument_is_named_with_what_would_do() {
     let mut all = String::new();
     for (line, words) in [
         ("raftmap put k --servers 127.0.0.1:1", "<VALUE>"),
-        ("raftmap get k --servers localhost", "`localhost` is no address"),
+        ("raftmap get k --servers localhost", "`localhost` is not an address"),
         ("raftmap get k --servers 127.0.0.1:1 --timeout 5", "`5` has no unit"),
         ("raftmap get k --servers 127.0.0.1:1 --timeout 0s", "at least 1ms"),
         ("raftmap cas k x v --servers 127.0.0.1:1", "invalid digit"),
@@ -130,11 +130,11 @@ fn a_refused_argument_is_named_with_what_would_do() {
         ("raftmap lock k", "<COMMAND>"),
         ("raftmap scan p --servers 127.0.0.1:1 --limit 0", "0 is not in 1.."),
         ("raftmap serve --id 0 --dir d --listen 127.0.0.1:1", "0 is not in 1.."),
-        ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --peers 1:7", "`1:7` is no member"),
+        ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --peers 1:7", "`1:7` is not a valid member"),
         ("raftmap serve --id 1", "--dir <DIR>\n  --listen <IP:PORT>"),
         ("raftmap serve --id 1 --dir d", "--listen <IP:PORT>"),
         ("raftmap serve --peers 1=127.0.0.1:1 --dir d --listen 127.0.0.1:1", "--id <ID>"),
-        ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --max-raft-state 1XB", "`1XB` is no size"),
+        ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --max-raft-state 1XB", "`1XB` is not a size"),
         (
             "raftmap bench --servers 127.0.0.1:1 --op scan",
             "[possible values: put, append, get, add, transfer, follow, lock]",

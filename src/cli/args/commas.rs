@@ -1,9 +1,9 @@
-//! Flags that take several items with commas between them.
+//! Flags that take a comma-separated list.
 
-/// The items of one flag.
+/// The items of one occurrence of a flag.
 pub(crate) type Items<T> = Vec<T>;
 
-/// Parses such items, with perhaps a comma at the end. Any other empty item is refused: an unset variable gives it.
+/// Parses the list, allowing a trailing comma. Any other empty item is rejected: it usually comes from an unset shell variable.
 pub(crate) fn items<T>(
     item: fn(&str) -> Result<T, String>,
 ) -> impl Fn(&str) -> Result<Items<T>, String> + Clone {

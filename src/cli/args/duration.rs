@@ -1,27 +1,26 @@
-//! Durations on the command line: `500ms`, `1.5s`, `1h30m`, `7d`. A unit is asked for, because nobody agrees on a
-//! default.
+//! Durations on the command line: `500ms`, `1.5s`, `1h30m`, `7d`. A unit is required, because tools disagree on the default.
 
 use std::time::Duration;
 
 use humantime::DurationError;
 
-/// The time that `text` stands for, in whole milliseconds.
+/// Parses a duration, rounded down to whole milliseconds.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let too_long = || format!("`{text}` is longer than a year, {}h, the most that is taken", 365 * 24);
+    let too_long = || format!("`{text}` is longer than the maximum of one year ({}h)", 365 * 24);
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("`{text}` has no unit: write {text}ms, {text}s or {text}m"));
     }
     match humantime::parse_duration(text) {
-        // Minutes to one program, and months to another.
+        // `M` means minutes in some programs and months in others.
         Ok(_) if text.contains('M') => {
             Err(format!("`{text}` is ambiguous: write m for minutes, or d for days"))
         }
-        // A year is more than any deadline here means, and far below what an `Instant` can take.
+        // A year exceeds any useful timeout, and is far from overflowing an `Instant`.
         Ok(time) if time > LONGEST => Err(too_long()),
         Ok(time) => Ok(time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into())),
         Err(DurationError::NumberOverflow) => Err(too_long()),
         Err(_) => Err(format!(
-            "`{text}` is no duration: write numbers with ms, s, m, h or d behind them, as in 1h30m"
+            "`{text}` is not a duration: write numbers followed by ms, s, m, h or d, as in 1h30m"
         )),
     }
 }
@@ -29,7 +28,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
 /// As [`parse`], but not zero.
 pub(crate) fn parse_positive(text: &str) -> Result<Duration, String> {
     match parse(text)? {
-        Duration::ZERO => Err(format!("`{text}` is no time at all: at least 1ms is needed")),
+        Duration::ZERO => Err(format!("`{text}` is too short: at least 1ms is needed")),
         duration => Ok(duration),
     }
 }
@@ -62,10 +61,10 @@ mod tests {
     fn what_is_no_duration_is_refused_in_words() {
         for (text, words) in [
             ("5", "no unit: write 5ms, 5s or 5m"),
-            ("s", "no duration"),
-            ("", "no duration"),
-            ("-1s", "no duration"),
-            ("1h30", "no duration"),
+            ("s", "not a duration"),
+            ("", "not a duration"),
+            ("-1s", "not a duration"),
+            ("1h30", "not a duration"),
             ("5M", "ambiguous"),
             ("8761h", "8760h"),
             ("99999999999999999999s", "8760h"),
@@ -73,7 +72,7 @@ mod tests {
             let message = parse(text).expect_err(text);
             assert!(message.contains(words), "{text}: {message}");
         }
-        assert_eq!(parse_positive("0ms"), Err("`0ms` is no time at all: at least 1ms is needed".into()));
+        assert_eq!(parse_positive("0ms"), Err("`0ms` is too short: at least 1ms is needed".into()));
         assert_eq!(parse_positive("1ms"), Ok(Duration::from_millis(1)));
     }
 }

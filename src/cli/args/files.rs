@@ -1,4 +1,4 @@
-//! Text files as people and programs save them.
+//! Opens input text files, which may be gzipped or in UTF-16.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -7,13 +7,13 @@ use std::path::Path;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
-/// What every gzip file begins with.
+/// The gzip magic bytes.
 const GZIP: &[u8] = &[0x1f, 0x8b];
 
 /// A file's text in UTF-8.
 pub(crate) type Text = Box<dyn BufRead + Send>;
 
-/// Opens a file of text; `-` is standard input. One in gzip is unpacked, and one in UTF-16, as PowerShell redirects, is read as UTF-8.
+/// Opens a text file; `-` is stdin. Decompresses gzip, and converts UTF-16 (which PowerShell's `>` writes) to UTF-8.
 pub(crate) fn open(file: &Path) -> io::Result<Text> {
     if file == Path::new("-") { unpacked(io::stdin()) } else { unpacked(File::open(file)?) }
 }
@@ -25,7 +25,7 @@ fn unpacked(mut bytes: impl Read + Send + 'static) -> io::Result<Text> {
     Ok(if is_packed { Box::new(text(MultiGzDecoder::new(bytes))) } else { Box::new(text(bytes)) })
 }
 
-/// What begins with no mark stays as it is, byte for byte.
+/// Input without a byte order mark passes through unchanged.
 fn text(bytes: impl Read) -> impl BufRead {
     BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).build(bytes))
 }

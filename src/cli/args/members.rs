@@ -4,21 +4,20 @@ use std::collections::BTreeMap;
 
 use raftmap::Address;
 
-/// An address as it is typed.
 pub(crate) fn parse_server(text: &str) -> Result<Address, String> {
     text.trim()
         .parse()
-        .map_err(|_| format!("`{text}` is no address: write HOST:PORT, for example 127.0.0.1:7001"))
+        .map_err(|_| format!("`{text}` is not an address: write HOST:PORT, for example 127.0.0.1:7001"))
 }
 
-/// One member of the list.
+/// Parses one `ID=HOST:PORT`.
 pub(crate) fn parse(text: &str) -> Result<(u64, Address), String> {
-    let refuse = || format!("`{text}` is no member: write ID=HOST:PORT, for example 1=127.0.0.1:7001");
+    let refuse = || format!("`{text}` is not a valid member: write ID=HOST:PORT, for example 1=127.0.0.1:7001");
     let (id, address) = text.trim().split_once('=').ok_or_else(refuse)?;
     Ok((id.parse().map_err(|_| refuse())?, parse_server(address).map_err(|_| refuse())?))
 }
 
-/// The list, by id; an id that is listed twice is refused.
+/// Collects the members by id, rejecting duplicate ids.
 pub(crate) fn collect(listed: Vec<(u64, Address)>) -> Result<BTreeMap<u64, Address>, String> {
     let mut members = BTreeMap::new();
     for (id, address) in listed {

@@ -1,16 +1,16 @@
 //! Sizes on the command line: `4096`, `64KiB`, `512Mi`, `1.5GiB`, `2GB`.
 
-/// Bytes that `text` stands for. Units with an `i` are powers of 1,024, the others of 1,000.
+/// Parses a size in bytes. Units with an `i` are powers of 1,024, the others of 1,000.
 pub(crate) fn parse(text: &str) -> Result<u64, String> {
     match parse_size::parse_size(text) {
-        // Powers of 1,000 to Kubernetes, and of 1,024 to systemd and Docker.
+        // A bare `M` or `G` is a power of 1,000 in Kubernetes, and of 1,024 in systemd and Docker.
         Ok(_) if text.trim_end().ends_with(['k', 'K', 'm', 'M', 'g', 'G', 't', 'T']) => Err(format!(
             "`{text}` is ambiguous: write {text}iB for powers of 1,024, or {text}B for powers of 1,000"
         )),
         Ok(bytes) => Ok(bytes),
         Err(parse_size::Error::PosOverflow) => Err(too_large(text)),
         Err(_) => Err(format!(
-            "`{text}` is no size: write a number, alone or with a unit such as KiB, MiB or GiB behind it"
+            "`{text}` is not a size: write a number of bytes, or a number followed by a unit such as KiB, MiB or GiB"
         )),
     }
 }
@@ -20,7 +20,7 @@ pub(crate) fn parse_or_never(text: &str) -> Result<Bound, String> {
     if text == "never" { Ok(Bound(None)) } else { parse(text).map(|bytes| Bound(Some(bytes))) }
 }
 
-/// A size that may be missing. A type of its own because clap reads an `Option` as an optional argument.
+/// An optional size limit. A newtype, because clap treats an `Option` field as an optional argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bound(pub(crate) Option<u64>);
 
@@ -34,11 +34,10 @@ impl std::fmt::Display for Bound {
 }
 
 fn too_large(text: &str) -> String {
-    format!("`{text}` is more than {} bytes, the largest size there is", u64::MAX)
+    format!("`{text}` is more than the maximum of {} bytes", u64::MAX)
 }
 
-/// Bytes for people, in the largest unit that leaves a number of at least 1. A whole number of units is
-/// exact.
+/// Formats a size in the largest unit that gives at least 1. A result without a decimal point is exact.
 pub(crate) fn show(bytes: u64) -> String {
     let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     let Some((name, unit)) = units.into_iter().find(|(_, unit)| bytes >= *unit) else {
@@ -80,8 +79,8 @@ mod tests {
 
     #[test]
     fn what_is_no_size_is_refused_in_words() {
-        refuse("", "no size");
-        refuse("MiB", "no size");
+        refuse("", "not a size");
+        refuse("MiB", "not a size");
         refuse("-1", "KiB, MiB or GiB");
         refuse("64M", "write 64MiB");
         refuse("17179869184GiB", "18446744073709551615");

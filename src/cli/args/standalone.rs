@@ -1,7 +1,6 @@
-//! The node alone: what `raftmap serve` runs without another word, and where commands without servers ask.
+//! The standalone node: `raftmap serve` runs it when given no arguments, and commands without `--servers` connect to it.
 //!
-//! Its data lies in the user's state directory and not in the current one: a second start finds the same keys
-//! from wherever it is typed.
+//! Its data directory is in the user's state directory, so a restart finds the same keys from any working directory.
 
 use std::env;
 use std::ffi::OsString;
@@ -16,20 +15,17 @@ use raftmap::{ConnectOptions, NodeConfig};
 use crate::cli::commands::calls::parse_address;
 use crate::cli::exit::{Exit, Failure};
 
-/// Its id.
 pub(crate) const ID: u64 = 1;
-/// Where it listens. None of the ports that the examples give to clusters: it would answer in place of a
-/// member that is down for a moment.
+/// Differs from the ports in the cluster examples, so that this node never answers in place of a member that is briefly down.
 const PORT: u16 = 7238;
-/// Another address, for the node and for the commands that look for it.
+/// The environment variable that overrides the address, for both the node and the commands.
 const ADDRESS: &str = "RAFTMAP_ADDRESS";
-/// A node that has just been started has its address within this long.
+/// How long a node that was just started may take to bind its address.
 const START_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
-/// A node on this machine that is well says how it is within this long.
+/// Timeout of a status request to a local node.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// Where the node listens.
 pub(crate) fn address() -> Result<SocketAddr, Failure> {
     match set(ADDRESS) {
         None => Ok((Ipv4Addr::LOCALHOST, PORT).into()),
@@ -38,9 +34,9 @@ pub(crate) fn address() -> Result<SocketAddr, Failure> {
     }
 }
 
-/// Where its data lies: beside the development identity.
+/// The default data directory, next to the development identity.
 pub(crate) fn directory() -> Result<PathBuf, Failure> {
-    // The users of many services have the name of one that was never made.
+    // Service accounts often have a home directory that does not exist.
     let home = || env::home_dir().filter(|home| home.is_dir());
     let state = set("XDG_STATE_HOME").map(PathBuf::from);
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
@@ -49,16 +45,15 @@ pub(crate) fn directory() -> Result<PathBuf, Failure> {
     })
 }
 
-/// A variable of the environment. Empty is unset.
+/// Reads an environment variable. Empty counts as unset.
 fn set(name: &str) -> Option<OsString> {
     env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// The node's address for a command that was told no servers. One that is being started gets its moment, or
-/// `patience`.
-pub(crate) fn find(patience: Duration) -> Result<SocketAddr, Failure> {
+/// The address for a command without `--servers`. Waits for a starting node to bind it, up to `timeout` or [`START_MAX`].
+pub(crate) fn find(timeout: Duration) -> Result<SocketAddr, Failure> {
     let address = address()?;
-    let end = Instant::now() + patience.min(START_MAX);
+    let end = Instant::now() + timeout.min(START_MAX);
     while is_free(address) {
         if Instant::now() >= end {
             return Err(Failure::not_done(format!(
@@ -71,7 +66,7 @@ pub(crate) fn find(patience: Duration) -> Result<SocketAddr, Failure> {
     Ok(address)
 }
 
-/// An address of this machine that can be had has nobody else on it.
+/// Whether the address is local and can be bound, which means that no node listens on it.
 fn is_free(address: SocketAddr) -> bool {
     UdpSocket::bind(address).is_ok()
 }
@@ -80,8 +75,8 @@ fn is_taken(address: SocketAddr) -> bool {
     UdpSocket::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
-/// Says at once who has the node's address, unless it is what is left of this node: a start waits for that to
-/// end.
+/// Fails at once, naming the cause, if the node's address is in use. The exception is a previous process of this node that is
+/// still exiting: startup waits for that process.
 pub(crate) async fn refuse_second(config: &NodeConfig) -> Result<(), Failure> {
     let listen = config.listen;
     if !is_taken(listen) {
@@ -105,12 +100,12 @@ pub(crate) async fn refuse_second(config: &NodeConfig) -> Result<(), Failure> {
     }
 }
 
-/// Where the data of a node that runs lies, and a command that reaches it as it is typed.
+/// The startup hint: the data directory, and a command to try against this node.
 pub(crate) fn first_words(config: &NodeConfig) -> String {
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
-    let data = format!("raftmap: its data lies in {}", dir.display());
+    let data = format!("raftmap: its data directory is {}", dir.display());
     if config.identity.is_some() {
-        // Whoever has certificates has commands that show them.
+        // A node with its own certificates needs `--identity` on commands, so the sample command would not work.
         return data;
     }
     let found = set("RAFTMAP_SERVERS").is_none() && address().is_ok_and(|address| address == config.listen);

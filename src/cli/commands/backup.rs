@@ -1,4 +1,4 @@
-//! `raftmap backup`: a copy of a running cluster's map in one file, and whether such a file is sound.
+//! `raftmap backup`: copies a running cluster's map into one file, or verifies such a file.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,36 +13,35 @@ use crate::cli::terminal::output::Style;
 use crate::cli::terminal::progress;
 
 const HELP: &str = "\
-Everything that was acknowledged before the command began is in the file, all as of one place in the log. The file gets
-its name when it is whole and on the disk; what had the name before is replaced. The command prints the cluster id, and
-passes over servers of another cluster than the one that answers first.
+The backup is a snapshot at one log index, and holds every write acknowledged before the command started. The file is renamed \
+into place once it is complete and synced, replacing any existing file. The command prints the cluster id, and skips servers \
+that belong to a different cluster than the first one to respond.
 
-It needs a member's identity, or a client's whose name is `operator` or begins with `operator-`:
+Requires a member's certificate, or a client certificate named `operator` or `operator-*`:
   raftmap cert client --cluster authority --name operator --out operator
 
-Exit codes: 0 done, or sound; 1 --check found damage, 4 the cluster gave no backup, 5 the file cannot be written or read.
+Exit codes: 0 done, or the backup is intact, 1 --check found corruption, 4 the cluster sent no backup, 5 the file cannot be \
+written or read.
 
 Examples:
   raftmap backup --out map.backup
   raftmap backup --check map.backup
   raftmap export --from map.backup";
 
-/// Copy the map of a running cluster into one file, or check such a file
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 #[command(group = clap::ArgGroup::new("what").required(true))]
 pub(crate) struct Args {
-    /// Where the backup goes
+    /// Write the backup to this file
     #[arg(long, value_name = "FILE", group = "what")]
     out: Option<PathBuf>,
-    /// Read this backup from end to end, and ask no server
+    /// Verify this backup file, without contacting a server
     #[arg(long, value_name = "FILE", group = "what")]
     check: Option<PathBuf>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Takes one, or checks one.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let backup = match (args.out, args.check) {
         (Some(out), _) => {
@@ -50,8 +49,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
             let (servers, options) = (cluster.addresses().await?, cluster.options());
             let has_come = |bytes| here.store(bytes, Ordering::Relaxed);
             let doing = async || match here.load(Ordering::Relaxed) {
-                0 => "waiting for a member to give its map".into(),
-                bytes => format!("{} have come", size::show(bytes)),
+                0 => "waiting for a member to send a snapshot".into(),
+                bytes => format!("{} received", size::show(bytes)),
             };
             progress::during(
                 backup::create_with_id(&servers, &options, cluster.timeout, &out, has_come),
@@ -74,7 +73,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Damage is what --check looks for; a disk that does not work has a code of its own.
+/// Corruption is a negative result of `--check` (exit code 1). An I/O error is a storage error (exit code 5).
 pub(in crate::cli) fn refused(error: BackupError) -> Failure {
     let exit = match error {
         BackupError::Cluster(error) => return error.into(),

@@ -1,4 +1,4 @@
-//! One call on the map: `put`, `append`, `add`, `get`, `delete`, `cas`, `scan`.
+//! Single calls on the map: `put`, `append`, `add`, `touch`, `get`, `delete`, `cas`, `scan`.
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -17,38 +17,36 @@ use crate::cli::args::{duration, standalone};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, List, ListStyle, Style};
 
-/// A session is given back within this long, or left to expire.
+/// Timeout for closing a session. A session that is not closed expires.
 const CLOSE_MAX: Duration = Duration::from_millis(500);
 /// The largest value that any cluster's limits allow: 1 MiB.
 const VALUE_MAX: u64 = 1 << 20;
-/// Pairs asked for at once.
+/// Pairs per scan request.
 const PAGE: u32 = 1_000;
 
 /// How to reach a cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Cluster {
-    /// The nodes' addresses, separated by commas; some of them are enough. Otherwise the node that
-    /// `raftmap serve` runs
+    /// Node addresses, separated by commas; a subset is enough. Default: the standalone node of `raftmap serve`
     #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
     servers: Vec<Items<Address>>,
-    /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
+    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// Refuse servers that do not have this cluster id, which `raftmap status` shows
     #[arg(long, env = "RAFTMAP_CLUSTER_ID", value_name = "ID")]
     pub(crate) cluster_id: Option<ClusterUuid>,
-    /// How long each call on the servers may take
+    /// Timeout of each request
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_positive)]
     pub(crate) timeout: Duration,
 }
 
 impl Cluster {
-    /// As the library wants it.
     pub(crate) fn options(&self) -> ConnectOptions {
         ConnectOptions { identity: self.identity.clone() }
     }
 
-    /// Whom to ask.
+    /// The `--servers` list, or else the standalone node.
     pub(crate) fn servers(&self) -> Result<Vec<Address>, Failure> {
         if self.servers.is_empty() {
             return Ok(vec![standalone::find(self.timeout)?.into()]);
@@ -56,8 +54,8 @@ impl Cluster {
         Ok(self.servers.concat())
     }
 
-    /// Where those of them are whose names lead somewhere: a dead machine's name may have gone with it. With
-    /// `--cluster-id`, only those that say this id.
+    /// Resolves the servers, skipping names that do not resolve: a dead machine's name may be gone too. With `--cluster-id`,
+    /// keeps only the servers that report that id.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, Failure> {
         let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
         let locate = |server| tokio::spawn(self.clone().locate(server));
@@ -87,12 +85,12 @@ impl Cluster {
         if found.is_empty() { Err(why) } else { Ok(found) }
     }
 
-    /// A client whose calls end at this command's timeout, and fail once the servers have become another cluster.
+    /// A client with this command's timeout. Its calls fail once the servers belong to a different cluster.
     pub(crate) fn connect(&self) -> Result<Clerk, Failure> {
         Ok(self.connect_across_clusters()?.with_one_cluster())
     }
 
-    /// The same, but new calls go on after a change of cluster.
+    /// Like [`Self::connect`], but new calls continue after the cluster has changed.
     pub(crate) fn connect_across_clusters(&self) -> Result<Clerk, Failure> {
         Ok(connect(&self.servers()?, &self.options(), self.cluster_id)?.with_deadline(self.timeout))
     }
@@ -108,7 +106,7 @@ pub(crate) fn connect(
         Some(id) => Clerk::connect_pinned(servers, options, id),
         None => Clerk::connect_by_name(servers, options),
     };
-    // Nothing has been sent yet: what is wrong is what the command was told.
+    // Nothing has been sent yet, so the arguments are at fault.
     clerk.map_err(|error| Failure::usage(chain(&error)))
 }
 
@@ -118,14 +116,15 @@ pub(crate) fn not_pinned(server: &Address, found: Option<ClusterUuid>, pinned: C
     format!("{server} {what}, and --cluster-id is {pinned}")
 }
 
-/// All addresses of a name, which may stand for several servers; at least one. Otherwise why they are not known.
+/// Resolves a name, which may stand for several servers, to at least one address.
 pub(crate) async fn resolve(server: &Address) -> Result<Vec<SocketAddr>, String> {
     let found = tokio::net::lookup_host(server.as_str()).await;
-    let found = one_family(found.map_err(|error| format!("{server} leads nowhere: {error}"))?);
+    let found = one_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
     if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
 }
 
-/// Those of IPv4 if there are any, each once: a machine has one of each family, and few nodes listen on `localhost`'s of IPv6.
+/// Deduplicates, and keeps only IPv4 addresses if there are any: a machine has one address of each family, and few nodes listen
+/// on the IPv6 address of `localhost`.
 fn one_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut addresses: Vec<SocketAddr> = found.collect();
     addresses.sort_unstable();
@@ -135,21 +134,21 @@ fn one_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     addresses
 }
 
-/// An address to listen on, as it is typed: `:7001` is every interface, and a name is looked up now.
+/// Parses a listen address. `:7001` means every interface, and a host name is resolved immediately.
 pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
     let whole =
         if text.trim().starts_with(':') { format!("0.0.0.0{}", text.trim()) } else { text.trim().into() };
     let found = whole.to_socket_addrs().map(one_family).unwrap_or_default();
     match found[..] {
         [address] => Ok(address),
-        [] => Err(format!("`{text}` is no address: write IP:PORT, for example 127.0.0.1:7001")),
+        [] => Err(format!("`{text}` is not an address: write IP:PORT, for example 127.0.0.1:7001")),
         _ => Err(format!(
             "`{text}` has several addresses: write the IP:PORT of one, or :PORT for every interface"
         )),
     }
 }
 
-/// A clerk for one command, and the time that is left.
+/// A client for one command, and the command's deadline.
 struct Session {
     clerk: Clerk,
     end: Instant,
@@ -165,17 +164,17 @@ impl Session {
         self.end.saturating_duration_since(Instant::now())
     }
 
-    /// Gives the session back, so that one-shot commands do not fill the table; best effort.
+    /// Closes the session (best effort), so that one-shot commands do not fill the session table.
     async fn close(self) {
         let most = self.left().min(CLOSE_MAX);
         if !most.is_zero() {
-            // One that does not answer expires by itself.
+            // If closing times out, the session expires.
             let _expires = tokio::time::timeout(most, self.clerk.with_deadline(most).close_session()).await;
         }
     }
 }
 
-/// Opens a clerk, makes one call, gives the session back. The call's end decides how the command ends.
+/// Connects, makes one call, and closes the session. Only the call's result decides the exit code.
 pub(in crate::cli) async fn call<T, F>(cluster: &Cluster, make: impl FnOnce(Clerk) -> F) -> Result<T, Failure>
 where
     F: Future<Output = raftmap::Result<T>>,
@@ -186,7 +185,7 @@ where
     Ok(result?)
 }
 
-/// What was asked for is done, so a result that cannot be printed does not turn it into a failure.
+/// Returns `exit` even if the result could not be printed, because the operation has already taken effect.
 pub(in crate::cli) fn done(printed: std::io::Result<()>, exit: Exit) -> Outcome {
     if let Err(error) = printed {
         output::note(&format!("raftmap: done, but the result cannot be printed: {error}"));
@@ -205,7 +204,7 @@ struct Value {
     /// The value: any bytes; `-` reads it from standard input
     #[arg(value_name = "VALUE")]
     typed: Option<OsString>,
-    /// The value as it stands here, also where it is `-` or begins with one: what scripts should use
+    /// The value taken literally, even if it is `-` or begins with `-`; use this in scripts
     #[arg(long = "value", value_name = "VALUE", allow_hyphen_values = true)]
     exact: Option<OsString>,
 }
@@ -226,7 +225,7 @@ fn read_stdin() -> Result<Vec<u8>, Failure> {
     read.map_err(|error| Failure::not_done(format!("cannot read the value from standard input: {error}")))?;
     if bytes.len() as u64 > VALUE_MAX {
         return Err(Failure::not_done(format!(
-            "standard input holds more than {VALUE_MAX} bytes, the most any cluster takes as one value"
+            "standard input holds more than {VALUE_MAX} bytes, the maximum size of a value"
         )));
     }
     Ok(bytes)
@@ -241,27 +240,26 @@ raftmap put [OPTIONS] <KEY> <VALUE>
 Examples:
   raftmap put color green
   raftmap put picture - < picture.png
-  raftmap put session/ada here --for 30m      goes by itself
-  raftmap put --value \"$value\" -- \"$key\"      in scripts: whatever the two hold, also `-`")]
+  raftmap put session/ada here --for 30m      expires after 30 minutes
+  raftmap put --value \"$value\" -- \"$key\"      in scripts: safe for any key and value, even `-`")]
 pub(crate) struct Put {
     /// The key: any bytes, not empty
     key: OsString,
     #[command(flatten)]
     value: Value,
-    /// How long the key is there; otherwise for ever
+    /// TTL: the key expires after this long. Default: never
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive)]
-    life: Option<Duration>,
+    ttl: Option<Duration>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
 impl Put {
-    /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
-        let (key, value, life) = (key_bytes(self.key), self.value.bytes()?, self.life);
+        let (key, value, ttl) = (key_bytes(self.key), self.value.bytes()?, self.ttl);
         let version = call(&self.cluster, |clerk| async move {
-            match life {
-                Some(life) => clerk.put_for(&key, &value, life).await,
+            match ttl {
+                Some(ttl) => clerk.put_for(&key, &value, ttl).await,
                 None => clerk.put(&key, &value).await,
             }
         });
@@ -270,7 +268,7 @@ impl Put {
     }
 }
 
-/// Append a value to what a key holds, and print the key's new version.
+/// Append to a key's value, and print the key's new version.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "\
 raftmap append [OPTIONS] <KEY> <VALUE>
@@ -278,9 +276,9 @@ raftmap append [OPTIONS] <KEY> <VALUE>
 #[command(after_help = "\
 Examples:
   raftmap append journal 'one more line'
-  raftmap append --value \"$value\" -- \"$key\"      in scripts: whatever the two hold, also `-`")]
+  raftmap append --value \"$value\" -- \"$key\"      in scripts: safe for any key and value, even `-`")]
 pub(crate) struct Append {
-    /// The key: any bytes, not empty; created where it is absent
+    /// The key: any bytes, not empty; created if it is absent
     key: OsString,
     #[command(flatten)]
     value: Value,
@@ -289,7 +287,6 @@ pub(crate) struct Append {
 }
 
 impl Append {
-    /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, value) = (key_bytes(self.key), self.value.bytes()?);
         let version = call(&self.cluster, |clerk| async move { clerk.append(&key, &value).await }).await?;
@@ -300,7 +297,7 @@ impl Append {
 /// Add to the decimal number that a key holds, and print the sum; an absent key counts as 0.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The sum counts once, however often it has to be asked for.
+The addition is applied exactly once, even if the request has to be retried.
 
 Examples:
   raftmap add visits
@@ -308,7 +305,7 @@ Examples:
 pub(crate) struct Add {
     /// The key: any bytes, not empty
     key: OsString,
-    /// What is added: a whole number, also below 0
+    /// The integer to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
     #[command(flatten)]
@@ -316,7 +313,6 @@ pub(crate) struct Add {
 }
 
 impl Add {
-    /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, by) = (key_bytes(self.key), self.by);
         let sum = call(&self.cluster, |clerk| async move {
@@ -330,24 +326,23 @@ impl Add {
     }
 }
 
-/// Let a key live for another while from now on; exit code 1 where it is gone.
+/// Set or renew a key's TTL; exit code 1 if the key is absent.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: raftmap touch session/ada --for 30m")]
 pub(crate) struct Touch {
     /// The key
     key: OsString,
-    /// How long it is there from now on
+    /// The new TTL, counted from now
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive)]
-    life: Duration,
+    ttl: Duration,
     #[command(flatten)]
     cluster: Cluster,
 }
 
 impl Touch {
-    /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
-        let (key, life) = (key_bytes(self.key), self.life);
-        let existed = call(&self.cluster, |clerk| async move { clerk.touch(&key, life).await }).await?;
+        let (key, ttl) = (key_bytes(self.key), self.ttl);
+        let existed = call(&self.cluster, |clerk| async move { clerk.touch(&key, ttl).await }).await?;
         let words = || if existed { "touched" } else { "was absent" }.to_owned();
         let printed = style.print(words, || json!({ "existed": existed }));
         done(printed, if existed { Exit::Done } else { Exit::No })
@@ -358,20 +353,21 @@ fn print_version(style: Style, version: u64) -> std::io::Result<()> {
     style.print(|| format!("version {version}"), || json!({ "version": version }))
 }
 
-/// Print the value of a key alone, byte for byte; exit code 1 where it is absent.
+/// Print the value of a key alone, byte for byte; exit code 1 if it is absent.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With --json: key, found, version, and value (value_base64 where it is not UTF-8).\n\
+#[command(after_help = "With --json: key, found, version, and value (value_base64 if it is not UTF-8).\n\
                         Example: raftmap get color")]
 pub(crate) struct Get {
     /// The key
     key: OsString,
-    /// Read whatever the nearest node has: possibly old, also without a leader
+    /// Read from the nearest node: the value may be stale, but no leader is needed
     #[arg(long)]
     stale: bool,
-    /// How new the value must be: `newest`; `own`, no older than --seen; `within=DURATION`; or `any`, as --stale
+    /// Read consistency: `newest` (linearizable); `own` (no older than --seen); `within=DURATION` (bounded staleness); or `any`
+    /// (same as --stale)
     #[arg(long, default_value = "newest", value_parser = parse_reads, conflicts_with = "stale")]
     reads: Reads,
-    /// A version that an earlier command has printed: with --reads own nothing older is read
+    /// A version printed by an earlier command; --reads own reads nothing older
     #[arg(long, value_name = "VERSION", default_value_t = 0, hide_default_value = true)]
     seen: u64,
     #[command(flatten)]
@@ -389,7 +385,6 @@ fn parse_reads(text: &str) -> Result<Reads, String> {
 }
 
 impl Get {
-    /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, reads) = (key_bytes(self.key), if self.stale { Reads::Any } else { self.reads });
         let wanted = key.clone();
@@ -415,7 +410,7 @@ impl Get {
     }
 }
 
-/// Remove a key; exit code 1 where it was absent already.
+/// Remove a key; exit code 1 if it was absent already.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: raftmap delete color")]
 #[command(group = clap::ArgGroup::new("what").required(true))]
@@ -423,10 +418,10 @@ pub(crate) struct Delete {
     /// The key
     #[arg(group = "what")]
     key: Option<OsString>,
-    /// Remove all keys that begin with this, in transactions of 1,024; --timeout is for each
+    /// Delete all keys with this prefix, in transactions of 1,024 keys; --timeout applies to each
     #[arg(long, value_name = "PREFIX", group = "what", allow_hyphen_values = true)]
     prefix: Option<OsString>,
-    /// Remove all keys of the map, in the same way
+    /// Delete every key in the map, in the same way as --prefix
     #[arg(long, group = "what")]
     all: bool,
     #[command(flatten)]
@@ -434,7 +429,6 @@ pub(crate) struct Delete {
 }
 
 impl Delete {
-    /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let Some(key) = self.key.map(key_bytes) else {
             let prefix = self.prefix.map(key_bytes).unwrap_or_default();
@@ -454,7 +448,7 @@ impl Delete {
 
 async fn delete_all(cluster: &Cluster, prefix: &[u8], style: Style) -> Outcome {
     let clerk = cluster.connect()?;
-    // Whoever cannot be reached at all has removed nothing.
+    // Probe first: if the cluster is unreachable, the command can report that nothing was deleted.
     clerk.get("any").await?;
     let partly = |error| {
         Failure::from(error).and("some keys may be gone, run it again for the rest").with_exit(Exit::Unknown)
@@ -465,7 +459,7 @@ async fn delete_all(cluster: &Cluster, prefix: &[u8], style: Style) -> Outcome {
     done(printed, if deleted > 0 { Exit::Done } else { Exit::No })
 }
 
-/// Store a value if the key still has this version; exit code 1 where it has another one.
+/// Store a value if the key still has this version; exit code 1 if it has another one.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "\
 raftmap cas [OPTIONS] <KEY> <VERSION> <VALUE>
@@ -473,7 +467,7 @@ raftmap cas [OPTIONS] <KEY> <VERSION> <VALUE>
 #[command(after_help = "\
 Examples:
   raftmap cas lock 0 mine      only if `lock` is absent
-  raftmap cas --value \"$value\" -- \"$key\" \"$version\"      in scripts: whatever they hold, also `-`")]
+  raftmap cas --value \"$value\" -- \"$key\" \"$version\"      in scripts: safe for any value, even `-`")]
 pub(crate) struct Cas {
     /// The key
     key: OsString,
@@ -486,7 +480,6 @@ pub(crate) struct Cas {
 }
 
 impl Cas {
-    /// Carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
         let compared =
@@ -505,17 +498,15 @@ impl Cas {
 }
 
 const SCAN_HELP: &str = "\
-One line a pair: key, version and value, separated by tabs. In keys and values a backslash, control
+One line per pair: key, version and value, separated by tabs. In keys and values a backslash, control
 characters and bytes that are not UTF-8 are written as \\\\, \\t, \\n, \\r and \\xHH, which printf %b of bash
-turns back:
+decodes:
   raftmap scan user/ | while IFS=$'\\t' read -r key version value; do printf %b \"$value\"; done
 
-With --json-lines each line is an object with key, version and value; where bytes are not UTF-8,
-key_base64 or value_base64 has them instead. With --json one object has such objects in `pairs`,
-and `more` says whether --limit left some out.
+With --json-lines each line is an object with key, version and value; bytes that are not UTF-8 are in key_base64 or value_base64 \
+instead. With --json a single object lists them in `pairs`, and `more` says whether --limit omitted any.
 
-Pairs are read page by page while they are printed, not at one point in time. Exit code 0: all of
-them were read.
+Pairs are read page by page, so the output is not a point-in-time snapshot. Exit code 0 means that all pairs were read.
 
 Examples:
   raftmap scan user/ --limit 10
@@ -525,12 +516,12 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = SCAN_HELP)]
 pub(crate) struct Scan {
-    /// What the keys begin with; empty: all of them
+    /// The key prefix; empty for all keys
     prefix: OsString,
-    /// Pairs at most; otherwise all
+    /// Maximum number of pairs. Default: all
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Only keys behind this one
+    /// Start after this key
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     after: Option<OsString>,
     /// Print each pair as a JSON object on a line of its own
@@ -541,7 +532,6 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
-    /// Carries it out, a page at a time.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let clerk = self.cluster.connect()?;
         let style = if self.json_lines { ListStyle::JsonLines } else { style.into() };
@@ -589,7 +579,7 @@ impl Scan {
     }
 }
 
-/// The servers left off while there was more to read.
+/// The failure of a scan that stopped part way, with the last key that was read.
 pub(in crate::cli) fn cut_short(error: raftmap::Error, after: Option<&[u8]>) -> Failure {
     let failure = Failure::from(error);
     match after {

@@ -1,4 +1,4 @@
-//! `raftmap cert`: a cluster's authority, and the identities that it signs.
+//! `raftmap cert`: a cluster's certificate authority (CA), and the identities that it signs.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -11,61 +11,60 @@ use super::member;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 
-/// Make and exchange certificates.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Make a cluster's authority: ca.pem, which everyone gets, and ca-key.pem, which stays
+    /// Create a cluster's CA: ca.pem, for every member and client, and ca-key.pem, to be kept secret
     #[command(after_help = "Example: raftmap cert new-cluster --out secrets/cluster")]
     NewCluster {
-        /// Where to write it; made where it is missing, never written over
+        /// Output directory; created if missing, never overwritten
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Make a node's identity
+    /// Issue a node's identity: its certificate and key
     #[command(
         after_help = "Example: raftmap cert node --cluster secrets/cluster --id 1 --out secrets/node-1"
     )]
     Node {
-        /// The authority's directory
+        /// The CA's directory
         #[arg(long, value_name = "DIR")]
         cluster: PathBuf,
         /// The node's id
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
-        /// Where to write it; made where it is missing, never written over
+        /// Output directory; created if missing, never overwritten
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Make a client's identity
+    /// Issue a client's identity: its certificate and key
     #[command(
         after_help = "Example: raftmap cert client --cluster secrets/cluster --name alice --out secrets/alice"
     )]
     Client {
-        /// The authority's directory
+        /// The CA's directory
         #[arg(long, value_name = "DIR")]
         cluster: PathBuf,
         /// The client's name: letters, digits, `.`, `_`, `-`
         #[arg(long)]
         name: String,
-        /// Where to write it; made where it is missing, never written over
+        /// Output directory; created if missing, never overwritten
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Let another authority take over: it signs from now on, and the one before is still believed
+    /// Start a CA rotation: a new CA signs from now on, and the previous CA is still trusted
     #[command(after_help = "Example: raftmap cert new-authority --cluster secrets/cluster")]
     NewAuthority {
-        /// The authority's directory
+        /// The CA's directory
         #[arg(long, value_name = "DIR")]
         cluster: PathBuf,
     },
-    /// Believe the authority before the last one no more, once everyone has a new identity
+    /// Finish a CA rotation: stop trusting the previous CA, once every member and client has a new identity
     #[command(after_help = "Example: raftmap cert drop-authority --cluster secrets/cluster")]
     DropAuthority {
-        /// The authority's directory
+        /// The CA's directory
         #[arg(long, value_name = "DIR")]
         cluster: PathBuf,
     },
-    /// Let nobody in by a key any more, and end the connections that were made by it
+    /// Revoke a key, and close the connections that were authenticated with it
     #[command(after_help = REVOKE_HELP)]
     Revoke {
         /// An identity's directory, a certificate, or the fingerprint that `cert show` prints
@@ -74,7 +73,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Print whose an identity is, and the fingerprint of its key
+    /// Print an identity's owner and its key's fingerprint
     #[command(after_help = "Example: raftmap cert show secrets/node-1")]
     Show {
         /// An identity's directory, or a certificate
@@ -84,15 +83,12 @@ pub(crate) enum Command {
 }
 
 const REVOKE_HELP: &str = "\
-It needs a member's identity, or a client's whose name is `operator` or begins with `operator-`, and not the
-one that is revoked.
+Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked.
 
-Exit codes: 0 it is revoked, 1 refused, 3 begun and not final in time, 4 not allowed, or
-nobody answered.
+Exit codes: 0 revoked, 1 refused, 3 requested but not committed in time, 4 not allowed, or no server responded.
 
 Example: raftmap cert revoke secrets/app --identity secrets/operator";
 
-/// Does what was asked for.
 pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     match command {
         Command::NewCluster { out } => {
@@ -135,11 +131,11 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     }
 }
 
-/// That of a file or directory, or as it was typed.
+/// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
 fn fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Failure> {
     if Path::new(key).exists() {
         let shown = identity::show(Path::new(key)).map_err(refused)?;
-        // The key that was meant would stay in use.
+        // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
         if own
             .and_then(|own| identity::show(own).ok())
             .is_some_and(|own| own.name.cluster != shown.name.cluster)
@@ -178,7 +174,7 @@ fn not_exchanged(error: ExchangeError) -> Failure {
     }
 }
 
-/// A name that cannot be one and a directory that is not there are wrong arguments; the rest is in the files.
+/// An invalid name or a missing directory is a usage error. The other errors concern the files themselves.
 fn refused(error: IdentityError) -> Failure {
     let words = chain(&error);
     match error {

@@ -1,4 +1,4 @@
-//! `raftmap check`: whether a recorded history can be true, by the checkers that `demo` and `torture` use.
+//! `raftmap check`: checks a recorded history for consistency, with the checkers that `demo` and `torture` use.
 
 use std::path::PathBuf;
 
@@ -11,16 +11,15 @@ use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::Style;
 
 const HELP: &str = "\
-FILE holds one operation a line, as `raftmap demo` and `raftmap torture` write it with --history; docs/torture.md
-says what is in a line. The history begins with an empty map, and its times are of one monotonic clock.
+FILE has one operation per line, as `raftmap demo` and `raftmap torture` write it with --history; docs/torture.md describes the \
+format. The history must start with an empty map, and all its times must come from one monotonic clock.
 
-Exit codes: 0 it can be true, 1 it cannot, or more than one check in a thousand ran out of budget, 2 it is no history.
+Exit codes: 0 the history is consistent, 1 it is not, or more than one check in a thousand ran out of budget, 2 invalid file.
 
 Examples:
   raftmap check history.jsonl
   raftmap check - --json < history.jsonl";
 
-/// Check a recorded history: nothing lost, doubled, stale, or out of order
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
@@ -28,12 +27,11 @@ pub(crate) struct Args {
     file: PathBuf,
 }
 
-/// Reads, checks, says.
 pub(crate) fn run(args: &Args, style: Style) -> Outcome {
     let input = files::open(&args.file)
         .map_err(|error| Failure::usage(format!("cannot open {}: {error}", args.file.display())))?;
     let history = lines::read(input)
-        .map_err(|error| Failure::usage(format!("{} is no history: {error}", args.file.display())))?;
+        .map_err(|error| Failure::usage(format!("{} is not a valid history: {error}", args.file.display())))?;
     if history.is_empty() {
         return Err(Failure::usage(format!("{} holds no operation", args.file.display())));
     }

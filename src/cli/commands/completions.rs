@@ -1,4 +1,4 @@
-//! `raftmap completions`: what a shell needs to complete this command's words.
+//! `raftmap completions`: prints a shell completion script.
 
 use clap_complete::Shell;
 use serde_json::json;
@@ -7,12 +7,11 @@ use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::Style;
 
 const HELP: &str = "\
-To have them in each new shell, add a line to its start file:
+To enable completions in every new shell, add a line to its startup file:
   bash  ~/.bashrc                     source <(raftmap completions bash)
   zsh   ~/.zshrc, after compinit      source <(raftmap completions zsh)
   fish  ~/.config/fish/config.fish    raftmap completions fish | source";
 
-/// Print the completions for a shell.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
@@ -20,7 +19,6 @@ pub(crate) struct Args {
     shell: Shell,
 }
 
-/// Prints those of `command`.
 pub(crate) fn run(args: &Args, mut command: clap::Command, style: Style) -> Outcome {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "raftmap", &mut script);

@@ -16,41 +16,39 @@ use crate::cli::terminal::progress::{self, Progress};
 use crate::cli::terminal::stderr::Live;
 
 const HELP: &str = "\
-One line a pair, keys in order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Where bytes are not UTF-8, key_base64 or
-value_base64 has them instead, and for_ms is what is left of a TTL. The last line, {\"index\":I,\"pairs\":N}, says that none is missing: everything written up to
-log index I, so before the command began, is there, unless it was changed since.
+One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Bytes that are not UTF-8 are in \
+key_base64 or value_base64 instead, and for_ms is the remaining TTL. The last line, {\"index\":I,\"pairs\":N}, marks the export \
+as complete: it holds everything written up to log index I, so before the command started, unless that was changed since.
 
-Pairs of a cluster are read page by page, not at one point in time; a backup has one.
+A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one.
 
-Exit codes: 0 all pairs were read, 4 the servers left off; then there is no last line.
+Exit codes: 0 all pairs were read, 4 the servers failed part way, and the last line is missing.
 
 Examples:
   raftmap export > map.jsonl
   raftmap export --from map.backup > map.jsonl
   raftmap export | raftmap import - --servers 10.0.0.8:7001";
 
-/// Print all pairs as JSON lines
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// The pairs of this backup instead, and ask no server
+    /// Export this backup file instead, without contacting a server
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Where pairs come from.
 enum Source {
     Cluster(Clerk),
     Backup(Contents),
 }
 
 impl Source {
-    /// A place in the log: everything up to there is in the pages that follow, unless it was changed since.
+    /// A log index: later pages hold everything written up to it, unless that was changed since.
     async fn index(&self) -> raftmap::Result<u64> {
         match self {
-            // Of any key, which need not be there.
+            // Any key will do, even an absent one: only the index matters.
             Self::Cluster(clerk) => Ok(clerk.get_with_index("index").await?.0),
             Self::Backup(contents) => Ok(contents.backup().index),
         }
@@ -74,7 +72,7 @@ impl Source {
     }
 }
 
-/// The pairs of a page with their TTLs, which takes another read. A key that has gone since is left out.
+/// The JSON lines of a page, with TTLs, which takes a second read. Keys that were deleted or expired since are omitted.
 pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
     let found = match clerk.ttls_of(&page.pairs).await {
         // Version 0.1.0 has no TTLs.
@@ -93,7 +91,6 @@ pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Res
     Ok(page.pairs.iter().zip(found).filter_map(line).collect())
 }
 
-/// Reads page by page and prints.
 pub(crate) async fn run(args: Args) -> Outcome {
     let source = match args.from {
         Some(file) => {

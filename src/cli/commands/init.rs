@@ -15,14 +15,14 @@ use crate::cli::terminal::output::Style;
 use crate::cli::terminal::progress;
 
 const HELP: &str = "\
-Start every member with --join and the addresses of all; such a node never bootstraps by itself. Then run this once.
-A cluster begins only if every listed node answers, is empty and has heard of no cluster. Where a cluster exists,
-nothing is changed: the command may be repeated, run twice at once, or killed.
+Start every member with --join and the addresses of all members; such a node never bootstraps by itself. Then run this once. The \
+cluster is bootstrapped only if every listed node responds, is empty and knows of no cluster. If a cluster exists, nothing is \
+changed: the command is safe to repeat, to run concurrently, or to kill.
 
-It needs a member's identity, or a client's whose name is `operator` or begins with `operator-`.
+Requires a member's certificate, or a client certificate named `operator` or `operator-*`.
 
-Exit codes: 0 the cluster serves, 1 refused, 2 the arguments are wrong, 3 the cluster has begun and does not serve yet,
-4 not every node was ready, and nothing was changed.
+Exit codes: 0 the cluster is serving, 1 refused, 2 invalid arguments, 3 the cluster is bootstrapped but not serving yet, 4 not \
+every node was ready, and nothing was changed.
 
 Example:
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// All initial members
     #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = items(members::parse), required = true)]
     peers: Vec<Items<(u64, Address)>>,
-    /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
+    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// How long to wait for the nodes to answer, and for the cluster to serve
@@ -43,7 +43,6 @@ pub(crate) struct Args {
     timeout: Duration,
 }
 
-/// Carries it out.
 pub(crate) async fn run(Args { peers, identity, timeout }: Args, style: Style) -> Outcome {
     let peers = peers.concat();
     let options = ConnectOptions { identity };

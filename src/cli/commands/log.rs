@@ -1,4 +1,4 @@
-//! `raftmap log`: a node's directory, looked at while nobody has it open. Nothing in it is changed.
+//! `raftmap log`: inspects the data directory of a stopped node, read-only.
 
 use std::path::{Path, PathBuf};
 
@@ -9,32 +9,30 @@ use serde_json::{Map, Value, json};
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::{List, Style};
 
-/// Look at a node's log, offline.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     /// Check segments and snapshots as `serve` would, and change nothing
     #[command(
-        after_help = "Exit codes: 0 sound (bytes behind the end that were never acknowledged are sound), 1 damaged, and \
-                            where, 5 in use, or not to be read.\nExample: raftmap log verify --dir data/1"
+        after_help = "Exit codes: 0 intact (unacknowledged bytes after the end of the log are not damage), 1 damaged (the location \
+                            is printed), 5 in use or unreadable.\nExample: raftmap log verify --dir data/1"
     )]
     Verify {
-        /// The node's directory
+        /// The node's data directory
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
     /// Print every frame of every segment
     #[command(
-        after_help = "One line a frame: segment:offset, kind, index@term, payload bytes, what it knew to be durable.\n\
+        after_help = "One line per frame: segment:offset, kind, index@term, payload bytes, durable position when written.\n\
                             Example: raftmap log dump --dir data/1"
     )]
     Dump {
-        /// The node's directory
+        /// The node's data directory
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
 }
 
-/// Looks.
 pub(crate) fn run(command: Command, style: Style) -> Outcome {
     match command {
         Command::Verify { dir } => verify(&dir, style),
@@ -49,7 +47,7 @@ fn verify(dir: &Path, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Damage is what was looked for; everything else keeps from looking.
+/// Corruption is a negative result (exit code 1). Any other error prevented the check (exit code 5).
 fn refused(error: OpenError) -> Failure {
     let words = crate::cli::exit::chain(&error);
     let exit = match error {
@@ -66,7 +64,7 @@ fn refused(error: OpenError) -> Failure {
     Failure::new(exit, words)
 }
 
-/// Where the damage is; `null` for an entry that can no longer be told.
+/// The location of the corruption. `index` and `term` are `null` if the entry cannot be identified.
 fn details(damage: &Damage) -> Map<String, Value> {
     let fields = [
         ("sound", false.into()),

@@ -1,4 +1,4 @@
-//! `raftmap member`: who belongs to the cluster, and who shall.
+//! `raftmap member`: shows and changes the cluster's membership.
 
 use std::time::Duration;
 
@@ -11,43 +11,42 @@ use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;
 
 const HELP: &str = "\
-Changes need a member's identity, or a client's whose name is `operator` or begins with `operator-`:
+Changes require a member's certificate, or a client certificate named `operator` or `operator-*`:
   raftmap cert client --cluster authority --name operator --out operator
 
-A member is added by starting it: raftmap serve --id 4 … --join HOST:PORT. A dead machine is replaced by
-starting another one with its id and an empty directory. Neither needs a command here.
+To add a member, start it: raftmap serve --id 4 … --join HOST:PORT. To replace a dead member, start another machine with its id \
+and an empty data directory. Neither needs a `member` command.
 
 Examples:
   raftmap member list
   raftmap member remove 3
   raftmap member lead 2";
 
-/// Show and change who belongs to the cluster
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = HELP)]
 pub(crate) enum Command {
-    /// Show the members, what change is under way, and what it waits for
+    /// Show the members, any membership change in progress, and what it is waiting for
     #[command(after_help = LIST_HELP)]
     List(List),
-    /// Take a member out, and wait until that is final; its node stops by itself
+    /// Remove a member, and wait until the change is committed; its node stops by itself
     #[command(
-        after_help = "Exit codes: 0 it is out, 1 refused, 3 begun and not final in time, 4 nobody answered."
+        after_help = "Exit codes: 0 removed, 1 refused, 3 started but not committed in time, 4 no server responded."
     )]
     Remove(One),
-    /// Let a node join again that was removed; it needs an empty directory then
+    /// Allow a removed node to join again; it needs an empty data directory
     Allow(One),
-    /// Let this member lead, or another one than the one that does
+    /// Transfer leadership to the given member, or to any other
     #[command(
-        after_help = "Exit codes: 0 it leads, 1 refused, 3 requested and no result seen in time, 4 not requested."
+        after_help = "Exit codes: 0 transferred, 1 refused, 3 requested but no result seen in time, 4 not requested."
     )]
     Lead(Lead),
 }
 
 const LIST_HELP: &str = "\
-`heard` is how long ago the leader heard a member, `lag` how many entries of its log are not on that one's disk.
-A member is marked `unreachable` where the leader has not heard it within the last second.
+`heard` is the time since the leader last heard from a member. `lag` is the number of entries in the leader's log that are not \
+yet on that member's disk. A member is marked `unreachable` if the leader has not heard from it within the last second.
 
-Exit codes: 0 the leader answered, 4 nobody did.";
+Exit codes: 0 the leader responded, 4 no leader responded.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct List {
@@ -66,14 +65,13 @@ pub(crate) struct One {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Lead {
-    /// Who shall lead; otherwise whoever else has most of the log
+    /// The id of the new leader. Default: the most up-to-date other member
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Carries it out.
 pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     match command {
         Command::List(List { cluster }) => {
@@ -113,7 +111,7 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// A cluster at level 1 keeps no list of who stays out.
+/// At cluster version 1, the cluster keeps no list of removed ids.
 fn no_member(id: u64, members: &Members) -> String {
     match members.level > 1 {
         true => format!("was no member, and stays out until: raftmap member allow {id}"),
@@ -158,7 +156,7 @@ pub(in crate::cli) fn refused(error: MemberError) -> Failure {
     }
 }
 
-/// How many more voters may fail, in words.
+/// Formats how many more voters may fail.
 pub(in crate::cli) fn tolerance(members: &Members) -> String {
     let voters = match members.voters() {
         1 => "the only voter".into(),
@@ -173,7 +171,6 @@ pub(in crate::cli) fn tolerance(members: &Members) -> String {
     }
 }
 
-/// A member's part, as it is shown.
 pub(in crate::cli) fn role(member: &MemberStatus) -> &'static str {
     match member.role {
         MemberRole::Voter => "voter",
@@ -190,7 +187,7 @@ fn lag(members: &Members, member: &MemberStatus) -> Option<u64> {
     Some(leader.matched.saturating_sub(member.matched))
 }
 
-/// Whether the leader has heard the member within the last second, which is many heartbeats.
+/// Whether the leader has heard from the member within the last second, which is many heartbeats.
 fn is_reachable(member: &MemberStatus) -> bool {
     member.heard_ms.is_some_and(|ms| ms < 1_000)
 }
@@ -202,7 +199,7 @@ fn list(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     if members.level == 1 {
         lines.push(
-            "members cannot change yet: they do so once every member is there and speaks protocol 2".into(),
+            "membership cannot change until every member is up and supports protocol 2".into(),
         );
     }
     lines.extend(cluster_id.map(|id| format!("cluster id {id}")));

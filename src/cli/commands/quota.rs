@@ -10,21 +10,20 @@ use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{self, Style};
 
 const HELP: &str = "\
-At the quota, writes that would grow the map are refused; reads, deletes, expiry and all other writes go on. Unless it is set, the
-quota follows from the smallest memory that a voter may use. Setting it takes a member's or an operator's identity.
+At the quota, writes that would grow the map are refused; reads, deletes, expiry and all other writes continue. By default the \
+quota is derived from the smallest memory limit among the voters. Setting it requires a member's or an operator's certificate.
 
-Exit codes: 0 done, 1 refused, 3 requested and not committed in time, 4 nobody answered, or the identity may not set it.
+Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
 
 Examples:
   raftmap quota
   raftmap quota 2GiB
   raftmap quota auto";
 
-/// Show or set the quota of the map.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// The new quota; `auto` lets it follow the voters' memory
+    /// The new quota; `auto` derives it from the voters' memory
     #[arg(value_name = "SIZE", value_parser = parse)]
     set: Option<Bound>,
     #[command(flatten)]
@@ -62,7 +61,7 @@ pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// The map's size against its quota, in words.
+/// Formats the map's size against its quota.
 pub(in crate::cli) fn usage(used: u64, quota: Option<u64>) -> String {
     let Some(quota) = quota else { return format!("the map uses {}, and has no quota", size::show(used)) };
     let percent = u128::from(used) * 100 / u128::from(quota.max(1));

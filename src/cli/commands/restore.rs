@@ -1,4 +1,4 @@
-//! `raftmap restore`: a cluster begun anew from what is left of one that has lost its majority.
+//! `raftmap restore`: disaster recovery. Bootstraps a new cluster from what is left of one that has lost its quorum.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,18 +14,19 @@ use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;
 
 const HELP: &str = "\
-For a cluster whose majority is gone for good. Where a majority can still be started, start it: nothing is lost then, and
-`raftmap member remove` and `raftmap serve` replace the others.
+For a cluster that has permanently lost its quorum. If a quorum can still be started, start it instead: nothing is lost then, \
+and `raftmap member remove` and `raftmap serve` replace the other members.
 
-Name every backup and every directory that is left: of the best log each entry is taken from whoever has it whole. The
-sources are not changed. Sources of different clusters are refused: run the command on each alone to see its cluster id.
+List every remaining backup and data directory: the most up-to-date log is restored, each entry from any source that has it \
+intact. The sources are not changed. Sources from different clusters are refused: run the command on each alone to see its \
+cluster id.
 
-Stop every old member, for it could fill an empty one with the old data. Start the new member, and then the others with new
-data directories and --join in place of --peers: two of them could begin an empty cluster otherwise. Keep the old data
+Stop every old member, because it could replicate the old data to an empty node. Start the restored member, then the others with \
+new data directories and --join instead of --peers: otherwise two of them could bootstrap an empty cluster. Keep the old data \
 directories until you have checked the restored data.
 
-Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is wrong, 5 the sources or the new directory cannot be
-used.
+Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is invalid, 5 the sources or the new directory are \
+unusable.
 
 Examples:
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001
@@ -34,33 +35,32 @@ Examples:
 
 const LOST: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
 
-/// Begin a cluster anew from backups, or from the directories of stopped members
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// Backups, and directories of stopped members, damaged ones too
+    /// Backups, and data directories of stopped members, including damaged ones
     #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
     from: Vec<PathBuf>,
-    /// The new member's directory, empty or not there yet
+    /// The new member's data directory; must be empty or not exist
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The new member's id
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
-    /// Where it will listen
+    /// The address that the new member will listen on
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: SocketAddr,
-    /// Where others will reach it; otherwise --listen
+    /// The address at which members and clients will reach it. Default: --listen
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
     advertise: Option<Address>,
-    /// Without this the command only says what it would restore
+    /// Restore, accepting that writes may be lost. Without this flag the command is a dry run
     #[arg(long)]
     accept_lost_writes: bool,
 }
 
-/// Looks at the sources, and restores where that is asked for.
+/// Inspects the sources, and restores if `--accept-lost-writes` is given.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
-    // Said first, because such a folder may also be the remedy for a refusal.
+    // Reported first, because adding such a folder may also fix a refusal.
     let unlisted = restore::unlisted_damaged(&args.from);
     for folder in &unlisted {
         let folder = folder.display();
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
     let words = || {
         format!(
-            "node {id} begins era {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
+            "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
              new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
              cluster id of the sources: {}\nnew cluster id: {}",
             id_or_none(restored.source_cluster_id),
@@ -119,7 +119,7 @@ fn id_or_none(id: Option<ClusterUuid>) -> String {
     id.map_or_else(|| "none".into(), |id| id.to_string())
 }
 
-/// What somebody who has not asked first must hear all the same.
+/// The warnings that a user who skipped the dry run must still see.
 fn losses(found: &Found) -> Vec<String> {
     let damaged = found.sources().iter().filter(|source| source.damage.is_some() || source.ignored);
     damaged.map(source).chain(warnings(found)).collect()
@@ -132,7 +132,7 @@ fn source(Source { path, index, term, damage, ignored, .. }: &Source) -> String 
 }
 
 fn warnings(found: &Found) -> Vec<String> {
-    let missing = |entry| format!("entry {entry} is whole in no source: it is lost, and all behind it");
+    let missing = |entry| format!("entry {entry} is not intact in any source: it and all later entries are lost");
     let below = |Source { path, index, .. }: &Source| {
         format!(
             "the result ends at entry {}, below entry {index} of {}: keep that source, it may hold acknowledged writes",

@@ -1,4 +1,4 @@
-//! `raftmap serve`: a node in this process, until it is told to stop or must.
+//! `raftmap serve`: runs a node until a signal or a fatal error stops it.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,35 +19,32 @@ use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::{output, signals};
 use crate::cli::torture::cluster::nodes::LISTENS;
 
-/// An orderly stop takes at most this long: SIGTERM promises two seconds, and the runtime and the last words
-/// take theirs.
+/// Timeout of a graceful shutdown. The help promises two seconds, which also cover stopping the runtime and flushing stderr.
 const STOP_MAX: Duration = Duration::from_millis(1_500);
-/// How long to wait for a leader before saying so; there is no end to it.
+/// How long to wait for a leader before logging a warning. The node then keeps waiting.
 const READY_WAIT: Duration = Duration::from_secs(10);
-/// Between two such waits: a node that is stopping answers at once, for as long as its disk takes.
+/// Delay between two such waits. A stopping node fails the wait immediately, for as long as its disk I/O takes.
 const READY_PAUSE: Duration = Duration::from_secs(1);
-/// Between two looks at the files of its identity.
+/// Polling interval for renewed certificate files.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
 
 const HELP: &str = "\
-Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending calls are answered, unless its
-disk takes longer), 2 the configuration is wrong, 4 the network refuses, 5 the storage refuses or is in use.
+Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending requests are answered unless the disk takes longer), 2 invalid \
+configuration, 4 network error, 5 storage error, or the data directory is in use.
 
-It stops as well when its terminal closes, unless it was started with nohup. Without a terminal
-SIGHUP does nothing, as SIGUSR1 and SIGUSR2 never do. Nobody has to read its log: lines that are not
-taken in time are dropped and counted.
+The node also stops when its terminal closes, unless it was started with nohup. Without a terminal SIGHUP is ignored; SIGUSR1 \
+and SIGUSR2 always are. Logging never blocks the node: lines that are not read in time are dropped and counted.
 
-On several machines start each member with --join and the addresses of all, then run `raftmap init`
-once. A further member joins by the same flag, and a machine with an empty directory by the command
-line of the one that it replaces: it catches up from the others, and then votes.
+On several machines, start each member with --join and the addresses of all members, then run `raftmap init` once. To add a \
+member, start it with --join too. To replace a member, run its command line on a machine with an empty data directory: the node \
+catches up from the others, and then becomes a voter.
 
-Without --id and --peers it runs alone. Its data lies in
-raftmap/data of the user's state directory (XDG_STATE_HOME, otherwise ~/.local/state), unless --dir
-names another one. It listens on 127.0.0.1:7238, or on RAFTMAP_ADDRESS, where commands without
---servers look for it.
+Without --id and --peers the node runs standalone. Its data directory is raftmap/data in the user's state directory \
+(XDG_STATE_HOME, or else ~/.local/state), unless --dir is given. It listens on 127.0.0.1:7238, or on RAFTMAP_ADDRESS, which is \
+also where commands without --servers connect.
 
-On loopback it needs no --identity: it makes one in RAFTMAP_DEV_DIR, otherwise in raftmap/dev of the
-user's state directory (~/.local/state), and only commands that find the same one can call it.
+On loopback --identity is optional: the node creates a development identity in RAFTMAP_DEV_DIR, or else in raftmap/dev in the \
+user's state directory (~/.local/state). Only commands that find the same identity can connect.
 
 Examples:
   raftmap serve
@@ -57,20 +54,19 @@ Examples:
 /// Open files that suffice for a node with all its Redis connections.
 const FILES_WANTED: u64 = 8_192;
 
-/// Run a node.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     /// This member's id
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..), requires_all = ["dir", "listen"])]
     id: Option<u64>,
-    /// Where its log and snapshots live: a local disk, one directory a node; made where it is missing
+    /// Data directory for the write-ahead log and snapshots: on a local disk, one per node; created if missing
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Where it listens (UDP), for members and clients
+    /// Listen address (UDP) for members and clients
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
-    /// All members, this one included: without --join, a majority with empty directories bootstraps a cluster by itself
+    /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
     #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = items(members::parse))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     peers: Vec<Items<(u64, Address)>>,
@@ -78,70 +74,69 @@ pub(crate) struct Args {
     #[arg(long, value_name = "HOST:PORT,…", value_parser = items(parse_server))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     join: Vec<Items<Address>>,
-    /// Where members and clients reach this node; otherwise its own entry in --peers, or --listen
+    /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
     advertise: Option<Address>,
-    /// When this node has its vote, that member loses its own and is out: a machine is exchanged
+    /// Replace this member: it is removed when this node becomes a voter
     #[arg(long, alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
     replace: Option<u64>,
-    /// Hold a copy for reads, and never have a vote
+    /// Join as a learner: hold a replica for reads, and never vote
     #[arg(long, requires = "join", conflicts_with = "replace")]
     learner: bool,
-    /// Do not start from a damaged directory; otherwise the others fill it anew
+    /// Refuse to start from a damaged data directory, instead of rebuilding it from the other members
     #[arg(long)]
     no_repair: bool,
-    /// At a restart, wait this long for voters that are down: they may know that this disk has lost something.
-    /// Otherwise, and at least, twice --election-max
+    /// How long the startup check waits for voters that are down: they may know that this data directory is stale. Default and
+    /// minimum: twice --election-max
     #[arg(long, alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive)]
     startup_wait: Option<Duration>,
-    /// Speak protocols up to this one; while one member is told 1, all may go back to the version before, and
-    /// members cannot change
+    /// Highest protocol version to use. While any member is limited to 1, all members can be rolled back to a release that
+    /// supports only that version, and membership cannot change
     #[arg(long, alias = "speak", value_name = "VERSION")]
     max_protocol: Option<u32>,
-    /// Bound of the log in bytes, at which the map is snapshotted; `never` keeps the whole log. Otherwise 64MiB,
-    /// or half of the map where that is more
+    /// Log size that triggers a snapshot and compaction; `never` keeps the whole log. Default: 64MiB, or half the map's size if
+    /// that is larger
     #[arg(long, value_name = "SIZE", value_parser = size::parse_or_never)]
     max_raft_state: Option<Bound>,
-    /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
+    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
-    /// Time between two heartbeats of a leader [default: 50ms]
+    /// The leader's heartbeat interval [default: 50ms]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     heartbeat: Option<Duration>,
-    /// Shortest time without a heartbeat after which a follower starts an election [default: 250ms]
+    /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     election_min: Option<Duration>,
-    /// Longest such time: each follower draws one in between [default: 500ms]
+    /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     election_max: Option<Duration>,
-    /// Longest key; must be equal on all members, and is fixed when the cluster is made [default: 4KiB]
+    /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_u32_size)]
     limit_key: Option<u32>,
-    /// Longest value; must be equal on all members, and is fixed when the cluster is made [default: 1MiB]
+    /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_u32_size)]
     limit_value: Option<u32>,
-    /// A session unused for this long expires; must be equal on all members, and is fixed when the cluster is
-    /// made
+    /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     session_ttl: Option<Duration>,
-    /// Largest size of the directory, whatever is in it; at it the node behaves as on a full disk
+    /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     disk_quota: Option<u64>,
-    /// Memory that this node may use, where it shares its machine: the quota of the map follows from it. Otherwise the
-    /// smallest of RAM, the cgroup's limit and ulimit
+    /// Memory that this node may use on a shared machine; the map's quota is derived from it. Default: the smallest of RAM, the
+    /// cgroup limit and ulimit
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
-    /// Speak the Redis protocol here (TCP): strings only. Beyond loopback it needs --redis-tls, and a password or
-    /// client certificates
+    /// Serve the Redis protocol (strings only) on this TCP address. Except on loopback, requires --redis-tls and either a
+    /// password or client certificates
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     redis: Option<SocketAddr>,
-    /// Directory with cert.pem and key.pem for clients of Redis; with a ca.pem in it they need certificates
+    /// Directory with cert.pem and key.pem for the Redis listener; if it also has a ca.pem, clients need certificates
     #[arg(long, value_name = "DIR", requires = "redis")]
     redis_tls: Option<PathBuf>,
-    /// File whose first line is their password
+    /// File whose first line is the Redis password
     #[arg(long, value_name = "FILE", requires = "redis")]
     redis_password_file: Option<PathBuf>,
-    /// Stop when standard input ends: a parent that holds the pipe takes its nodes with it, however it goes
+    /// Stop at EOF on standard input, so that the node exits with a parent that holds the pipe, even if the parent is killed
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
 }
@@ -151,7 +146,7 @@ fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(FILES_WANTED, |maximum| maximum.min(FILES_WANTED));
     if current.is_some_and(|current| current < wanted) {
-        // The Redis listener reads the limit that there is.
+        // A failure is harmless: the Redis listener reads the actual limit.
         let _refused = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
     }
 }
@@ -239,13 +234,13 @@ pub(crate) async fn run(args: Args) -> Outcome {
     loop {
         let node = tokio::select! {
             node = start(options.clone(), disk_quota) => node.map_err(refused)?,
-            // Reading a large log and map takes its time, and nobody was answered yet.
+            // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
             signal = &mut asked => {
                 tell(&format!("stops at {signal}, before it served"));
                 return Ok(Exit::Done);
             }
         };
-        let _redis = speak_redis(&node, redis.as_ref(), tell).await?;
+        let _redis = serve_redis(&node, redis.as_ref(), tell).await?;
         tell(&format!("{LISTENS} {listen}"));
         first_words.iter().for_each(|words| output::note(words));
 
@@ -254,8 +249,8 @@ pub(crate) async fn run(args: Args) -> Outcome {
         };
         let why = tokio::select! {
             fault = node.stop_reason() => {
-                // The next start has it filled, or says why that cannot be.
-                if let Some(fault) = fault.as_ref().filter(|_| lacks_something(&config.dir)) {
+                // The restart rebuilds the stale data directory from the other members, or reports why it cannot.
+                if let Some(fault) = fault.as_ref().filter(|_| is_marked_stale(&config.dir)) {
                     tell(&format!("starts again: {fault}"));
                     continue;
                 }
@@ -271,7 +266,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
     }
 }
 
-async fn speak_redis(
+async fn serve_redis(
     node: &Node,
     options: Option<&redis::Options>,
     tell: impl Fn(&str),
@@ -282,8 +277,8 @@ async fn speak_redis(
     Ok(Some(listener))
 }
 
-/// Whether others have shown that there was more in this directory.
-fn lacks_something(dir: &Path) -> bool {
+/// Whether other members have shown that this data directory has lost state.
+fn is_marked_stale(dir: &Path) -> bool {
     raftmap::storage::forgot::words(&OsFs, dir).is_ok_and(|words| words.is_some())
 }
 
@@ -295,8 +290,8 @@ async fn stop(node: Node, tell: impl Fn(&str)) -> Outcome {
         }
         Ok(Err(fault)) => Err(Failure::new(Exit::Storage, format!("the node stopped: {fault}"))),
         Err(_) => {
-            // What is acknowledged is on disk; ending here is what SIGKILL would do.
-            tell(&format!("does not come to an end within {STOP_MAX:?} and is cut off"));
+            // Acknowledged writes are durable, so exiting here is as safe as SIGKILL.
+            tell(&format!("did not shut down within {STOP_MAX:?}: exiting anyway"));
             Ok(Exit::Done)
         }
     }
@@ -309,7 +304,7 @@ async fn start(options: NodeOptions, disk_quota: Option<u64>) -> Result<Node, St
     }
 }
 
-/// Asks again for as long as the node gains: a silent majority is not why one that is being filled does not serve.
+/// Retries `ready` while the node makes progress: a node that is still catching up should not report a missing quorum.
 async fn while_gaining<T: PartialEq>(
     ready: impl AsyncFn() -> raftmap::Result<()>,
     gains: impl AsyncFn() -> T,
@@ -323,13 +318,13 @@ async fn while_gaining<T: PartialEq>(
     }
 }
 
-/// How much of a snapshot has come, and how much of the log is applied.
+/// Catch-up progress: the snapshot bytes received, and the applied index.
 async fn gains(node: &Node) -> Option<impl PartialEq + use<>> {
     let filled = node.metrics().await.ok()?.counters.get("node_filled_bytes_now").copied();
     Some((filled, node.node_status().await.ok()?.applied))
 }
 
-/// Says once that the node serves, then waits for ever.
+/// Reports once that the node is ready, and never returns.
 async fn tell_when_ready(id: u64, ready: impl AsyncFn() -> raftmap::Result<()>) -> std::convert::Infallible {
     while let Err(error) = ready().await {
         tracing::warn!(node = id, %error, "not ready yet");
@@ -339,7 +334,7 @@ async fn tell_when_ready(id: u64, ready: impl AsyncFn() -> raftmap::Result<()>) 
     std::future::pending().await
 }
 
-/// Takes another certificate when its files are there, for ever. What is wrong with them is told once.
+/// Reloads the certificate whenever its files change, and never returns. A repeated error is reported only once.
 async fn renew_identity(
     reload: impl AsyncFn() -> Result<bool, IdentityError>,
     tell: impl Fn(&str),
@@ -350,14 +345,14 @@ async fn renew_identity(
         let trouble = match reload().await {
             Ok(renewed) => {
                 if renewed {
-                    tell("has another certificate and uses it from now on");
+                    tell("has loaded a new certificate and uses it from now on");
                 }
                 None
             }
             Err(error) => Some(chain(&error)),
         };
         if let Some(why) = trouble.as_ref().filter(|_| trouble != told) {
-            tell(&format!("keeps to the certificate it has, until its files are in order: {why}"));
+            tell(&format!("keeps its current certificate until the new files are valid: {why}"));
         }
         told = trouble;
     }

@@ -1,4 +1,4 @@
-//! `raftmap status`: how each node says it is, side by side.
+//! `raftmap status`: a table of the status that each node reports.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,16 +18,15 @@ use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 
 const HELP: &str = "\
-One row a server; a server that does not answer has a row that says so, and a member that has moved has one too.
-`lag` is how many entries are on the leader's log and not yet on this node's disk. Below it is how many more voters may fail
-while writes go on, and what a change of members waits for; `raftmap member list` says more.
+One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
+in the leader's log that are not yet on this node's disk. The lines below the table show how many more voters may fail without \
+stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
 
-Exit codes: 0 at least one server answered, 1 the servers have different cluster ids, 2 there is no identity to show
-them, 4 none answered, or none has the id given by --cluster-id.
+Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
+responded, or none has the id given by --cluster-id.
 
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
-/// Show how the nodes are.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
@@ -35,21 +34,21 @@ pub(crate) struct Args {
     cluster: Cluster,
 }
 
-/// What one server said, or why it said nothing.
+/// One server's responses, or the error.
 struct Row {
-    /// As it was named.
+    /// The address as given.
     server: Address,
-    /// Where that name leads; the name itself where it leads nowhere.
+    /// The resolved address, or the name itself if it does not resolve.
     address: Address,
     answer: Result<NodeStatus, String>,
-    /// None from a node of version 0.1.0.
+    /// Empty for a node of version 0.1.0.
     counters: BTreeMap<String, u64>,
-    /// The members, as it knows them; none from such a node.
+    /// The membership as this node knows it. Empty for a node of version 0.1.0.
     members: Members,
     about: Option<NodeInfo>,
     /// None from a node of version 0.2.0 or earlier.
     info: Option<ClusterInfo>,
-    /// It answered with another id than `--cluster-id`.
+    /// The server reported a cluster id other than `--cluster-id`.
     is_refused: bool,
 }
 
@@ -96,7 +95,7 @@ impl Row {
         if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
             && found != pinned
         {
-            // Its leader and members must not pass for those of the pinned cluster.
+            // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
             let why = not_pinned(&server, Some(found), pinned);
             return Self { address: address.into(), info, is_refused: true, ..Self::silent(server, why) };
         }
@@ -116,7 +115,7 @@ impl Row {
         self.info.as_ref()?.cluster_id
     }
 
-    /// The member that the others expect here.
+    /// The id of the member that the configuration lists at this address.
     fn expected(&self, members: &Members) -> Option<u64> {
         let is_here = |address: &Address| *address == self.server || *address == self.address;
         members
@@ -126,16 +125,16 @@ impl Row {
             .map(|member| member.id)
     }
 
-    /// Bytes that have come of a snapshot that is on its way, and its length.
+    /// The received and total bytes of a snapshot that is being installed.
     fn filled(&self) -> Option<(u64, u64)> {
         let count = |name| self.counters.get(name).copied();
         count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|of| *of > 0))
     }
 }
 
-/// Asks all servers at once and prints what they say.
+/// Queries all servers concurrently and prints their status.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
-    // Without a usable identity nobody is asked, and no server is to blame.
+    // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
     let mut rows = ask(args.cluster.servers()?, &args.cluster).await?;
     let moved = moved(&rows);
@@ -145,7 +144,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         output::note(&format!("raftmap: {error}"));
     }
     if let Some(pinned) = args.cluster.cluster_id.filter(|pinned| !clusters(&rows).contains_key(pinned)) {
-        output::note(&format!("raftmap: no server has said cluster id {pinned}"));
+        output::note(&format!("raftmap: no server reported cluster id {pinned}"));
         return Ok(Exit::NotDone);
     }
     Ok(exit(&rows))
@@ -161,7 +160,7 @@ async fn ask(servers: Vec<Address>, cluster: &Cluster) -> Result<Vec<Row>, Failu
     Ok(rows)
 }
 
-/// The addresses of the members that have no row, if a silent server is at no member's address: `--servers` is out of date.
+/// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
 fn moved(rows: &[Row]) -> Vec<Address> {
     let members = members(rows);
     if !rows.iter().any(|row| row.answer.is_err() && row.expected(members).is_none()) {
@@ -180,7 +179,7 @@ fn exit(rows: &[Row]) -> Exit {
     }
 }
 
-/// The servers that have said each cluster id.
+/// The servers, grouped by the cluster id that they report.
 fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
     let mut clusters = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
@@ -191,7 +190,7 @@ fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
     clusters
 }
 
-/// A node's bootstrap state as JSON names it, and what a reader is told of it.
+/// The JSON name of a bootstrap state, and its description for the table.
 fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static str>) {
     match state {
         BootstrapState::AwaitsInit => ("awaits_init", Some("has no log, and waits for raftmap init")),
@@ -237,7 +236,7 @@ fn cluster_lines(rows: &[Row]) -> Vec<String> {
     lines
 }
 
-/// What is wrong with a server, which is named once.
+/// A server's error message, with its address exactly once.
 fn why(address: SocketAddr, error: &raftmap::Error) -> String {
     let words = match error {
         raftmap::Error::Unreachable { why, .. } => why.clone(),
@@ -246,7 +245,7 @@ fn why(address: SocketAddr, error: &raftmap::Error) -> String {
     if words.contains(&address.to_string()) { words } else { format!("{address}: {words}") }
 }
 
-/// The leader among some nodes, which follows itself. An older one may not know yet that its term is over.
+/// The node that reports itself as leader in the highest term. A deposed leader may not know yet that its term is over.
 pub(crate) fn leader<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Option<&'a NodeStatus> {
     nodes.into_iter().filter(|node| node.leader == Some(node.id)).max_by_key(|node| node.term)
 }
@@ -256,17 +255,17 @@ fn lag(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
     leader.map(|leader| leader.last.0.saturating_sub(node.durable.0))
 }
 
-/// What the leader says of the members, or else whoever has the latest list. A deposed leader may not know yet that its
-/// term is over, so the highest term decides between two.
+/// The membership according to the leader, or else to the node with the latest configuration. A deposed leader may not know yet
+/// that its term is over, so the highest term decides between two leaders.
 fn members(rows: &[Row]) -> &Members {
-    static NOBODY: LazyLock<Members> = LazyLock::new(Members::default);
+    static EMPTY: LazyLock<Members> = LazyLock::new(Members::default);
     let rank = |Row { members, answer, .. }: &&Row| {
         let leads = members.tolerates.is_some();
         let term = answer.as_ref().ok().filter(|_| leads).map(|node| node.term);
         (leads, members.era, term, members.index)
     };
     let known = rows.iter().filter(|row| !row.members.members.is_empty());
-    known.max_by_key(rank).map_or(&NOBODY, |row| &row.members)
+    known.max_by_key(rank).map_or(&EMPTY, |row| &row.members)
 }
 
 fn answered(rows: &[Row]) -> impl Iterator<Item = &NodeStatus> {
@@ -305,8 +304,8 @@ fn table(rows: &[Row]) -> String {
     let mut lines = vec![output::table(&HEADING, &body, 3)];
     match members.level {
         0 => {}
-        1 => lines.push(format!("level 1; {}; {}", tolerance(members), why_level_1(rows))),
-        level => lines.push(format!("level {level}; {}", tolerance(members))),
+        1 => lines.push(format!("cluster version 1; {}; {}", tolerance(members), why_level_1(rows))),
+        level => lines.push(format!("cluster version {level}; {}", tolerance(members))),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.extend(usage(rows).map(|(used, quota)| quota::usage(used, quota)));
@@ -317,14 +316,14 @@ fn table(rows: &[Row]) -> String {
             about
                 .forgot
                 .iter()
-                .map(|why| format!("{address}: its last start set its directory aside: {why}")),
+                .map(|why| format!("{address}: its data directory was quarantined at its last start: {why}")),
         );
         lines.extend(about.waits_for.iter().map(|what| format!("{address}: {what}")));
     }
     lines.join("\n")
 }
 
-/// The map's size and its quota, as the leader counts them. Versions before 0.3.0 do not.
+/// The map's size and its quota, from the leader's metrics. Releases before 0.3.0 do not report them.
 fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
     let leader = leader(answered(rows))?;
     let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters;
@@ -335,8 +334,8 @@ fn why_level_1(rows: &[Row]) -> String {
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
     match older.is_empty() {
-        true => "the level rises once all members have been there for a minute".into(),
-        false => format!("members cannot change while node {} speaks protocol 1 alone", older.join(", ")),
+        true => "the cluster version rises once all members have been up for a minute".into(),
+        false => format!("membership cannot change while node {} supports only protocol 1", older.join(", ")),
     }
 }
 
@@ -366,9 +365,9 @@ fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Me
     ]
 }
 
-/// What a node is there for; `out`: it is no member; `retired`: another disk has its seat. `None`: nobody can tell.
+/// A node's role in the configuration. `out`: not a member. `retired`: its id belongs to another incarnation. `None`: unknown.
 fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static str> {
-    // Whatever seat its id has is another disk's, or of no use yet.
+    // The node has no configuration yet: a member with its id is another incarnation, or is not usable yet.
     if row.members.level > 0 && row.members.members.is_empty() {
         return Some(if row.filled().is_some() { "filling" } else { "waiting" });
     }
@@ -406,7 +405,7 @@ fn object(rows: &[Row]) -> Value {
     })
 }
 
-/// Who is on the way in or out.
+/// The members that are joining or leaving.
 fn change(members: &Members) -> Option<Value> {
     let waits_for = members.waits_for.as_ref()?;
     let ids = |role| -> Vec<u64> {
@@ -609,7 +608,7 @@ mod tests {
     fn who_holds_the_level_is_named() {
         let mut rows = rows();
         rows[0].counters.insert("node_speaks".into(), 2);
-        assert!(why_level_1(&rows).contains("while node 2 speaks"));
+        assert!(why_level_1(&rows).contains("while node 2 supports"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `raftmap transact`: several keys at once, as a file of JSON lines says.
+//! `raftmap transact`: runs a transaction that is given as a file of JSON lines.
 
 use std::path::PathBuf;
 
@@ -11,31 +11,30 @@ use crate::cli::args::files;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::Style;
 
-/// Conditions and steps together.
+/// Maximum number of conditions and steps together.
 const PARTS_MAX: usize = 1_024;
 
 const HELP: &str = "\
-FILE has a condition or a step on each line. All steps are done, or none; and only if all conditions are met:
+FILE has one condition or step per line. The steps are applied atomically, and only if all conditions are met:
   {\"when\":\"at\",\"key\":\"stock\",\"version\":7}      the key has this version
   {\"when\":\"absent\",\"key\":\"order/1\"}            also `present`
   {\"when\":\"holds\",\"key\":\"state\",\"value\":\"open\"}
   {\"do\":\"put\",\"key\":\"order/1\",\"value\":\"tea\"}   also `append`
   {\"do\":\"add\",\"key\":\"orders\",\"by\":1}           a decimal number; an absent key counts as 0
-  {\"do\":\"insert\",\"key\":\"log/\",\"value\":\"…\"}     under a new key that begins so, behind earlier ones
+  {\"do\":\"insert\",\"key\":\"log/\",\"value\":\"…\"}     creates a key with this prefix, sorted after earlier ones
   {\"do\":\"delete\",\"key\":\"draft/1\"}
-  {\"do\":\"clear\",\"key\":\"tmp/\"}                  all keys that begin so, 1,024 at most; with \"all\":true for a key, any
-  {\"do\":\"touch\",\"key\":\"cart\",\"for_ms\":5000}    the key goes by itself then; `put`, `add` and `insert` take it too
+  {\"do\":\"clear\",\"key\":\"tmp/\"}                  deletes a prefix (1,024 keys at most); \"all\":true instead of a key matches all
+  {\"do\":\"touch\",\"key\":\"cart\",\"for_ms\":5000}    sets a TTL; `put`, `add` and `insert` also take for_ms
 
-Bytes that are no text stand as base64 in `key_base64` and `value_base64`. With --json: done, version and
-number (what the last `add` made, or how many keys the last `clear` removed), or done, line and current.
+Give binary data as base64 in `key_base64` and `value_base64`. With --json the result has done, version and number (the sum of \
+the last `add`, or how many keys the last `clear` deleted); or done, line and current if a condition is not met.
 
-Exit codes: 0 done, 1 a condition is not met, 2 the file has a mistake, 3 unknown, 4 not done.
+Exit codes: 0 done, 1 a condition is not met, 2 the file is invalid, 3 unknown outcome, 4 not done.
 
 Examples:
   raftmap transact move.jsonl
   echo '{\"do\":\"clear\",\"key\":\"tmp/\"}' | raftmap transact -";
 
-/// Change several keys at once, if conditions are met
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
@@ -46,7 +45,6 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Reads the file, then carries it out.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let refused = |what: String| Failure::usage(format!("{}: {what}", self.file.display()));
         let input = files::open(&self.file).map_err(|error| refused(format!("cannot be opened: {error}")))?;
@@ -61,7 +59,7 @@ impl Args {
         let transaction = conditions.into_iter().chain(steps).fold(Transaction::new(), with);
         let outcome = call(&self.cluster, |clerk| async move {
             match clerk.commit(transaction).await {
-                Err(Error::Undone(undone)) => Ok(Err(undone)),
+                Err(Error::Undone(aborted)) => Ok(Err(aborted)),
                 other => other.map(Ok),
             }
         });
@@ -85,13 +83,13 @@ impl Args {
                     Exit::No,
                 )
             }
-            Err(undone) => {
-                let line = places.get(undone.step).copied().unwrap_or_default();
+            Err(aborted) => {
+                let line = places.get(aborted.step).copied().unwrap_or_default();
                 let failure = Failure::not_done(format!(
                     "nothing was changed, line {line} cannot be done: {}",
-                    undone.why
+                    aborted.why
                 ));
-                Err(if undone.why == AbortReason::TooMany {
+                Err(if aborted.why == AbortReason::TooMany {
                     failure.and("raftmap delete --prefix does that")
                 } else {
                     failure
@@ -105,20 +103,20 @@ fn is_condition(line: &Line) -> bool {
     matches!(line.part, Part::At(_) | Part::Present | Part::Holds(_))
 }
 
-fn with(transaction: Transaction, Line { key, part, life, .. }: Line) -> Transaction {
-    match (part, life) {
+fn with(transaction: Transaction, Line { key, part, ttl, .. }: Line) -> Transaction {
+    match (part, ttl) {
         (Part::At(version), _) => transaction.when(Condition::at(key, version)),
         (Part::Present, _) => transaction.when(Condition::present(key)),
         (Part::Holds(value), _) => transaction.when(Condition::holds(key, value)),
-        (Part::Put(value), Some(life)) => transaction.put_for(key, value, life),
+        (Part::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
         (Part::Put(value), None) => transaction.put(key, value),
         (Part::Append(value), _) => transaction.append(key, value),
         (Part::Delete, _) => transaction.delete(key),
-        (Part::Add(by), Some(life)) => transaction.add_for(key, by, life),
+        (Part::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
         (Part::Add(by), None) => transaction.add(key, by),
-        (Part::Insert(value), Some(life)) => transaction.insert_for(key, value, life),
+        (Part::Insert(value), Some(ttl)) => transaction.insert_for(key, value, ttl),
         (Part::Insert(value), None) => transaction.insert(key, value),
-        (Part::Touch, Some(life)) => transaction.touch(key, life),
+        (Part::Touch, Some(ttl)) => transaction.touch(key, ttl),
         (Part::Touch, None) => transaction.keep(key),
         (Part::Clear, _) => transaction.clear(Keys::prefix(key)),
     }

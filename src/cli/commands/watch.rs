@@ -1,4 +1,4 @@
-//! `raftmap watch`: each change of the keys behind a prefix, as it happens.
+//! `raftmap watch`: prints each change of the keys with a prefix, as it happens.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -11,26 +11,25 @@ use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{self, List, ListStyle, Style};
 
 const HELP: &str = "\
-One line a change, separated by tabs: its index, `put`, `delete` or `expire`, the key, and the value, escaped as by
-`scan`. Changes of one transaction have one index. With --json each line is an object with index, event, key and value.
+One line per change, with tab-separated fields: the log index; `put`, `delete` or `expire`; the key; and the value, escaped as \
+by `scan`. Changes of one transaction share an index. With --json each line is an object with index, event, key and value.
 
-It goes on across outages, and tells no change twice. A line `gap` says that changes up to its index may have been
-missed, or that the servers have become another cluster: read the keys again.
+The watch resumes after outages, and reports no change twice. A `gap` line means that changes up to its index may have been \
+missed, or that the servers now belong to a different cluster: read the keys again.
 
 Examples:
   raftmap watch config/
-  raftmap watch jobs/ --after 812 --limit 1      waits for the first change behind version 812";
+  raftmap watch jobs/ --after 812 --limit 1      waits for the first change after version 812";
 
-/// Print each change of the keys that begin with a prefix
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// What the keys begin with; empty: all of them
+    /// The key prefix; empty for all keys
     prefix: OsString,
-    /// Begin behind this index or version; otherwise now
+    /// Start after this log index or version. Default: now
     #[arg(long, value_name = "INDEX")]
     after: Option<u64>,
-    /// End after so many entries of the log, or gaps
+    /// Exit after this many events (log entries or gaps)
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]
@@ -38,7 +37,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Prints until it is ended, or nobody reads any more.
+    /// Prints changes until `--limit` is reached, the process is stopped, or stdout is closed.
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let clerk = self.cluster.connect_across_clusters()?;
         let mut watch = clerk.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;

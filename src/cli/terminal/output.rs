@@ -1,12 +1,9 @@
-//! What goes to standard output: words for people, or with `--json` one object on one line, the last thing
-//! printed. Everything else goes to standard error.
+//! Results on stdout: human-readable text, or with `--json` one object on the last line. Everything else goes to stderr.
 //!
-//! Keys and values are bytes. In JSON, bytes that are UTF-8 stand under their name (`"value"`), others as
-//! base64 under the name with `_base64` behind it (`"value_base64"`). In tables for people, what would break
-//! a line is escaped.
+//! Keys and values are bytes. In JSON, valid UTF-8 appears under the field's name (`"value"`), and other bytes as base64 under
+//! the name plus `_base64` (`"value_base64"`). Tables escape characters that would break a line.
 //!
-//! Whoever closes the pipe has read enough (`| head`, `| grep -q`): that is no failure, and nothing is said
-//! about it.
+//! A broken pipe (`| head`, `| grep -q`) is not a failure, and is not reported.
 
 use std::borrow::Cow;
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -17,20 +14,19 @@ use serde_json::{Map, Value};
 
 use super::stderr;
 
-/// Between two tries to write where there is no room.
-const ROOM_PAUSE: Duration = Duration::from_millis(5);
+/// Delay before retrying a write that would block.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// Where results go.
+/// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Style {
-    /// For people.
     Human,
     /// One object on one line.
     Json,
 }
 
 impl Style {
-    /// Prints a result in this style. Only the chosen one is made.
+    /// Prints a result. Only the closure for this style is called.
     pub(crate) fn print(
         self,
         human: impl FnOnce() -> String,
@@ -63,20 +59,20 @@ fn print(parts: &[&[u8]]) -> io::Result<()> {
     printed.or_else(|error| if error.kind() == ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 
-/// Standard output, behind everything that was said before.
+/// Locks stdout, after flushing stderr to keep the two in order.
 pub(crate) fn stdout() -> Patient<io::StdoutLock<'static>> {
     stderr::flush();
     Patient(io::stdout().lock())
 }
 
-/// What one of many things is printed as.
+/// How the items of a [`List`] are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListStyle {
-    /// A line for people.
+    /// One human-readable line per item.
     Human,
-    /// An element of an array in the one object.
+    /// An array within a single JSON object.
     Json,
-    /// An object on a line of its own.
+    /// One JSON object per line.
     JsonLines,
 }
 
@@ -89,21 +85,21 @@ impl From<Style> for ListStyle {
     }
 }
 
-/// Things that are printed as they are found: all of them may be more than memory holds.
+/// Streams items to stdout, because the whole list may not fit in memory.
 pub(crate) struct List {
     out: BufWriter<Patient<io::StdoutLock<'static>>>,
     style: ListStyle,
-    /// What stands before the next element, where they are those of an array.
+    /// The text to write before the next JSON array element.
     before: String,
 }
 
 impl List {
-    /// An empty list; `name` is the array's.
+    /// `name` is the array's key in the JSON object.
     pub(crate) fn new(style: ListStyle, name: &str) -> Self {
         Self { out: BufWriter::new(stdout()), style, before: format!("{{\"{name}\":[") }
     }
 
-    /// Prints one more. Only the chosen form is made.
+    /// Prints an item. Only the closure for the list's style is called.
     pub(crate) fn push(
         &mut self,
         human: impl FnOnce() -> String,
@@ -119,12 +115,11 @@ impl List {
         }
     }
 
-    /// Lets the reader have what was printed so far.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
 
-    /// The list is whole. The object has these fields besides.
+    /// Completes the list. `fields` are added to the JSON object.
     pub(crate) fn end(mut self, fields: &[(&str, Value)]) -> io::Result<()> {
         if self.style == ListStyle::Json {
             let before = if self.before == "," { "" } else { &self.before };
@@ -135,21 +130,21 @@ impl List {
         self.out.flush()
     }
 
-    /// It is not, and never will be: what is said about that has a line of its own.
+    /// Abandons an incomplete list, ending the current line so that the error object starts on a new one.
     pub(crate) fn break_off(mut self) {
         if self.style == ListStyle::Json && self.before == "," {
-            // The failure that led here is told anyway.
+            // The caller reports the original failure anyway.
             let _told = writeln!(self.out);
         }
     }
 }
 
-/// Prints to standard error, without waiting for it.
+/// Prints a line to stderr without blocking.
 pub(crate) fn note(text: &str) {
     stderr::say(format!("{}\n", printable(text)).as_bytes());
 }
 
-/// Text that cannot command a terminal, whatever of a user's is in it. The escapes are those of JSON, so an object stays equal.
+/// Escapes control characters, so that user data cannot inject terminal sequences. Uses JSON escapes, so JSON keeps its value.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     let commands = |character: char| character.is_control() && !matches!(character, '\n' | '\t');
     if !text.contains(commands) {
@@ -162,14 +157,14 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     text.chars().map(escaped).collect::<String>().into()
 }
 
-/// Waits for room also where another process has set the pipe or terminal that it shares with us not to wait.
+/// A writer that retries on `WouldBlock`: another process may have made a shared pipe or terminal non-blocking.
 pub(crate) struct Patient<W>(pub(crate) W);
 
 impl<W> Patient<W> {
     fn wait<T>(&mut self, mut act: impl FnMut(&mut W) -> io::Result<T>) -> io::Result<T> {
         loop {
             match act(&mut self.0) {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(ROOM_PAUSE),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(RETRY_DELAY),
                 done => return done,
             }
         }
@@ -186,15 +181,14 @@ impl<W: Write> Write for Patient<W> {
     }
 }
 
-/// A JSON object that begins with a key.
+/// A JSON object with a `key` field.
 pub(crate) fn keyed(key: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", key);
     object
 }
 
-/// Bytes on one line of a terminal: text as it is, control characters and what is not UTF-8 escaped, in the
-/// way that `printf %b` of bash and zsh reads back.
+/// Formats bytes on one line. Control characters and invalid UTF-8 get escapes that `printf %b` in bash and zsh decodes.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -217,7 +211,7 @@ fn escape_each(bytes: &[u8], text: &mut String) {
     text.extend(bytes.iter().map(|byte| format!("\\x{byte:02x}")));
 }
 
-/// Rows under a heading, columns aligned; the first `left` columns to the left, the others to the right.
+/// Formats a table. The first `left` columns are left-aligned, the others right-aligned.
 pub(crate) fn table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
     let widths: Vec<usize> = heading
         .iter()

@@ -1,4 +1,4 @@
-//! Signs of life while something takes long: a line that changes at a terminal, elsewhere one every ten seconds.
+//! Progress of slow commands on stderr: one line updated in place on a terminal, otherwise a new line every ten seconds.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use super::output;
 use super::stderr::Live;
 
-/// Until the first sign, and between two at a terminal.
-const LOOK: Duration = Duration::from_secs(1);
-/// From one line to the next, where lines stay.
+/// Delay before the first report, and the update interval on a terminal.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between reports when stderr is not a terminal.
 const LINES_APART: Duration = Duration::from_secs(10);
 
-/// For work that tells by itself how far it is. Dropped, it takes its line away.
+/// For work that reports its own progress. Dropping it clears the progress line.
 pub(in crate::cli) struct Progress {
     live: Live,
     begun: Instant,
@@ -20,10 +20,10 @@ pub(in crate::cli) struct Progress {
 
 impl Progress {
     pub(in crate::cli) fn new(live: Live) -> Self {
-        Self { live, begun: Instant::now(), due: LOOK }
+        Self { live, begun: Instant::now(), due: INTERVAL }
     }
 
-    /// Says what it is at, if that is due.
+    /// Prints the current activity, if a report is due.
     pub(in crate::cli) fn tell(&mut self, doing: impl FnOnce() -> String) {
         let lasted = self.begun.elapsed();
         if lasted < self.due {
@@ -32,7 +32,7 @@ impl Progress {
         let words = format!("raftmap: {} ({} s)", doing(), lasted.as_secs());
         if self.live.is_seen() {
             self.live.show(&words);
-            self.due = lasted + LOOK;
+            self.due = lasted + INTERVAL;
         } else {
             output::note(&words);
             self.due = lasted + LINES_APART;
@@ -46,7 +46,7 @@ impl Drop for Progress {
     }
 }
 
-/// Waits for `work`. From its first second on, `doing` says what it is at.
+/// Awaits `work`. After the first second, reports the activity that `doing` returns.
 pub(in crate::cli) async fn during<T>(work: impl Future<Output = T>, doing: impl AsyncFn() -> String) -> T {
     tokio::select! {
         done = work => done,
@@ -54,7 +54,7 @@ pub(in crate::cli) async fn during<T>(work: impl Future<Output = T>, doing: impl
     }
 }
 
-/// The same for work that blocks its thread.
+/// Like [`during`], for blocking work.
 pub(in crate::cli) async fn blocking<T: Send + 'static>(
     doing: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -66,7 +66,7 @@ pub(in crate::cli) async fn blocking<T: Send + 'static>(
 async fn tell(doing: impl AsyncFn() -> String) -> Infallible {
     let mut progress = Progress::new(Live::new());
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(INTERVAL).await;
         let words = doing().await;
         progress.tell(|| words);
     }

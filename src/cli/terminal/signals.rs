@@ -1,11 +1,11 @@
-//! What a signal does to the command: the end in good order, an error of the call it stands for, or nothing.
+//! Signal handling.
 //!
-//! | signal                     | without us                | here                                                      |
-//! |----------------------------|---------------------------|-----------------------------------------------------------|
-//! | SIGTERM, SIGINT            | the end                   | the end in good order                                     |
-//! | SIGHUP of a terminal       | the end                   | the same; under `nohup` nothing, as it is meant           |
-//! | SIGHUP without a terminal, SIGUSR1, SIGUSR2 | the end  | nothing: tools ask services so to read their settings or open their log anew |
-//! | SIGXFSZ                    | the end, with a core dump | the write that met the limit on file sizes fails          |
+//! | signal | default action | here |
+//! |---|---|---|
+//! | SIGTERM, SIGINT | terminate | graceful shutdown |
+//! | SIGHUP with a terminal | terminate | graceful shutdown; ignored under `nohup` |
+//! | SIGHUP without a terminal, SIGUSR1, SIGUSR2 | terminate | ignored: tools send them to reload settings or reopen logs |
+//! | SIGXFSZ | core dump | the write that exceeds the file size limit fails |
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -18,24 +18,22 @@ use rustix::termios::tcgetpgrp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
-/// What a command ends with that a signal ended, as shells count: this, and the signal's number.
+/// By shell convention, a process killed by a signal exits with this plus the signal's number.
 const SIGNALLED: i32 = 128;
 
-/// Lets a write beyond the limit on file sizes fail as every other one does. A signal that is once waited for
-/// never ends the process any more.
+/// Makes a write beyond the file size limit return an error. Once Tokio has registered a signal, it no longer kills the process.
 pub(crate) fn fail_large_writes() -> io::Result<()> {
     signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).map(drop)
 }
 
-/// Lets a node go on at what means something to other services.
+/// Ignores the signals that other services take as a request to reload.
 pub(crate) fn ignore_reloads() -> io::Result<()> {
     signal(SignalKind::user_defined1()).map(drop)?;
     signal(SignalKind::user_defined2()).map(drop)?;
     if has_terminal() { Ok(()) } else { signal(SignalKind::hangup()).map(drop) }
 }
 
-/// Resolves when somebody wants an end: SIGTERM, SIGINT, or a terminal that closes. From its creation on,
-/// none of them ends the process any more.
+/// Resolves on SIGTERM, SIGINT, or when the terminal closes. After this call, those signals no longer kill the process.
 pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = &'static str>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -62,7 +60,7 @@ pub(crate) const STOPS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 /// The signals of job control that suspend a process.
 pub(crate) const SUSPENDS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
-/// The signals that a wrapper passes on to its command, and that therefore do not end the wrapper.
+/// Catches the signals that a wrapper forwards to its child command, so that they do not kill the wrapper.
 pub(crate) struct Relay(Vec<(Signal, tokio::signal::unix::Signal)>);
 
 impl Relay {
@@ -92,7 +90,7 @@ impl Relay {
         .await
     }
 
-    /// The next signal that ends a wrapper which has no command at the moment.
+    /// Waits for a signal that should stop the wrapper while it has no child command.
     pub(crate) async fn next_stop(&mut self) -> Signal {
         loop {
             let one = self.next().await;
@@ -103,7 +101,7 @@ impl Relay {
     }
 }
 
-/// Whether this signal comes from the keyboard, as far as can be told. The terminal sends it to the whole foreground group.
+/// Whether the signal probably came from the keyboard. The terminal sends those to the whole foreground process group.
 pub(crate) fn is_typed(signal: Signal) -> bool {
     let foreground = || tcgetpgrp(File::open("/dev/tty").ok()?).ok();
     [Signal::INT, Signal::QUIT].contains(&signal) && foreground() == Some(getpgrp())
@@ -119,8 +117,7 @@ pub(crate) fn name(signal: Signal) -> &'static str {
     names.into_iter().find(|(one, _)| *one == signal).map_or("a signal", |(_, name)| name)
 }
 
-/// Nothing is left but to print, which may wait for a reader: from here on a signal ends the process at once
-/// again.
+/// Makes a stop signal exit the process immediately again. Call it when only printing remains, which may block on the reader.
 pub(crate) fn end_at_once() {
     if let Ok(asked) = asked_to_stop() {
         tokio::spawn(async {
@@ -134,20 +131,19 @@ fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// Whether somebody, as `nohup` does, has said that the end of the terminal is not ours. Where the system
-/// does not tell, it is left as it is.
+/// Whether SIGHUP is ignored, as under `nohup`. Returns true if `/proc` does not say, which leaves SIGHUP handling unchanged.
 fn ignores_hangup() -> bool {
     let Ok(status) = fs::read_to_string("/proc/self/status") else { return true };
     ignored(&status).is_none_or(|signals| signals & 1 << (Signal::HUP.as_raw() - 1) != 0)
 }
 
-/// The signals that a process ignores, a bit each.
+/// The bit mask of ignored signals, parsed from `/proc/PID/status`.
 fn ignored(status: &str) -> Option<u64> {
     let signals = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     u64::from_str_radix(signals.trim(), 16).ok()
 }
 
-/// Sends another process a signal; `false`: it is gone.
+/// Sends a signal to a process. Returns `false` if the process does not exist.
 pub(crate) fn send(process: u32, signal: Signal) -> io::Result<bool> {
     match Pid::from_raw(process.cast_signed()).map(|process| kill_process(process, signal)) {
         Some(Ok(())) => Ok(true),
@@ -156,10 +152,10 @@ pub(crate) fn send(process: u32, signal: Signal) -> io::Result<bool> {
     }
 }
 
-/// Resolves when standard input ends: a parent that holds the other end of the pipe is gone, however it went.
+/// Resolves at EOF on stdin: the parent that held the other end of the pipe has exited or was killed.
 pub(crate) async fn stdin_ended() {
     let (ended, wait) = oneshot::channel::<()>();
-    // A thread of its own, which nobody joins: a runtime would wait for a read that may never return.
+    // A detached thread: on shutdown the runtime would wait for a blocking read that may never return.
     std::thread::spawn(move || {
         let mut buffer = [0; 64];
         let mut stdin = io::stdin().lock();

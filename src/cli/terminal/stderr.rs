@@ -1,7 +1,7 @@
-//! Standard error without waiting for its reader: a node whose log nobody reads any more goes on.
+//! Non-blocking stderr, so that a node keeps running when its log is no longer read.
 //!
-//! What is said goes into a queue, and a thread writes it, line by line. What finds no place there, or cannot
-//! be written, is dropped and counted, and the count is told once there is room again.
+//! Output is queued, and a thread writes it line by line. Lines that do not fit in the queue or cannot be written are dropped and
+//! counted. The count is reported once writing resumes.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -11,31 +11,31 @@ use rustix::termios::tcgetwinsize;
 
 use super::output::Patient;
 
-/// Bytes that wait to be written.
+/// Capacity of the queue in bytes.
 const WAITING_MAX: usize = 1 << 20;
-/// Before the process ends, or prints its result, what was said gets this long to be written.
-const LAST_WORDS: Duration = Duration::from_millis(200);
+/// How long to wait for the queue to drain before the process exits or prints its result.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 static QUEUE: Queue = Queue::new();
 
-/// Says it: whole lines, each with its end.
+/// Queues whole lines, each with its newline.
 pub(crate) fn say(lines: &[u8]) {
     static WRITES: OnceLock<bool> = OnceLock::new();
     let thread = || std::thread::Builder::new().name("raftmap-stderr".into());
     if *WRITES.get_or_init(|| thread().spawn(|| QUEUE.serve(io::stderr())).is_ok()) {
         QUEUE.say(lines);
     } else {
-        // Without a thread it may take its time. With standard error gone there is nobody left to tell.
+        // The writer thread could not be spawned, so write directly and block. A failure cannot be reported anywhere.
         let _gone = io::stderr().write_all(lines);
     }
 }
 
-/// Waits until everything that was said is written, but not for long.
+/// Waits until the queue is written, for at most [`FLUSH_TIMEOUT`].
 pub(crate) fn flush() {
-    QUEUE.flush(LAST_WORDS);
+    QUEUE.flush(FLUSH_TIMEOUT);
 }
 
-/// Panics are said like everything else, for the thread that panics may be one that others wait for.
+/// Sends panic messages through the queue too: other threads may be waiting for the panicking thread, so it must not block.
 pub(crate) fn take_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
@@ -50,7 +50,7 @@ pub(crate) fn take_panics() {
     }));
 }
 
-/// For those who want something to write to.
+/// A [`Write`] adapter for [`say`].
 pub(crate) struct Lines;
 
 impl Write for Lines {
@@ -64,14 +64,14 @@ impl Write for Lines {
     }
 }
 
-/// A line that keeps changing; none where standard error is no terminal.
+/// A status line that is updated in place. Disabled if stderr is not a terminal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Live(bool);
 
-/// Characters of such a line, where the terminal has room for them.
+/// Maximum width of the status line.
 const WIDTH: u16 = 79;
 
-/// Characters of such a line here: one that went on in the next line of the terminal could not be taken away.
+/// Width of the status line on this terminal. A line that wrapped could not be erased.
 pub(crate) fn width() -> u16 {
     let columns = tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col);
     if columns == 0 { WIDTH } else { (columns - 1).clamp(1, WIDTH) }
@@ -82,17 +82,17 @@ impl Live {
         Self(io::stderr().is_terminal())
     }
 
-    /// None either where results are printed to the same terminal meanwhile.
+    /// Like [`Self::new`], but also disabled if stdout is a terminal, because results are printed there meanwhile.
     pub(crate) fn unless_printing() -> Self {
         Self(io::stderr().is_terminal() && !io::stdout().is_terminal())
     }
 
-    /// Whether there is one.
+    /// Whether the status line is enabled.
     pub(crate) fn is_seen(self) -> bool {
         self.0
     }
 
-    /// Shows these words in place of the last ones.
+    /// Replaces the text of the status line.
     pub(crate) fn show(self, words: &str) {
         if self.0 {
             let words: String = super::output::printable(words).chars().take(width().into()).collect();
@@ -100,7 +100,6 @@ impl Live {
         }
     }
 
-    /// Takes the line away.
     pub(crate) fn clear(self) {
         self.show("");
     }
@@ -144,18 +143,18 @@ impl Queue {
         drop(self.changed.wait_timeout_while(self.lock(), within, busy));
     }
 
-    /// Writes what is said, for as long as the process lives.
+    /// The writer thread's loop. Never returns.
     fn serve(&self, out: impl Write) {
         let mut out = Patient(out);
         loop {
             let (lines, lost) = self.next();
             let mut failed = 0;
-            // One at a time: other processes may write to the same file.
+            // One write per line: other processes may write to the same file.
             for line in lines.split_inclusive(|byte| *byte == b'\n') {
                 failed += usize::from(out.write_all(line).is_err());
             }
             if lost > 0 {
-                let words = format!("raftmap: {lost} lines were dropped here: nobody read them in time\n");
+                let words = format!("raftmap: {lost} lines were dropped here: standard error was not read fast enough\n");
                 failed += if out.write_all(words.as_bytes()).is_err() { lost } else { 0 };
             }
             let mut state = self.lock();

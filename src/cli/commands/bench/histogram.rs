@@ -1,16 +1,16 @@
-//! How long calls took: how many of them below each power of two.
+//! A latency histogram with power-of-two buckets.
 
 use serde_json::{Value, json};
 
 /// Characters of the longest bar.
 const WIDTH: u64 = 40;
 
-/// Counts of calls, each with the power of two in microseconds that they stayed below.
+/// Each bucket's exclusive upper bound in microseconds, and its number of calls.
 #[derive(Debug, PartialEq)]
 pub(super) struct Histogram(Vec<(u64, u64)>);
 
 impl Histogram {
-    /// Of times in microseconds, in rising order.
+    /// `sorted` holds latencies in microseconds, in ascending order.
     pub(super) fn of(sorted: &[u32]) -> Self {
         let mut buckets = Vec::new();
         let (mut below, mut rest) = (1_u64, sorted);
@@ -24,7 +24,7 @@ impl Histogram {
         Self(buckets)
     }
 
-    /// A line for each bucket, behind others.
+    /// One line per bucket, each starting with a newline.
     pub(super) fn words(&self) -> String {
         let most = self.0.iter().map(|(_, calls)| *calls).max().unwrap_or(0).max(1);
         let line = |(below, calls): &(u64, u64)| {

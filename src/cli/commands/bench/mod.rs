@@ -1,7 +1,6 @@
-//! `raftmap bench`: a closed loop of clients, each with one operation under way, and what that comes to.
+//! `raftmap bench`: a closed-loop benchmark, in which each client has one operation in flight.
 //!
-//! Eight clients share a clerk, and so a session. In the loop nothing is shared: each client keeps its own
-//! times, and they are put together at the end.
+//! Eight clients share a `Clerk`, and so a session. Each client records its own latencies, which are merged at the end.
 
 mod histogram;
 mod recipes;
@@ -24,31 +23,29 @@ use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::random::Random;
 use crate::cli::terminal::output::{self, Style};
 
-/// Clients that share a clerk.
 const CLIENTS_PER_CLERK: usize = 8;
 /// How long to wait for a leader before the load begins.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
-/// Before counting starts connections are made and sessions opened.
+/// Unmeasured time at the start, in which connections and sessions are opened.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// After an error a client waits this long, so that errors are counted and not multiplied.
+/// Backoff after an error, so that a tight retry loop does not inflate the error count.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 
-/// What the clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Op {
     /// Store a value
     Put,
     /// Append a value
     Append,
-    /// Read a value; a missing key is an answer too, so run `put` first to have values
+    /// Read a value; a missing key also counts as success, so run `put` first to have values
     Get,
     /// Add to a number
     Add,
     /// Read two numbers, and move 1 from one to the other if neither has changed
     Transfer,
-    /// Store a value, and wait until a watch on another clerk has told of it
-    WatchRequest,
-    /// Take a lock and give it back
+    /// Store a value, and wait until a watch on another client reports it
+    Follow,
+    /// Acquire and release a lock
     Lock,
 }
 
@@ -60,59 +57,55 @@ impl Op {
             Self::Get => "get",
             Self::Add => "add",
             Self::Transfer => "transfer",
-            Self::WatchRequest => "follow",
+            Self::Follow => "follow",
             Self::Lock => "lock",
         }
     }
 }
 
 const HELP: &str = "\
-Keys are `key-%012d`, drawn at random by each client; numbers, locks and watched keys lie behind `bench/`.
-Up to 10 s are spent waiting for a leader, and a second on
-warming up, before counting starts. More than 1 % errors end with exit code 4.
+Keys are `key-%012d`, chosen at random by each client; numbers, locks and watched keys have the prefix `bench/`. Measuring \
+starts after waiting up to 10 s for a leader, and a 1 s warm-up. An error rate above 1% gives exit code 4.
 
-Where the time of a write went is what the leader has counted: in its inbox (queue), until the write had left for all disks
-(propose), until the leader's own disk had it (sync), until a majority had it besides (replicate), until it was in the
-map (apply), and until its answer was on its way (reply). The rest is the network's and the client's.
+The leader's metrics break a write's latency into stages: waiting in its inbox (queue), until the write is sent to all disks \
+(propose), until the leader's own disk has it (sync), until a quorum has it too (replicate), until it is in the map (apply), and \
+until the response is sent (reply). The rest is spent in the network and the client.
 
 Examples:
   raftmap bench --op put --clients 256 --seconds 10 --value-bytes 256
   raftmap bench --embedded --dir data --clients 256";
 
-/// Measure a cluster under load.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: Cluster,
-    /// What the clients do
+    /// The operation to measure
     #[arg(long, value_enum, default_value = "put")]
     op: Op,
-    /// Operations under way at one time
+    /// Number of concurrent clients, each with one operation in flight
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
-    /// How long to count
+    /// How long to measure
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
     /// Bytes of each value that is put or appended
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
     value_bytes: u32,
-    /// Keys in use
+    /// Number of distinct keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
     keys: u64,
-    /// So many of a hundred operations read a value instead
+    /// Percentage of operations that are reads instead
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     read_ratio: u8,
-    /// Measure a cluster of three within this process, as an application has it that embeds the leader; no
-    /// servers are asked
+    /// Measure an in-process cluster of three instead of --servers, as seen by an application that embeds the leader
     #[arg(long)]
     pub(in crate::cli) embedded: bool,
-    /// Where its data goes, an empty directory; otherwise among temporary files, which may be no disk at all
+    /// An empty directory for the embedded cluster's data. Default: a temporary directory, which may be in memory
     #[arg(long, value_name = "DIR", requires = "embedded")]
     dir: Option<PathBuf>,
 }
 
-/// Loads the cluster and prints what it did.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let target = match args.embedded {
         true => Target::embedded(args.dir.as_deref()).await?,
@@ -152,7 +145,7 @@ fn connect(args: &Args, target: &Target) -> Result<Vec<Clerk>, Failure> {
     (0..args.clients as usize).step_by(CLIENTS_PER_CLERK).map(|_| target.clerk()).collect()
 }
 
-/// A read that a majority confirms is the proof of a leader.
+/// A linearizable read succeeds only if there is a leader.
 async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), Failure> {
     let Some(clerk) = clerks.first() else { return Ok(()) };
     let end = Instant::now() + LEADER_WAIT;
@@ -174,7 +167,7 @@ async fn close_all(clerks: Vec<Clerk>) {
         })
         .collect();
     for close in closing {
-        // A session that could not be given back expires.
+        // If closing fails, the session expires.
         let _expires = close.await;
     }
 }
@@ -188,7 +181,7 @@ struct Client {
     random: Random,
 }
 
-/// What one or more clients saw while it counted.
+/// The latencies and errors of one or more clients during the measurement.
 #[derive(Debug, Default)]
 struct Tally {
     microseconds: Vec<u32>,
@@ -235,7 +228,7 @@ impl Client {
                 write_key(&mut other, self.random.below(self.keys));
                 Box::pin(recipes::transfer(numbers, [key, &other])).await
             }
-            Work::WatchRequest(own, watch) => {
+            Work::Follow(own, watch) => {
                 Box::pin(recipes::put_and_see(own, watch, key, &self.value)).await
             }
             Work::Lock(lease) => Box::pin(async { lease.lock(key).await?.release().await }).await,
@@ -243,7 +236,7 @@ impl Client {
     }
 }
 
-/// `key-%012d`, without a formatter's detours.
+/// Writes `key-%012d` without the overhead of `format!`.
 fn write_key(key: &mut Vec<u8>, mut number: u64) {
     key.clear();
     key.extend_from_slice(b"key-000000000000");
@@ -274,7 +267,6 @@ impl Tally {
     }
 }
 
-/// The result.
 #[derive(Debug, PartialEq)]
 struct Summary {
     op: Op,
@@ -311,7 +303,7 @@ impl Summary {
         }
     }
 
-    /// More than one in a hundred; also when nothing at all was done.
+    /// Whether more than 1% of the operations failed, or none succeeded.
     fn too_many_errors(&self) -> bool {
         self.operations == 0 || self.errors * 100 > self.operations + self.errors
     }
@@ -353,7 +345,7 @@ impl Summary {
     }
 }
 
-/// The time below which `per_mille` thousandths of `sorted` lie; 0 of nothing.
+/// The `per_mille`/1000 quantile of `sorted`, or 0 if it is empty.
 fn per_mille(sorted: &[u32], per_mille: usize) -> u32 {
     let last = sorted.len().saturating_sub(1);
     sorted.get(last * per_mille / 1_000).copied().unwrap_or(0)

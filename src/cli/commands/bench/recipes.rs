@@ -1,4 +1,4 @@
-//! What clients need beside their clerk for transactions, watches and locks.
+//! Per-client state and operations for the transaction, watch and lock benchmarks.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use super::target::Target;
 use super::{CLIENTS_PER_CLERK, Op};
 use crate::cli::exit::Failure;
 
-/// Of leases; and how long a change may take to be told.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The TTL of leases, and the timeout for a watch to report a change.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What one client does.
 pub(super) enum Work {
@@ -18,7 +18,7 @@ pub(super) enum Work {
     Get,
     Add(Clerk),
     Transfer(Clerk),
-    WatchRequest(Clerk, Watch),
+    Follow(Clerk, Watch),
     Lock(Lease),
 }
 
@@ -38,10 +38,10 @@ impl Work {
                 Op::Get => Self::Get,
                 Op::Add => Self::Add(clerk.within("bench/numbers/")),
                 Op::Transfer => Self::Transfer(clerk.within("bench/numbers/")),
-                Op::Lock => Self::Lock(clerk.within("bench/locks/").lease(PATIENCE).await?),
-                Op::WatchRequest => {
+                Op::Lock => Self::Lock(clerk.within("bench/locks/").lease(TIMEOUT).await?),
+                Op::Follow => {
                     let own = format!("bench/watched/{number:06}/");
-                    Self::WatchRequest(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?)
+                    Self::Follow(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?)
                 }
             });
         }
@@ -69,8 +69,8 @@ pub(super) async fn put_and_see(
 ) -> Result<(), Error> {
     let version = own.put(key, value).await?;
     loop {
-        let next = tokio::time::timeout(PATIENCE, watch.next()).await;
-        match next.map_err(|_| Error::NoAnswer { deadline: PATIENCE })?? {
+        let next = tokio::time::timeout(TIMEOUT, watch.next()).await;
+        match next.map_err(|_| Error::NoAnswer { deadline: TIMEOUT })?? {
             Event::Changes { index, .. } if index < version => {}
             Event::Changes { .. } => return Ok(()),
             Event::Gap { .. } => return Err(Error::Busy("a watch has missed changes")),

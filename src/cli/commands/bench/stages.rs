@@ -1,10 +1,10 @@
-//! Where the time of a put went, from what the nodes have counted: the difference between two looks.
+//! The latency of a put by stage, from the difference between two samples of the nodes' metrics.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-/// Each stage, the node's counter of its time, and the one of those who went through it.
+/// Each stage's name, the counter of its total time, and the counter of requests that passed through it.
 const STAGES: [(&str, &str, &str); 6] = [
     ("queue", "node_requests_us_queue", "node_requests"),
     ("propose", "node_writes_us_propose", "node_writes"),
@@ -36,7 +36,7 @@ impl Counted {
 pub(super) struct Stages(Vec<(&'static str, u64)>);
 
 impl Stages {
-    /// `None` where nothing was written, or the nodes are older and do not count it.
+    /// `None` if nothing was written, or the nodes run an old version without these counters.
     pub(super) fn between(before: &Counted, after: &Counted) -> Option<Self> {
         let mean = |(stage, time, count): &(&'static str, &str, &str)| {
             let calls = after.since(before, count);
@@ -45,7 +45,7 @@ impl Stages {
         STAGES.iter().map(mean).collect::<Option<_>>().map(Self)
     }
 
-    /// A line that follows others.
+    /// One line, starting with a newline.
     pub(super) fn words(&self) -> String {
         let stages: Vec<String> = self.0.iter().map(|(stage, mean)| format!("{stage} {mean}")).collect();
         format!("\non the leader, mean us of a write: {}", stages.join(", "))

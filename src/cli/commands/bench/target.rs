@@ -1,4 +1,4 @@
-//! Whom the clients ask: a cluster that runs, or one that is made for the occasion in this process.
+//! The cluster under test: an external one, or a temporary one in this process.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,10 +12,9 @@ use crate::cli::torture::cluster::place::Place;
 
 /// Members of a cluster in this process.
 const MEMBERS: u64 = 3;
-/// How long each node has to say what it has counted: one that is down is no reason to wait.
-const LOOK: Duration = Duration::from_millis(500);
+/// Timeout of a metrics request. Short, so that a node that is down does not delay the benchmark.
+const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// See the module's description.
 pub(super) enum Target {
     Outside(Cluster),
     /// The leader first.
@@ -35,7 +34,7 @@ impl Target {
         Ok(Self::Inside(nodes, place))
     }
 
-    /// One more clerk: within the process of a node its own, which all share.
+    /// A new client, or for an embedded cluster the leader's own client, which all callers share.
     pub(super) fn clerk(&self) -> Result<Clerk, Failure> {
         match self {
             Self::Outside(cluster) => cluster.connect(),
@@ -46,13 +45,13 @@ impl Target {
         }
     }
 
-    /// What the nodes have counted so far. One that does not answer, or is older, has counted nothing.
+    /// The sum of the nodes' counters. A node that does not respond, or runs an old version, adds nothing.
     pub(super) async fn counted(&self) -> Counted {
         let mut counted = Counted::default();
         match self {
             Self::Outside(cluster) => {
                 for address in cluster.addresses().await.unwrap_or_default() {
-                    let metrics = admin::metrics(address, &cluster.options(), LOOK).await;
+                    let metrics = admin::metrics(address, &cluster.options(), METRICS_TIMEOUT).await;
                     metrics.iter().for_each(|metrics| counted.add(&metrics.counters));
                 }
             }
@@ -65,10 +64,10 @@ impl Target {
         counted
     }
 
-    /// Ends what was started for it.
+    /// Shuts down the embedded cluster, if there is one.
     pub(super) async fn leave(self) -> Result<(), Failure> {
         let Self::Inside(nodes, place) = self else { return Ok(()) };
-        // Followers first: a leader that is alone hands over to nobody, and does not wait for it.
+        // Followers first: the leader then has no target for a leadership transfer, and does not wait for one.
         for node in nodes.into_iter().rev() {
             node.shutdown().await.map_err(|fault| Failure::not_done(chain(&fault)))?;
         }

@@ -1,4 +1,4 @@
-//! Pairs in a table, as people and spreadsheets save it: a header with the columns `key`, `value` and perhaps `for_ms`.
+//! CSV input, as people and spreadsheets save it: a header with the columns `key`, `value` and optionally `for_ms`.
 
 use std::cell::Cell;
 use std::io::{self, BufRead, Read};
@@ -10,17 +10,16 @@ use raftmap::lines::pairs::Pair;
 use super::formats::{Bounded, HEAD_BYTES, Sink};
 
 const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
-/// Lines above the header at most: a title, empty rows, Excel's `sep=;`.
+/// Maximum number of lines above the header, such as a title, empty rows, or Excel's `sep=;`.
 const ABOVE_HEADER_MAX: usize = 10;
-/// A row that is put behind the input. It is missing at the end if a quote was not closed.
+/// A sentinel row appended to the input. An unclosed quote swallows it.
 const LAST_ROW: &str = "\u{0}end";
 
-/// What a header row says.
 struct Header {
     delimiter: u8,
     /// In lower case.
     names: Vec<String>,
-    /// It has blanks after its delimiters, and so the other rows are padded too.
+    /// The header has spaces after its delimiters, so the other rows are taken to be padded too.
     is_padded: bool,
 }
 
@@ -56,7 +55,7 @@ impl Header {
     }
 
     fn pair(&self, line: usize, row: &csv::ByteRecord) -> Result<Pair, String> {
-        let text = |cell| std::str::from_utf8(cell).map_err(|_| "is no UTF-8: save the file as CSV UTF-8");
+        let text = |cell| std::str::from_utf8(cell).map_err(|_| "is not UTF-8: save the file as CSV UTF-8");
         let cells = row.iter().map(text).collect::<Result<Vec<_>, _>>()?;
         let is_unnamed = |at: usize| self.names.get(at).is_none_or(String::is_empty);
         if cells.iter().enumerate().any(|(at, cell)| is_unnamed(at) && !cell.trim().is_empty()) {
@@ -85,12 +84,11 @@ impl Header {
     }
 }
 
-/// Whether this beginning of a file has such a header.
 pub(super) fn has_header(head: &str) -> bool {
     Header::find(head).is_some()
 }
 
-/// Returns how many lines there are.
+/// Returns the number of lines.
 pub(super) fn read(mut input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
     let mut head = Vec::new();
     input.by_ref().take(HEAD_BYTES).read_to_end(&mut head).map_err(|error| error.to_string())?;

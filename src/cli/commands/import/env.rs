@@ -6,10 +6,10 @@ use raftmap::lines::pairs::Pair;
 
 use super::formats::{RECORD_BYTES_MAX, Sink};
 
-/// Stands for `$` while the parser reads a value, so that it expands nothing. No text has it: it is a noncharacter.
+/// Replaces `$` during parsing, to prevent variable expansion. A Unicode noncharacter, so it does not occur in text.
 const DOLLAR: &str = "\u{fdd0}";
 
-/// Whether this beginning of a file has an assignment as its first line that is neither empty nor a comment.
+/// Whether the first line that is neither empty nor a comment is an assignment.
 pub(super) fn begins(head: &str) -> bool {
     let first = head.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     let name = first.and_then(|line| line.trim_start_matches("export ").split_once('='));
@@ -18,9 +18,9 @@ pub(super) fn begins(head: &str) -> bool {
     })
 }
 
-/// Returns how many lines there are.
+/// Returns the number of lines.
 pub(super) fn read(mut input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
-    // The assignment so far, and its first line. One with an open quote goes on in the next line.
+    // The assignment so far, and its first line number. An open quote continues it on the next line.
     let (mut text, mut first, mut number) = (String::new(), 1, 0);
     loop {
         let mut line = Vec::new();
@@ -44,7 +44,7 @@ pub(super) fn read(mut input: impl BufRead, sink: Sink<'_>) -> Result<usize, Str
         }
         number += 1;
         let line = String::from_utf8(line)
-            .map_err(|_| format!("line {number}: is no UTF-8: save the file with that encoding"))?;
+            .map_err(|_| format!("line {number}: is not UTF-8: save the file with that encoding"))?;
         if line.trim_end_matches(['\r', '\n']).contains('\r') {
             return Err(format!(
                 "line {number}: has a carriage return inside: save the file with LF or CRLF line ends"
@@ -67,7 +67,7 @@ fn parse(text: &str) -> Option<dotenvy::Result<(String, String)>> {
     dotenvy::Iter::new(text.as_bytes()).next()
 }
 
-/// Whether a closing quote would make an assignment of it.
+/// Whether `text` would be a valid assignment with a closing quote added.
 fn is_open(text: &str) -> bool {
     let closes = |quote| matches!(parse(&format!("{}{quote}", text.replace('$', DOLLAR))), Some(Ok(_)));
     text.contains(['"', '\'']) && matches!(parse(text), Some(Err(_))) && ['"', '\''].into_iter().any(closes)

@@ -10,15 +10,14 @@ use super::{csv, env, json};
 
 /// Bytes at the beginning of a file by which its format is guessed.
 pub(super) const HEAD_BYTES: u64 = 64 << 10;
-/// Bytes of one pair in any format: a largest value, each byte escaped as six, and some.
+/// Maximum encoded size of a pair in any format: the largest value with every byte escaped as six, plus a margin.
 pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
 
-/// How a file spells its pairs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Format {
-    /// One JSON object a line, as `raftmap export` prints
+    /// One JSON object per line, as `raftmap export` prints
     Jsonl,
-    /// A table whose header names the columns key, value and perhaps for_ms; commas, semicolons or tabs
+    /// A table with a header row of key, value and optionally for_ms; separated by commas, semicolons or tabs
     Csv,
     /// KEY=VALUE lines
     Env,
@@ -39,13 +38,13 @@ pub(super) struct Allowed {
     pub(super) lossy: bool,
 }
 
-/// Takes each pair. An error ends the reading, and is passed on.
+/// Receives each pair. An error stops the reader, which returns it.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(Pair) -> Result<(), String>;
 
 /// What is known at the end of a file.
 #[derive(Debug, Default)]
 pub(super) struct End {
-    /// Its lines; in a JSON document its pairs.
+    /// The number of lines, or of pairs in a JSON document.
     pub(super) lines: usize,
     /// The log index of the cluster that it was exported from; 0 if it has none.
     pub(super) index: u64,
@@ -71,10 +70,10 @@ impl Format {
         Ok(End { lines, index: 0 })
     }
 
-    /// The format of a file of this name, and its input from the beginning. JSON lines where nothing speaks for another one.
+    /// Detects the format from the file's name and first bytes, defaulting to JSON lines. Also returns the input from its start.
     pub(super) fn guess<R: BufRead>(name: &Path, mut input: R) -> io::Result<(Self, impl BufRead + use<R>)> {
         let mut head = Vec::new();
-        // A pipe of JSON lines is not waited for beyond its first one.
+        // Stop after the first line of JSON lines, so that a slow pipe does not block detection.
         while (head.len() as u64) < HEAD_BYTES && !pairs::begins(&head) {
             if input.by_ref().take(HEAD_BYTES).read_until(b'\n', &mut head)? == 0 {
                 break;
@@ -126,7 +125,7 @@ fn read_lines(input: impl BufRead, allowed: Allowed, sink: Sink<'_>) -> Result<E
     Ok(End { lines: pairs.lines(), index: pairs.index() })
 }
 
-/// Fails once more than one record's bytes were read since `read` was last set to 0: a parser would hold them all.
+/// Fails once more than [`RECORD_BYTES_MAX`] bytes were read since `read` was reset to 0: the parser would buffer them all.
 pub(super) struct Bounded<'a, R> {
     pub(super) input: R,
     pub(super) read: &'a Cell<usize>,

@@ -18,11 +18,11 @@ struct Reader<'a, 'b> {
     /// See [`Bounded`].
     read: &'a Cell<usize>,
     pairs: usize,
-    /// The sink's error, which is none of the document.
+    /// The sink's error, kept separate from parse errors.
     stopped: Option<String>,
 }
 
-/// Returns how many pairs there are.
+/// Returns the number of pairs.
 pub(super) fn read(
     format: Format,
     mut input: impl BufRead,

@@ -1,4 +1,4 @@
-//! `raftmap import`: the pairs of a file into a running cluster, many at once.
+//! `raftmap import`: puts the pairs of a file into a running cluster, in concurrent batches.
 
 mod csv;
 mod env;
@@ -26,23 +26,23 @@ use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress::Progress;
 use crate::cli::terminal::stderr::Live;
 
-/// Pairs that are put at once.
+/// Maximum pairs per batch.
 const AT_ONCE: usize = 256;
-/// Bytes of keys and values that are put at once; a single larger pair goes alone.
+/// Bytes of keys and values at which a batch is sent.
 const BYTES_AT_ONCE: usize = 4 << 20;
 
 const HELP: &str = "\
-FILE is what `raftmap export` or `raftmap scan --json-lines` printed, or one of the other formats, with or without gzip. Keys that
-the map has already are replaced; their versions are new ones. A file is read whole before the first pair is put, so one with a
-mistake, or with a pair above the cluster's limits, changes nothing. Only JSON lines from a pipe are put as they come.
+FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. Existing \
+keys are overwritten, and get new versions. The whole file is validated before the first put, so a file with an error, or with a \
+pair above the cluster's limits, changes nothing. Only JSON lines from a pipe are imported as they arrive.
 
-Keys made by `insert`, and fencing tokens, hold log indexes. So the import advances this cluster's log past those of the
-exporting cluster, with entries that change no key. If that would take more entries than --max-advance allows, it refuses keys made
-by `insert`, and warns of tokens; --max-advance 0 takes both.
+Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
+exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, it refuses keys created by \
+`insert`, and warns about tokens; --max-advance 0 accepts both.
 
-What ends halfway names the line to go on from, for --from-line. To begin again does no harm either.
+An import that fails part way prints the line to resume from with --from-line. Starting over is also safe.
 
-Exit codes: 0 all pairs are in, 2 the file has a mistake or no last line, 3 some pairs are in, 4 none is.
+Exit codes: 0 all pairs were imported, 2 the file is invalid or lacks its last line, 3 some pairs were imported, 4 none were.
 
 Examples:
   raftmap import map.jsonl
@@ -50,42 +50,39 @@ Examples:
   etcdctl get --prefix '' -w json | raftmap import -
   raftmap scan user/ --json-lines | raftmap import - --partial --servers 10.0.0.8:7001";
 
-/// Put the pairs of a file: JSON lines, CSV, .env, a JSON object, or an export of etcd or Consul
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     /// The file; `-` is standard input
     file: PathBuf,
-    /// The file's format; otherwise it is guessed from its name and its beginning
+    /// The file's format. Default: detected from its name and first bytes
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Also take keys that have a lease of etcd or flags of Consul, without those
+    /// Accept keys with an etcd lease or Consul flags, dropping the lease or flags
     #[arg(long)]
     lossy: bool,
-    /// Leave keys as they are that the map has already
+    /// Do not overwrite existing keys
     #[arg(long)]
     if_absent: bool,
-    /// Also take a file whose last line does not say how many pairs there are, or says another number
+    /// Accept a file whose last line has no pair count, or a wrong one
     #[arg(long)]
     partial: bool,
-    /// Begin with the pair on this line; in a JSON document, with the Nth pair
+    /// Start at this line; in a JSON document, at the Nth pair
     #[arg(long, value_name = "N", default_value_t = 1)]
     from_line: usize,
-    /// Most log entries to write so that new versions lie above those of the exporting cluster
+    /// Maximum number of no-op log entries to write so that new versions exceed those of the exporting cluster
     #[arg(long, value_name = "ENTRIES", default_value_t = 1_000_000)]
     max_advance: u64,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// By key.
 type Batch = BTreeMap<Vec<u8>, Pair>;
 
-/// What has been put so far.
 #[derive(Default)]
 struct Done {
     put: u64,
-    /// Keys that were left as they are.
+    /// Existing keys skipped because of `--if-absent`.
     kept: u64,
 }
 
@@ -136,7 +133,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
              --max-advance {entries}, or use `raftmap backup` and `raftmap restore`, which keep versions"
         ));
     }
-    // A session that is not given back expires.
+    // If closing fails, the session expires.
     let _expires = clerk.close_session().await;
     let Done { put, kept } = done;
     let words = || match args.if_absent {
@@ -151,7 +148,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// The entries that advance the log change no key, whatever became of them.
+/// The entries that advance the log change no key, so even an unknown outcome counts as not done.
 fn not_put(error: raftmap::Error) -> Failure {
     match error {
         raftmap::Error::Unknown(_) => Failure::not_done("the log was not advanced: no answer came in time"),
@@ -172,7 +169,7 @@ impl Args {
         Ok((format, input))
     }
 
-    /// The input, after all of it was read once without a mistake. JSON lines from a pipe are not read ahead: they may be a whole map.
+    /// Validates the whole input, then reopens it. JSON lines from a pipe are not validated first: they may be as large as a map.
     async fn checked(&self, clerk: &Clerk, versions: &mut Versions<'_>) -> Result<(Format, Text), Failure> {
         let unreadable = |error: io::Error| self.refused(format!("cannot be opened: {error}"));
         let (format, mut input) = self.open().map_err(unreadable)?;
@@ -188,7 +185,7 @@ impl Args {
             None => files::open(&self.file),
         };
         let limits = match clerk.limits().await {
-            // Those of version 0.1.0 show when a pair is put.
+            // Version 0.1.0 does not report its limits: a violation shows only when the pair is put.
             Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
             limits => limits,
         };
@@ -237,8 +234,8 @@ impl Args {
         Failure::usage(format!("{name}: {what}"))
     }
 
-    /// Reads on a thread of its own, one batch ahead. The pairs between the last batch and a mistake are in none. Of two pairs with
-    /// one key in a batch, only that one is put which would be there in the end.
+    /// Reads on a separate thread, one batch ahead. Pairs between the last full batch and an error are dropped. If a batch has a
+    /// key twice, it keeps only the pair that sequential puts would leave in the map.
     fn read_in_batches(
         &self,
         format: Format,
@@ -246,10 +243,10 @@ impl Args {
     ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<End, String>>) {
         let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
         let (allowed, from_line, if_absent) = (self.allowed(), self.from_line, self.if_absent);
-        // Nobody joins it: it may wait for a pipe when the command has ended.
+        // Detached: the thread may still be blocked on a pipe when the command ends.
         std::thread::spawn(move || {
             let (mut batch, mut bytes) = (Batch::new(), 0);
-            let send = |batch| sender.blocking_send(batch).map_err(|_| "nobody puts the pairs".to_owned());
+            let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
             let end = format.read(input, allowed, &mut |pair| {
                 if pair.line >= from_line && !(if_absent && batch.contains_key(&pair.key)) {
                     bytes += pair.key.len() + pair.value.len();
@@ -272,7 +269,7 @@ impl Args {
 struct Duplicates(BTreeMap<u64, (u64, usize)>);
 
 impl Duplicates {
-    /// Keys that are remembered, which bounds the memory. Of two later pairs with one key, the last one counts.
+    /// Bounds the memory used. Later keys are not checked against each other: the last pair wins.
     const KEYS_MAX: usize = 250_000;
 
     /// The earlier line that gives this key another value.
@@ -286,13 +283,13 @@ impl Duplicates {
     }
 }
 
-/// A temporary file with all that a pipe gives.
+/// Copies a pipe to a temporary file.
 fn spool(input: &mut impl BufRead) -> io::Result<std::fs::File> {
     let mut file = tempfile::tempfile()?;
     io::copy(input, &mut file).map(|_| file)
 }
 
-/// Puts them all at once. Otherwise: the first line whose pair may not be in, and why.
+/// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.
 async fn put_all(
     clerk: &Clerk,
     batch: Batch,
@@ -319,13 +316,13 @@ async fn put_all(
     failed.map_or(Ok(()), Err)
 }
 
-/// A put that was in flight at a change of cluster says only that its session is gone. The next call says why.
+/// A put that was in flight when the cluster changed reports only an expired session. The next call reveals the cause.
 async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -> bool {
     use raftmap::Error::{ClusterChanged, SessionExpired};
     matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
 }
 
-/// `false`: the key was there, and stays as it is.
+/// Returns `false` if `if_absent` is set and the key exists.
 async fn put(clerk: &Clerk, Pair { key, value, ttl, .. }: &Pair, if_absent: bool) -> raftmap::Result<bool> {
     if let Some(ttl) = ttl {
         let condition = if_absent.then(|| Condition::absent(key));
@@ -339,7 +336,7 @@ async fn put(clerk: &Clerk, Pair { key, value, ttl, .. }: &Pair, if_absent: bool
     clerk.put(key, value).await.map(|_| true)
 }
 
-/// An end before the last pair. `line` is where to go on.
+/// Adds the progress so far to the failure of a partial import. `line` is where to resume.
 fn halfway(failure: Failure, done: &Done, line: Option<usize>) -> Failure {
     let there = done.put + done.kept;
     if there == 0 {

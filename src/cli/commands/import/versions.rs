@@ -11,15 +11,15 @@ use tokio::task::JoinSet;
 use crate::cli::exit::Failure;
 use crate::cli::terminal::progress::Progress;
 
-/// Entries that are in flight at once.
+/// Maximum number of entries in flight.
 const AT_ONCE: u64 = 256;
 
-/// The versions that an import has met, and how far the log has come.
+/// Tracks the versions seen in an import, and the index that the log has reached.
 pub(super) struct Versions<'a> {
     clerk: &'a Clerk,
     /// Entries that may still be written.
     allowance: u64,
-    /// The user has said that none shall be written, whatever comes of that.
+    /// Set by `--max-advance 0`: write no entries, and accept the risk.
     is_off: bool,
     /// An index that the log is known to have reached.
     reached: u64,
@@ -32,7 +32,7 @@ impl<'a> Versions<'a> {
         Self { clerk, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
     }
 
-    /// Refuses a key that `insert` has made at a version which the log cannot be advanced to: a later `insert` could replace it.
+    /// Refuses a key that `insert` created at a version the log cannot be advanced to: a later `insert` could overwrite it.
     pub(super) async fn check_reach(&mut self, inserted: Option<u64>) -> Result<(), Failure> {
         let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
             return Ok(());
@@ -54,7 +54,7 @@ impl<'a> Versions<'a> {
         if !self.is_behind() || versions.is_empty() {
             return Ok(());
         }
-        // Of any key, which need not be there.
+        // Any key will do, even an absent one: only the index matters.
         self.reached = self.clerk.get_with_index("i").await?.0;
         let limit = self.reached.saturating_add(self.allowance);
         let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
@@ -68,18 +68,18 @@ impl<'a> Versions<'a> {
         Ok(())
     }
 
-    /// Whether a version so far lies beyond the log.
+    /// Whether any version seen so far is beyond the end of the log.
     pub(super) fn is_behind(&self) -> bool {
         self.missing().is_some()
     }
 
-    /// Entries that the log lacks to pass every version so far.
+    /// How many more entries the log needs to pass every version seen so far.
     pub(super) fn missing(&self) -> Option<u64> {
         self.wanted.checked_sub(self.reached).filter(|entries| *entries > 0)
     }
 }
 
-/// A comparison with a version that no key has takes an entry and changes nothing, on members of every release.
+/// Writes no-op entries: a compare-and-put with an impossible version takes an entry and changes nothing, in every release.
 async fn write_entries(clerk: &Clerk, entries: u64) -> raftmap::Result<()> {
     let mut writes = JoinSet::new();
     for _ in 0..entries {
@@ -89,7 +89,7 @@ async fn write_entries(clerk: &Clerk, entries: u64) -> raftmap::Result<()> {
     writes.join_all().await.into_iter().collect()
 }
 
-/// The version at which `insert` has made this pair's key. A zero-padded number has the same form, and is rarely so low.
+/// The version at which `insert` created this pair's key. A zero-padded number has the same form, but is rarely that low.
 pub(super) fn inserted_at(pair: &Pair) -> Option<u64> {
     version_in(&pair.key).filter(|version| *version <= pair.version)
 }

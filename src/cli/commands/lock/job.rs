@@ -15,19 +15,18 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::cli::terminal::signals::{self, Signal};
 
-/// Between two looks at the descendants that are left. Only children tell of their end.
-const LOOK: Duration = Duration::from_millis(20);
+/// Polling interval for the remaining descendants. Only direct children raise SIGCHLD.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const BEFORE_SUSPENSION: Duration = Duration::from_millis(100);
 
-/// Runs at the end of its input, which only SIGKILL of this process brings about. It kills the command, `$0`, and every process
-/// that has inherited the variable `$1`.
+/// A watchdog script that waits for EOF on stdin, which happens only if this process gets SIGKILL. It then kills the command
+/// (`$0`) and every process that inherited the environment variable `$1`.
 const GUARDIAN: &str = r#"read -r _; kill -s KILL "$0"
 for round in 1 2 3 4 5; do
     for file in $(grep -lF "$1" /proc/[0-9]*/environ); do id=${file#/proc/}; kill -s KILL "${id%/*}"; done
 done"#;
 
-/// See the module's description.
 pub(super) struct Job {
     command: Child,
     guardian: Child,
@@ -43,7 +42,7 @@ impl Job {
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let child_ended = unix::signal(SignalKind::child())?;
         let inherited = with_descendants(vec![std::process::id()], &mut children_by_parent());
-        // A name of its own, so that a lock within a lock does not replace it.
+        // A unique name, so that a nested `raftmap lock` does not overwrite the variable.
         let mark = format!("RAFTMAP_LOCK_{:016x}", crate::cli::random::fresh_seed());
         let mut command = Command::new(program);
         command.args(arguments).env("RAFTMAP_TOKEN", token.to_string()).env(&mark, "held");
@@ -53,11 +52,11 @@ impl Job {
         guardian.args(["-c", GUARDIAN, &id.to_string(), &mark]).process_group(0);
         let guardian = guardian.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let guardian =
-            guardian.map_err(|error| io::Error::other(format!("/bin/sh is to watch over it: {error}")))?;
+            guardian.map_err(|error| io::Error::other(format!("cannot start /bin/sh as its watchdog: {error}")))?;
         Ok(Self { command, guardian, child_ended, inherited })
     }
 
-    /// Waits for the end of the command itself.
+    /// Waits for the command itself to exit.
     pub(super) async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             tokio::select! {
@@ -73,7 +72,7 @@ impl Job {
     /// Waits until the command and all its descendants have ended.
     pub(super) async fn wait_for_all(&mut self) -> io::Result<ExitStatus> {
         let status = self.wait().await?;
-        let mut pause = LOOK;
+        let mut pause = POLL_INTERVAL;
         while !self.processes().is_empty() {
             let _or_a_child_ended = tokio::time::timeout(pause, self.child_ended.recv()).await;
             pause = (pause * 2).min(Duration::from_secs(1));
@@ -82,22 +81,22 @@ impl Job {
         Ok(status)
     }
 
-    /// Kills all, and returns once none is left. A process of another user cannot be killed, and is waited for.
+    /// Kills all processes, and returns once none is left. A process of another user cannot be killed, and is waited for.
     pub(super) async fn kill(&mut self) -> io::Result<ExitStatus> {
         loop {
             self.send_to_all(Signal::KILL);
-            if let Ok(status) = tokio::time::timeout(LOOK, self.wait_for_all()).await {
+            if let Ok(status) = tokio::time::timeout(POLL_INTERVAL, self.wait_for_all()).await {
                 return status;
             }
         }
     }
 
-    /// Suspends all, then this process, and returns when that is continued. Job control reaches one process group alone, and
-    /// nobody renews the lock meanwhile.
+    /// Stops all processes, then this one, and returns after SIGCONT. Job control reaches only one process group, and the lock is
+    /// not renewed while this process is stopped.
     pub(super) async fn suspend(&self) {
         // An editor restores the terminal before it suspends itself.
         tokio::time::sleep(BEFORE_SUSPENSION).await;
-        // The second round is for what was forked during the first.
+        // The second round catches processes forked during the first.
         (0..2).for_each(|_| self.send_to_all(Signal::STOP));
         let _is_there = signals::send(std::process::id(), Signal::STOP);
     }
@@ -110,7 +109,7 @@ impl Job {
         self.processes().into_iter().for_each(|id| _ = signals::send(id, signal));
     }
 
-    /// The command and its descendants, as far as they run, parents first. Reaps the orphans that have ended.
+    /// The running processes among the command and its descendants, parents first. Reaps the orphans that have exited.
     pub(super) fn processes(&self) -> Vec<u32> {
         let (mut children, own) = (children_by_parent(), std::process::id());
         let is_orphan = |id: &u32| {

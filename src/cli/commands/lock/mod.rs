@@ -18,43 +18,42 @@ use crate::cli::exit::{Code, Exit, Failure};
 use crate::cli::terminal::output;
 use crate::cli::terminal::signals::{self, Relay, Signal};
 
-/// Between SIGTERM and SIGKILL at most, and how long giving the lock back may take.
+/// The maximum delay between SIGTERM and SIGKILL, and the timeout for releasing the lock.
 const GRACE: Duration = Duration::from_secs(5);
-/// A wait that takes longer is mentioned.
+/// A longer wait is reported on stderr.
 const QUIET: Duration = Duration::from_secs(1);
 
 const HELP: &str = "\
-The command finds its token in RAFTMAP_TOKEN: higher than that of everybody who held the lock before. Whatever it
-writes to should refuse lower tokens than it has seen, for no lock with a time limit excludes anybody by itself.
+The command gets a fencing token in RAFTMAP_TOKEN, higher than that of every earlier holder. A lease alone gives no mutual \
+exclusion, so any resource that the command writes to should reject tokens lower than the highest it has seen.
 
-The command keeps the terminal, pipes and job control, and signals are passed on. The lock is held until the command and all
-that it has started have ended. When no server could be asked for eight tenths of --ttl, they get SIGTERM, and SIGKILL a tenth
-of --ttl later, 5 s at most. Where `raftmap lock` itself is killed, so are they.
+The command keeps the terminal, pipes and job control, and signals are forwarded. The lock is held until the command and all its \
+descendants have exited. If no server is reachable for 80% of --ttl, they get SIGTERM, and SIGKILL 10% of --ttl later (5 s at \
+most). If `raftmap lock` itself is killed, they are killed too.
 
-Exit codes: that of the command; 3 the lock was lost while it ran; with --try or --wait 1 where somebody else holds the lock;
-4 the lock could not be asked for.
+Exit codes: the command's own; 1 with --try or --wait, another client holds the lock; 3 the lock was lost while the command ran; \
+4 the lock could not be requested.
 
 Examples:
   raftmap lock jobs/report -- ./report.sh
   raftmap lock --wait 10m jobs/report -- ./report.sh
   raftmap lock --try --at-least 1m cron/backup -- raftmap backup --out map.backup";
 
-/// Run a command while a lock is held
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     /// The lock's name
     name: OsString,
-    /// Do not wait where somebody else holds it
+    /// Do not wait if another client holds the lock
     #[arg(long = "try")]
     at_once: bool,
-    /// Wait for the lock this long at most; otherwise for as long as it takes
+    /// Maximum time to wait for the lock. Default: no limit
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive, conflicts_with = "at_once")]
     wait: Option<Duration>,
-    /// How long after the end of this machine the lock is free again
+    /// TTL of the lease: how long the lock stays held after this machine dies
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Keep the lock for so long where the command ends sooner: the cron of another machine may be late
+    /// Hold the lock at least this long, even if the command exits sooner: cron on another machine may start late
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
     at_least: Option<Duration>,
     /// What to run, with its arguments
@@ -69,11 +68,11 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     (1_000..=86_400_000)
         .contains(&ttl.as_millis())
         .then_some(ttl)
-        .ok_or_else(|| "it is from 1s to 24h".into())
+        .ok_or_else(|| "must be from 1s to 24h".into())
 }
 
 impl Args {
-    /// Takes the lock, runs the command, gives the lock back.
+    /// Acquires the lock, runs the command, and releases the lock.
     pub(crate) async fn run(self) -> Result<Code, Failure> {
         let name = self.name.as_bytes();
         if name.is_empty() {
@@ -81,11 +80,11 @@ impl Args {
         }
         let mut relay = Relay::new().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
         let Some(lock) = self.take(&mut relay).await? else {
-            output::note(&format!("raftmap: somebody else holds `{}`", output::escape(name)));
+            output::note(&format!("raftmap: another client holds `{}`", output::escape(name)));
             return Ok(Exit::No.into());
         };
         let ended = self.run_under(&lock, &mut relay).await;
-        let _goes_by_itself = tokio::time::timeout(GRACE.min(lock.valid_for()), lock.release()).await;
+        let _expires_otherwise = tokio::time::timeout(GRACE.min(lock.valid_for()), lock.release()).await;
         let program = output::escape(self.command.first().map_or(&[][..], |program| program.as_bytes()));
         match ended {
             Ok(Some(status)) => Ok(status.into()),
@@ -96,10 +95,10 @@ impl Args {
         }
     }
 
-    /// The lock; `None`: somebody else holds it for longer than this command waits.
+    /// Acquires the lock. `None` if another client holds it for longer than this command waits.
     async fn take(&self, relay: &mut Relay) -> Result<Option<Lock>, Failure> {
         let stopped =
-            |signal: Signal| Failure::not_done(format!("{} came before the lock", signals::name(signal)));
+            |signal: Signal| Failure::not_done(format!("{} came before the lock was acquired", signals::name(signal)));
         let clerk = self.cluster.connect()?;
         let lease = tokio::select! {
             lease = clerk.lease(self.ttl) => lease?,
@@ -110,7 +109,7 @@ impl Args {
             () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
             signal = relay.next_stop() => Err(stopped(signal)),
         };
-        let _goes_by_itself = tokio::time::timeout(GRACE, lease.release_all()).await;
+        let _expires_otherwise = tokio::time::timeout(GRACE, lease.release_all()).await;
         given_up
     }
 
@@ -128,7 +127,7 @@ impl Args {
         lock.await.map(Some)
     }
 
-    /// How the command has ended. `None`: the lock was lost before. No process of it runs when this returns.
+    /// Returns the command's exit status, or `None` if the lock was lost first. All its processes have exited on return.
     async fn run_under(&self, lock: &Lock, relay: &mut Relay) -> io::Result<Option<ExitStatus>> {
         let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
         let (mut job, grace) = (Job::start(&self.command, lock.token())?, GRACE.min(self.ttl / 10));
@@ -155,7 +154,7 @@ impl Args {
     }
 }
 
-/// Passes signals on until the command and all its descendants have ended. Returns how the command has, and whether it was asked to.
+/// Forwards signals until the command and all its descendants have exited. Returns its status, and whether it was told to stop.
 async fn supervise(job: &mut Job, lock: &Lock, relay: &mut Relay) -> io::Result<(ExitStatus, bool)> {
     let mut suspends = Relay::of(signals::SUSPENDS.into_iter())?;
     let (mut stop, mut last, mut has_ended, mut has_said) = (None, None::<Signal>, false, false);
@@ -167,7 +166,7 @@ async fn supervise(job: &mut Job, lock: &Lock, relay: &mut Relay) -> io::Result<
                 if std::mem::replace(&mut has_ended, true) {
                     return Ok((status, stop.is_some()));
                 }
-                // A shell that dies of the signal leaves its steps behind.
+                // A shell that is killed by the signal leaves its children running.
                 stop = stop.or(last.filter(|signal| status.signal() == Some(signal.as_raw())));
                 stop.into_iter().for_each(|signal| job.send_to_all(signal));
             }
@@ -190,13 +189,14 @@ async fn supervise(job: &mut Job, lock: &Lock, relay: &mut Relay) -> io::Result<
             () = tokio::time::sleep(QUIET), if has_ended && !has_said => {
                 has_said = true;
                 let left: Vec<String> = job.processes().iter().map(u32::to_string).collect();
-                output::note(&format!("raftmap: the command has ended; the lock is held until its processes {} have", left.join(", ")));
+                output::note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));
             }
         }
     }
 }
 
-/// Returns when the lock is lost, or will be within `time` unless a late renewal comes. The lease's own margin is for clocks.
+/// Returns when the lock is lost, or will be within `time` unless a late renewal arrives. The lease's own margin covers clock
+/// drift.
 async fn expires_within(lock: &Lock, time: Duration) {
     while let Some(left) = lock.valid_for().checked_sub(time) {
         if tokio::time::timeout(left, lock.lost()).await.is_ok() {

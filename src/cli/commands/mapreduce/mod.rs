@@ -1,5 +1,4 @@
-//! `raftmap mapreduce`: parallel map, group and reduce with programs in any language, which goes on whoever
-//! dies.
+//! `raftmap mapreduce`: parallel map, group and reduce with programs in any language. A job survives the crash of any process.
 
 mod node;
 mod view;
@@ -19,50 +18,48 @@ use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::Style;
 use crate::cli::terminal::signals;
 
-// Without line ends in between: clap knows how wide the terminal is.
+// No line breaks within paragraphs: clap wraps to the terminal's width.
 const RUN_HELP: &str = "\
-The map command gets a file on standard input, its name in RAFTMAP_FILE, and prints lines `key<TAB>value`. The reduce \
-command runs once for each result: it reads such lines, sorted by key and then by value, and what it prints is \
-OUT/mr-out-X. A line without a tab is a key with an empty value. A command that fails is tried three times in all. What \
-commands print on standard error is shown of the last of these tries alone.
+The map command gets a file on standard input and its name in RAFTMAP_FILE, and prints lines `key<TAB>value`. The reduce command \
+runs once per output file: it reads such lines, sorted by key and then by value, and its output becomes OUT/mr-out-X. A line \
+without a tab is a key with an empty value. A failing command gets three attempts in all. Only the standard error of the last \
+attempt is shown.
 
-A text file over --split is cut at line ends: the command then gets part RAFTMAP_PART, counted from 1, of RAFTMAP_PARTS. \
-Compressed files, UTF-16 and whatever else is not plain text are never cut.
+A text file larger than --split is split at line ends: the command then gets part RAFTMAP_PART (from 1) of RAFTMAP_PARTS. \
+Compressed files, UTF-16 and anything else that is not plain text are never split.
 
-Called again in the same words, a job goes on where it was, whatever had happened to it. As long as no task is done by a \
-command, it may be another one.
+To resume a job after any interruption, run the same command line again. The map or reduce command may be changed as long as it \
+has not completed a task.
 
-Exit codes: 0 all results are there; 1 a command failed three times; 2 it cannot be asked for like this; 4 it was \
-stopped, or a file cannot be read or written: call it again to go on; 5 another process works in OUT, or it is damaged.
+Exit codes: 0 all output files are written; 1 a command failed three times; 2 invalid arguments; 4 the job was stopped, or a \
+file cannot be read or written: run it again to resume; 5 another process is using OUT, or OUT is damaged.
 
 Examples:
   raftmap mapreduce run --map 'tr -cs A-Za-z \"\\n\"' --reduce 'uniq -c' --out results books/*.txt
   raftmap mapreduce run --map ./map.py --reduce ./reduce.py --reducers 4 --out results logs/*";
 
-/// A node on this machine that has just been started is found within this long.
+/// How long to wait for a standalone node that was just started.
 const FIND_MAX: Duration = Duration::from_secs(1);
-/// Whoever is asked to stop takes so long to give back what he has.
+/// How long the workers get to release their tasks after a stop signal.
 const LEAVE_MAX: Duration = Duration::from_secs(5);
 
-/// Map, group and reduce files.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Run a job to its end, or go on with it
+    /// Run a job to completion, or resume it
     Run(Run),
-    /// Work on a job that somebody runs in a cluster, until it is done
+    /// Join a job that is running in a cluster as a worker, until the job is done
     Work(Work),
-    /// Show how a cluster's jobs do
+    /// Show the progress of a cluster's jobs
     Status(Status),
 }
 
-/// How to reach a cluster. Without servers, `run` has a node of its own, and the others ask the one that
-/// `raftmap serve` runs.
+/// How to reach a cluster. Without servers, `run` starts its own node, and the other subcommands use the standalone node.
 #[derive(Debug, clap::Args)]
 struct Cluster {
-    /// The nodes' addresses, separated by commas; some of them are enough
+    /// Node addresses, separated by commas; a subset is enough
     #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
     servers: Vec<Items<Address>>,
-    /// Directory with ca.pem, cert.pem and key.pem; needed outside of loopback
+    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// Refuse servers that do not have this cluster id, which `raftmap status` shows
@@ -70,88 +67,84 @@ struct Cluster {
     cluster_id: Option<ClusterUuid>,
 }
 
-/// What this machine gives.
+/// The resources that this machine contributes.
 #[derive(Debug, clap::Args)]
-struct Hands {
-    /// Tasks done at the same time; otherwise one for each processor
+struct Resources {
+    /// Number of concurrent tasks. Default: one per CPU
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1_024))]
     workers: Option<u16>,
-    /// What each of them may take to sort in; more than that goes through files
+    /// Sort memory per worker; larger data spills to files
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_memory)]
     memory: u64,
 }
 
-/// Run a job to its end, or go on with it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = RUN_HELP)]
 pub(crate) struct Run {
-    /// For `sh -c`; runs once for each file
+    /// Map command, run with `sh -c` once per input file
     #[arg(long, value_name = "COMMAND")]
     map: String,
-    /// For `sh -c`; runs once for each result
+    /// Reduce command, run with `sh -c` once per output file
     #[arg(long, value_name = "COMMAND")]
     reduce: String,
-    /// Results, each with its share of the keys
+    /// Number of output files, each with a partition of the keys
     #[arg(long, value_name = "N", default_value_t = 10)]
     reducers: u32,
-    /// Folder for the results, new or empty
+    /// Output directory, new or empty
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// What others know the job by; otherwise the name of the folder
+    /// The job's name, for `work` and `status`. Default: the name of the output directory
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
-    /// Larger files are cut at line ends, and the map command runs for each part
+    /// Files larger than this are split at line ends, and the map command runs once per part
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse)]
     split: u64,
-    /// Work of which nothing is heard for so long is given to somebody else
+    /// Reassign a task if its worker is silent for this long
     #[arg(long, alias = "patience", value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive)]
     task_timeout: Duration,
     #[command(flatten)]
-    hands: Hands,
+    resources: Resources,
     /// Without servers, the job has a node of its own in OUT
     #[command(flatten)]
     cluster: Cluster,
-    /// What to map
+    /// The input files
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 }
 
-/// Work on a job that somebody runs in a cluster, until it is done.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "The job's files and folders must have the same names on this machine.\n\
+#[command(after_help = "The job's files and folders must have the same paths on this machine.\n\
                         Example: raftmap mapreduce work --job results --servers 10.0.0.1:7001 --identity secrets/app")]
 pub(crate) struct Work {
-    /// Its name
+    /// The job's name
     #[arg(long, value_name = "NAME")]
     job: String,
-    /// Work only if the job has this map command; otherwise whoever can write the map chooses what runs here
+    /// Work only if the job has this map command. Without it, any client that can write to the map chooses what runs here
     #[arg(long, value_name = "COMMAND", requires = "reduce")]
     map: Option<String>,
     /// Work only if the job has this reduce command
     #[arg(long, value_name = "COMMAND", requires = "map")]
     reduce: Option<String>,
     #[command(flatten)]
-    hands: Hands,
+    resources: Resources,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Show how a cluster's jobs do.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exit code 1 where there is no such job.")]
+#[command(after_help = "Exit code 1 if there is no such job.")]
 pub(crate) struct Status {
-    /// One job, with who works on what; otherwise all of them
+    /// Show only this job, with the worker of each task. Default: all jobs
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
-/// Sorting needs some room.
 fn parse_memory(text: &str) -> Result<u64, String> {
     match size::parse(text)? {
         memory @ 0x10_0000..=0xffff_ffff => Ok(memory),
-        _ => Err(format!("`{text}`: 1MiB is the least, and less than 4GiB possible")),
+        _ => Err(format!("`{text}`: must be at least 1MiB and less than 4GiB")),
     }
 }
 
@@ -166,7 +159,7 @@ impl Cluster {
     }
 }
 
-impl Hands {
+impl Resources {
     fn workers(&self, view: &View) -> Workers {
         let mut workers = Workers::default();
         workers.count = self.workers.map_or(workers.count, usize::from);
@@ -176,14 +169,13 @@ impl Hands {
     }
 }
 
-/// Carries it out.
 pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     match command {
         Command::Run(args) => args.run(style).await,
         Command::Work(args) => {
             let clerk = args.cluster.connect()?;
             let view = View::new();
-            let workers = args.hands.workers(&view);
+            let workers = args.resources.workers(&view);
             let program = match args.map.zip(args.reduce) {
                 Some((map, reduce)) => Program::commands(map, reduce),
                 None => mapreduce::commands_of(&clerk, &args.job).await.map_err(refused)?,
@@ -205,7 +197,7 @@ impl Run {
         job.name = self.job.unwrap_or(job.name);
         (job.reducers, job.split, job.patience) = (self.reducers, self.split, self.task_timeout);
         let (view, program) = (View::new(), Program::commands(self.map, self.reduce));
-        let mut workers = self.hands.workers(&view);
+        let mut workers = self.resources.workers(&view);
         if !self.cluster.servers.is_empty() {
             let clerk = self.cluster.connect()?;
             return follow(&view, &workers, style, mapreduce::run(&clerk, &job, program, &workers)).await;
@@ -226,7 +218,7 @@ impl Run {
     }
 }
 
-/// Shows a job until it is over, or this command is asked to stop.
+/// Shows a job's progress until it finishes or a stop signal arrives.
 async fn follow(
     view: &View,
     workers: &Workers,
@@ -243,7 +235,7 @@ async fn follow(
             signals::end_at_once();
             workers.stop();
             let _cut_off = tokio::time::timeout(LEAVE_MAX, job).await;
-            return Err(Failure::not_done(format!("stopped by {signal}: called again in the same words, the job goes on")));
+            return Err(Failure::not_done(format!("stopped by {signal}: run the same command again to resume the job")));
         }
     };
     view.finish();
@@ -259,7 +251,7 @@ fn refused(error: Error) -> Failure {
         Error::Refused(_) => Failure::usage(words),
         Error::NoJob(_) | Error::Failed { .. } => Failure::new(Exit::No, words),
         Error::Damaged(_) => Failure::new(Exit::Storage, words),
-        // Whatever came of the last write: the job goes on from there.
+        // Even if the last write's outcome is unknown, the job can be resumed.
         Error::File { .. } | Error::Map(_) => Failure::not_done(words),
         _ => Failure::not_done(words),
     }

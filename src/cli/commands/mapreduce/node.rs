@@ -1,5 +1,4 @@
-//! The map of a job that has no cluster: one node, in this process, with its directory in the folder of the
-//! results.
+//! The in-process node of a job that runs without a cluster. Its data directory is inside the job's output directory.
 
 use std::time::Duration;
 
@@ -8,11 +7,11 @@ use raftmap::{Clerk, Node, NodeConfig, StartError, free_addresses};
 
 use crate::cli::exit::{Exit, Failure, chain};
 
-/// It is alone, and has only its disk to wait for.
+/// How long to wait until the node is ready. A single node waits only for its disk.
 const READY: Duration = Duration::from_secs(30);
-/// A job is small: so is its log.
+/// The log size limit. A job's state is small.
 const LOG_BYTES: u64 = 1 << 20;
-/// What is acknowledged is on disk; after that, waiting is a courtesy.
+/// Shutdown timeout. Acknowledged writes are already durable, so cutting the shutdown short is safe.
 const STOP_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct OwnNode {
@@ -21,11 +20,11 @@ pub(super) struct OwnNode {
 }
 
 impl OwnNode {
-    /// Starts the job's node, or makes it where the job can be begun.
+    /// Starts the job's node. A new data directory is created only if the job is valid.
     pub(super) async fn start(job: &Job) -> Result<Self, Failure> {
         let dir = job.out.join(FOLDER).join(NODE);
         if !dir.exists() {
-            // Nothing is left behind of a job that cannot be.
+            // Validate first, so that an invalid job leaves no files behind.
             job.check().map_err(super::refused)?;
         }
         let address = free_addresses(1).map_err(|error| Failure::not_done(chain(&error)))?;

@@ -1,5 +1,4 @@
-//! How a job does: on a terminal a line that keeps changing, otherwise a line now and then, both on standard
-//! error.
+//! A job's progress on stderr: a progress bar on a terminal, otherwise an occasional line.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,11 +11,11 @@ use tokio::sync::watch::{self, Receiver, Sender};
 use crate::cli::terminal::output;
 use crate::cli::terminal::stderr::{self, Live, say};
 
-/// Lines come no faster.
+/// Minimum interval between progress lines.
 const LINES: Duration = Duration::from_secs(1);
 
 pub(super) struct View {
-    /// Where standard error is a terminal.
+    /// `None` unless stderr is a terminal.
     bar: Option<ProgressBar>,
     sender: Sender<Progress>,
     progress: Receiver<Progress>,
@@ -28,7 +27,7 @@ impl View {
         let bar = Live::new().is_seen().then(|| {
             let bar =
                 ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::term_like(Box::new(Terminal)));
-            // The template is a constant of ours; should it ever be wrong, the plain bar does.
+            // The template is a constant. Should it be invalid, fall back to the plain bar.
             match ProgressStyle::with_template("{bar:20} {wide_msg}") {
                 Ok(style) => bar.with_style(style),
                 Err(_) => bar,
@@ -41,7 +40,7 @@ impl View {
         self.sender.clone()
     }
 
-    /// Shows what it is told, for as long as it is polled.
+    /// Displays progress updates for as long as it is polled.
     pub(super) async fn follow(&self) -> std::convert::Infallible {
         let mut progress = self.progress.clone();
         let (mut said, mut at) = (String::new(), None::<Instant>);
@@ -60,18 +59,18 @@ impl View {
         std::future::pending().await
     }
 
-    /// Takes the line away.
+    /// Clears the progress bar.
     pub(super) fn finish(&self) {
         self.bar.iter().for_each(ProgressBar::finish_and_clear);
     }
 }
 
-/// A terminal behind the queue of standard error: nobody who draws waits for it.
+/// A terminal that writes through the stderr queue, so that drawing never blocks.
 #[derive(Debug)]
 struct Terminal;
 
 impl Terminal {
-    /// Moves the cursor, in the terminal's own words.
+    /// Moves the cursor with an ANSI escape sequence.
     fn go(steps: usize, direction: char) -> io::Result<()> {
         if steps > 0 {
             say(format!("\x1b[{steps}{direction}").as_bytes());
@@ -125,11 +124,11 @@ fn words(progress: &Progress) -> String {
         some => format!("{name} {}/{}, {some} under way", tally.done, tally.all),
     };
     let again = progress.maps.given_again + progress.reduces.given_again;
-    let again = if again == 0 { String::new() } else { format!("; {again} given again") };
+    let again = if again == 0 { String::new() } else { format!("; {again} reassigned") };
     format!("{}; {}{again}", part("map", &progress.maps), part("reduce", &progress.reduces))
 }
 
-/// What a job came to.
+/// The summary of a finished job.
 pub(super) fn end(progress: &Progress, took: Duration) -> String {
     let results = match progress.reduces.all {
         1 => format!("{}/mr-out-0", progress.out),
@@ -155,7 +154,7 @@ pub(super) fn end_json(progress: &Progress, took: Duration) -> Value {
     object
 }
 
-/// One row a job; of a single one also who works on what.
+/// One row per job. For a single job, also lists the worker of each task.
 pub(super) fn table(jobs: &[Progress]) -> String {
     let row = |job: &Progress| {
         let again = job.maps.given_again + job.reduces.given_again;
@@ -170,7 +169,7 @@ pub(super) fn table(jobs: &[Progress]) -> String {
             again.to_string(),
         ]
     };
-    let heading = ["job", "state", "map", "reduce", "under way", "given again"];
+    let heading = ["job", "state", "map", "reduce", "under way", "reassigned"];
     let mut text = output::table(&heading, &jobs.iter().map(row).collect::<Vec<_>>(), 2);
     if let [job] = jobs {
         for hand in &job.hands {

@@ -47,7 +47,7 @@ fn a_table_that_is_ambiguous_is_refused() {
     refuse("-", "key,value\na\n", "line 2: has no value");
     refuse("-", "key,value\na,\"1\nb,2\n", "line 2: a double quote is not closed");
     refuse("-", "key, value\na, \"1\"\n", "a blank before a quote");
-    refuse("-", b"key,value\ngr\xf6\xdfe,1\n", "line 2: is no UTF-8");
+    refuse("-", b"key,value\ngr\xf6\xdfe,1\n", "line 2: is not UTF-8");
     refuse("-", "key,value,for_ms\na,1,1.5\n", "`for_ms` is `1.5`");
 }
 
