@@ -16,27 +16,27 @@ use crate::config::ConfigError;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A setting does not fit.
+    /// A setting is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// An option does not fit.
+    /// An option is invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
     /// There is no identity, or it cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// For programs that name it: a certificate that is somebody else's is an [`IdentityError::WrongRole`].
-    #[error("the certificate is {role}'s, not node {id}'s: use the one made for this node")]
+    /// Kept for programs that name it: a certificate with another role is reported as [`IdentityError::WrongRole`].
+    #[error("the certificate belongs to {role}, not to node {id}: use the one issued for this node")]
     WrongCertificate {
         /// The node.
         id: u64,
         /// The certificate's role.
         role: String,
     },
-    /// The log is this node's, and of another cluster than its certificate. Nothing was touched.
+    /// The log has this node's id, but belongs to another cluster than the certificate. Nothing was touched.
     #[error(
-        "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: name the identity with which this node was \
-         made; where that is lost, any log opens without an identity, on loopback addresses", identity.display(), dir.display()
+        "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: use the identity that this node was \
+         created with; if that is lost, any log can be opened without an identity, on loopback addresses", identity.display(), dir.display()
     )]
     OtherCluster {
         /// The identity's directory.
@@ -48,7 +48,7 @@ pub enum StartError {
         /// The log's cluster.
         log: ClusterId,
     },
-    /// A member is to be dialled that cannot be reached from the address on which this one listens.
+    /// A member that this node must dial is unreachable from its listen address.
     #[error(
         "node {peer} at {address} cannot be reached from {listen}: give each member the address that the others call, all of one \
          family, IPv4 or IPv6, or listen on [::], which has both"
@@ -61,70 +61,69 @@ pub enum StartError {
         /// Its address.
         address: SocketAddr,
     },
-    /// There is no tokio runtime around the call.
+    /// The call was made outside a tokio runtime.
     #[error("a node needs a tokio runtime for its network: start it within one")]
     NoRuntime,
-    /// The directory is in use, damaged, somebody else's, or the disk refuses.
+    /// The data directory is in use, is damaged or belongs to another node, or the disk returned an error.
     #[error(transparent)]
     Storage(#[from] OpenError),
-    /// The node has stopped itself earlier, because its log may be another cluster's or hold the last copy of writes. Nothing
-    /// was touched.
+    /// The node fenced itself earlier, because its log may be another cluster's or hold the last copy of writes. Nothing was
+    /// touched.
     #[error(
         "this node is fenced: {why}. Its log is kept, and raftmap restore can read it; to start the node all the same, delete {}",
         path.display()
     )]
     Fenced {
-        /// The file that says so.
+        /// The `FENCED` file.
         path: PathBuf,
         /// The reason in that file.
         why: String,
     },
-    /// The log took nothing.
+    /// A write to the log failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The recorded snapshot cannot be read into a map.
-    #[error("the snapshot: {0}")]
+    #[error("cannot load the snapshot: {0}")]
     Snapshot(String),
     /// The log's first entry cannot be made or read.
-    #[error("the log's first entry: {0}")]
+    #[error("cannot create or read the log's first entry: {0}")]
     Bootstrap(String),
-    /// The log was begun with other limits; or with other members, and is still at level 1.
+    /// The log was bootstrapped with other limits, or with other members while it is still at cluster version 1.
     #[error(
-        "this log was begun on other terms, which cannot change: it has [{ours}], the configuration says [{asked}]; \
-         start the node with what its log has"
+        "this data directory was bootstrapped with different settings, which cannot change: it has [{ours}], the configuration \
+         says [{asked}]; start the node with the settings in its log"
     )]
     #[doc(alias("SettingsMismatch"))]
     OtherTerms {
-        /// The log's.
+        /// The settings in the log.
         ours: String,
-        /// The configuration's.
+        /// The settings that the node was started with.
         asked: String,
     },
-    /// A file or thread could not be made.
-    #[error("the system refuses the node in {} what it needs; mend that and start again", path.display())]
+    /// A file or thread could not be created.
+    #[error("cannot create a file or thread for the node in {}; fix the cause and start again", path.display())]
     Io {
         /// The directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The network could not be started.
     #[error(transparent)]
     Network(#[from] raftmap_net::StartError),
-    /// The nodes of a local cluster did not find together.
+    /// The nodes of a local cluster started, but did not become ready.
     #[error("started, but not ready: {0}")]
     NotReady(String),
-    /// What was read from the disk contradicts itself.
+    /// The state recovered from disk is inconsistent.
     #[error("{0}")]
     Core(String),
-    /// Opening the directory met a bug of this program. Leave the directory as it is, and report it.
-    #[error("a bug was met while the directory was opened: leave it as it is, and report this")]
+    /// Opening the data directory panicked, which is a bug. Leave the directory as it is, and report it.
+    #[error("internal error while opening the data directory: leave the directory as it is, and report this bug")]
     Panicked(#[source] JoinError),
 }
 
 impl StartError {
-    /// Whether the disk or the directory is the reason, so that the operator should look there and delete
-    /// nothing.
+    /// Whether the cause is the disk or the data directory. The operator should then look there, and delete nothing.
     pub fn is_storage(&self) -> bool {
         match self {
             Self::Storage(_)

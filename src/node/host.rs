@@ -1,4 +1,4 @@
-//! What goes into a replica, and what it acts through.
+//! A replica's inputs, and the [`Host`] interface for its side effects.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,43 +23,43 @@ use crate::wire::members::NodeInfo;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(pub u64);
 
-/// A request of a client, for whoever answers it beside the replica.
+/// Identifies a client request, so that code outside the replica can respond to it.
 #[derive(Clone, Copy, Debug)]
 pub struct Asker {
-    /// Where the answer goes.
+    /// The connection for the response.
     pub client: ClientId,
     /// The request's id.
     pub id: u64,
 }
 
-/// What happens to a replica.
+/// An event for the replica.
 #[derive(Debug)]
 pub enum Input {
     /// One tick of the clock has passed.
     Tick,
-    /// A member says something.
+    /// A Raft message from a peer.
     Peer {
-        /// The node by its certificate, on the disk by its hello.
+        /// The sender: the node id from its certificate, the disk id from its hello.
         from: Incarnation,
-        /// What it says.
+        /// The message.
         message: Message,
     },
     /// The network reports a handshake, the end of a connection, or a note.
     Link(PeerEvent),
-    /// The leader has answered a question of [`Host::ask_leader`].
+    /// The leader's response to [`Host::ask_leader`].
     Answered(LeaderAnswer),
-    /// A client asks something.
+    /// A client request.
     Client {
-        /// Where the answer goes.
+        /// The connection for the response.
         client: ClientId,
-        /// Whose sessions it may use.
+        /// The owner of the sessions that the client may use.
         owner: Owner,
-        /// What it asks.
+        /// The request.
         request: Request,
     },
     /// The log writer made everything up to this batch durable.
     Durable(Durable),
-    /// Older entries of the log were read back for whoever waits for them.
+    /// Evicted log entries were read back from disk.
     EvictedRead(Result<Vec<Entry>, ReadError>),
     /// Our own snapshot is published, or could not be written.
     SnapshotWritten(Result<SnapshotId, SnapshotError>),
@@ -69,45 +69,44 @@ pub enum Input {
     SnapshotSent {
         /// The member.
         peer: Incarnation,
-        /// The snapshot, where it has arrived.
+        /// The snapshot, if it was delivered.
         result: Result<SnapshotId, ()>,
     },
-    /// The file of our own snapshot is damaged or gone, as a transfer has found.
+    /// A transfer found the file of our own snapshot damaged or missing.
     SnapshotSpoiled(SnapshotId),
-    /// Whether the disk has room for more log.
+    /// `true`: the disk has no room for more log. `false`: it has room again.
     NoSpace(bool),
-    /// Something beside the replica has failed for good: the node must stop.
+    /// A component outside the replica has failed permanently: the node must stop.
     Failed(StopReason),
-    /// The node is asked to stop: a leader hands over first, see
+    /// The node is asked to stop. A leader transfers leadership first: see
     /// [`Replica::may_leave`](super::replica::Replica::may_leave).
     Leave,
-    /// The node stops: everyone who waits gets an answer.
+    /// The node stops: every pending request gets a response.
     Stop,
 }
 
 /// What the log writer reports after a sync.
 #[derive(Debug, Default)]
 pub struct Durable {
-    /// The newest batch that is wholly durable, where that moved.
+    /// The newest fully durable batch, if this sync advanced it.
     pub through: Option<BatchNumber>,
     /// A segment that this sync sealed.
     pub sealed: Option<Arc<SealedSegment>>,
     /// How long the sync took.
     pub took: Duration,
-    /// Bytes of the directory.
+    /// Size of the data directory in bytes.
     pub disk_bytes: u64,
     /// Bytes of the frames that recovery would read, hard states and truncations among them.
     pub log_bytes: u64,
-    /// Bytes of frames for which the log has files ready, on a disk that is nearly full; `None`: there is
-    /// room for more files.
+    /// On a nearly full disk, the bytes of frames that the log's existing files can still take. `None`: more files fit.
     pub places: Option<u64>,
     /// Bytes that were free on the disk when the log made its latest file; 0: not known.
     pub free_bytes: u64,
-    /// What the log has counted.
+    /// The log's counters.
     pub counters: Counters,
 }
 
-/// A snapshot from a leader, ready to take the map's place.
+/// A snapshot from a leader, ready to replace the map.
 #[derive(Debug)]
 pub struct Arrived {
     /// The leader that sent it.
@@ -122,17 +121,17 @@ pub struct Arrived {
     pub map: StateMachine,
 }
 
-/// Work that takes long and runs beside the replica.
+/// Slow work that runs outside the replica's task.
 #[derive(Debug)]
 pub enum Job {
-    /// Write a snapshot file and answer by [`Input::SnapshotWritten`].
+    /// Write a snapshot file and report [`Input::SnapshotWritten`].
     WriteSnapshot {
-        /// What goes in.
+        /// The map to write.
         image: Image,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
-    /// Send the snapshot to a member and answer by [`Input::SnapshotSent`].
+    /// Send the snapshot to a member and report [`Input::SnapshotSent`].
     SendSnapshot {
         /// The member.
         peer: Incarnation,
@@ -143,108 +142,108 @@ pub enum Job {
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
-    /// Let go of a map: a large one takes its time.
+    /// Drop a map, which is slow for a large one.
     Discard {
         /// The map that was replaced.
         map: StateMachine,
     },
-    /// Whatever touches sealed segments. Never queued behind other jobs: a snapshot may take minutes, and
-    /// members wait for old entries.
+    /// Any access to sealed segments. Never queued after other jobs: a snapshot may take minutes, and followers wait for the
+    /// entries.
     ReadEvicted(ReadJob),
     /// Hold an image for a client's backup.
     HoldImage {
-        /// Who asked.
+        /// The request.
         asker: Asker,
-        /// What to hold.
+        /// The image to hold.
         image: Image,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
-    /// Answer with a part of an image that is held.
+    /// Respond with a part of a held image.
     GivePart {
-        /// Who asked.
+        /// The request.
         asker: Asker,
         /// Which image.
         image: u64,
         /// Where in its content.
         offset: u64,
     },
-    /// Hash an image and answer the client.
+    /// Hash an image and respond to the client.
     Digest {
-        /// Where the answer goes.
+        /// The connection for the response.
         client: ClientId,
         /// The request's id.
         id: u64,
-        /// What to hash.
+        /// The image to hash.
         image: Image,
     },
 }
 
-/// What a replica acts through. None of these may block, but for [`submit_at_once`](Self::submit_at_once) and the
-/// few files that [`store`](Self::store) makes durable.
+/// The replica's side effects. No method may block, except [`submit_at_once`](Self::submit_at_once), and [`store`](Self::store)
+/// for the few files that it makes durable.
 pub trait Host {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
     /// Gives a batch to the log writer, in order; answered by [`Input::Durable`].
     fn submit(&mut self, number: BatchNumber, batch: Batch);
-    /// The same, and where the disk is quick it may be waited for, which saves two changes of thread.
+    /// Like [`submit`](Self::submit), but may block for the sync on a fast disk, which saves two thread switches.
     fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
         self.submit(number, batch);
     }
-    /// Answers a client. The answer is lost if the client has gone.
+    /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
-    /// Starts a job beside the replica.
+    /// Starts a background job.
     fn start(&mut self, job: Job);
     /// Role, term or leader changed.
     fn changed(&mut self, state: SoftState);
-    /// Another configuration counts, committed or not: its revoked keys are refused from now on.
+    /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.
     fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
     /// Handshakes are answered from this admission from now on, and its addresses are dialled.
     fn admission(&mut self, _admission: &Arc<Admission>) {}
     /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
     fn note(&mut self, _to: NodeId, _note: Note) {}
-    /// Ends the connection to a member, and tells it why.
+    /// Closes the connection to a member, and sends it the reason.
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
     /// Ends all connections to members, so that each gets a new handshake.
     fn reconnect(&mut self) {}
-    /// Puts a question to whichever node leads; answered by [`Input::Answered`], or never.
+    /// Sends a request to the current leader. The response, if any, arrives as [`Input::Answered`].
     fn ask_leader(&mut self, _question: Question) {}
     /// Writes one of the files beside the log.
     ///
     /// # Errors
-    /// The file is one of those that are durable on return, and was not written.
+    /// A file that must be durable on return was not written.
     fn store(&mut self, _file: StateFile) -> Result<(), NotStored> {
         Ok(())
     }
     /// Deletes the files that a repair has quarantined.
     fn delete_quarantine(&mut self) {}
-    /// The bytes that have arrived of a snapshot on its way in, and its length.
+    /// The bytes received so far of an incoming snapshot, and its length.
     fn snapshot_progress(&self) -> Option<(u64, u64)> {
         None
     }
-    /// This node's disk lacks something that others know of it: the next start is to take it for damaged.
+    /// Records that this data directory has lost state that peers remember, so that the next start treats it as damaged.
     fn forgot(&mut self, _why: &str) {}
-    /// Whether the members of this configuration go on when a key is believed no more. Otherwise why not, in words.
+    /// Whether this configuration keeps working once the key is revoked. The error says why not.
     fn may_revoke(&self, _key: [u8; 32], _configuration: &Configuration) -> Result<(), String> {
         Ok(())
     }
-    /// Bytes of memory that this node may use now, if there is a limit. Asked every few seconds.
+    /// Bytes of memory that this node may use now, if there is a limit. Polled every few seconds.
     fn memory(&self) -> Option<u64> {
         None
     }
-    /// Where a member is connected at the moment.
+    /// The remote address of the current connection to a member.
     fn address_of(&self, _member: NodeId) -> Option<SocketAddr> {
         None
     }
-    /// The time by the host's monotonic clock, to measure with. Nothing is decided by it.
+    /// The host's monotonic clock, for metrics only.
     fn time(&self) -> Duration {
         Duration::ZERO
     }
-    /// What the parts around the replica have to tell in words.
+    /// The part of the node info that comes from outside the replica.
     fn node_info(&self) -> NodeInfo {
         NodeInfo::default()
     }
-    /// What the parts around the replica have counted, by name.
+    /// The named counters of the components outside the replica.
     fn counters(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }

@@ -1,9 +1,9 @@
 //! A node: the one place where protocol, map, disk and network meet.
 //!
 //! ```text
-//! clients ── serve ──┐                     ┌── log_threads, log_writer ── disk
-//!                    ├── inbox ── replica ─┼── links ── other members
-//! members ── links ──┘    (one task)       └── jobs (snapshots, digests)
+//! clients ── serve ──┐                     ┌── log::threads, log::writer ── disk
+//!                    ├── inbox ── replica ─┼── peers ── other members
+//! members ── peers ──┘    (one task)       └── jobs (snapshots, digests)
 //! ```
 //! One task owns the replica; nothing else touches protocol state, log positions or map. Every queue is
 //! bounded and says what happens at its bound.
@@ -57,11 +57,11 @@ use crate::raft::SoftState;
 use crate::wire::client::{Answer, Ask, Metrics, NodeStatus};
 use crate::wire::cluster::BootstrapState;
 
-/// A member of a cluster, running in this process. It is also a [`Clerk`]: calls go to its own replica where
-/// that leads, and to the leader where it does not.
+/// A member of a cluster, running in this process. It is also a client ([`Clerk`]): calls go to its own replica if that is the
+/// leader, and to the leader otherwise.
 ///
-/// Dropping it stops it abruptly and returns at once, so that its directory may be in use for a moment
-/// longer; [`shutdown`](Self::shutdown) is the orderly way.
+/// Dropping it stops it abruptly and returns at once, so its data directory may stay locked for a moment. Use
+/// [`shutdown`](Self::shutdown) for a graceful stop.
 #[derive(Debug)]
 pub struct Node {
     clerk: Clerk,
@@ -72,17 +72,16 @@ pub struct Node {
     renewal: Renewal,
     ended: watch::Receiver<bool>,
     soft: watch::Receiver<SoftState>,
-    /// Ends after everything above.
+    /// Dropped after all fields above.
     _runtime: OwnRuntime,
 }
 
 impl Node {
-    /// Opens or makes the directory, takes its lock, recovers the log, and joins the others. Returns when the
-    /// node runs, also while others still fill it; whether it can already serve,
-    /// [`wait_ready`](Self::wait_ready) tells. Takes a [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] where
-    /// more is to be said. Its network has a runtime of its own; calls wait on the one around them. An address or a
-    /// directory that is still in use is waited for, ten seconds each. A node alone that other machines can reach
-    /// listens for three seconds before it begins a log: its directory may have been emptied.
+    /// Opens or creates the data directory, locks it, recovers the log, and connects to the other members. Returns once the node
+    /// runs, even if it is still catching up; [`wait_ready`](Self::wait_ready) tells when it can serve. Takes a
+    /// [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] for more settings. The network has its own runtime; calls wait on
+    /// the caller's. If the address or the directory is still in use, waits up to ten seconds for each. A single node that other
+    /// machines can reach listens for three seconds before it bootstraps: its directory may have been wiped.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -98,12 +97,12 @@ impl Node {
     /// See [`StartError`]; nothing runs then, and nothing acknowledged is touched.
     ///
     /// # Panics
-    /// Where the runtime was built without its time or I/O driver (`enable_all`), before anything is touched.
+    /// If the runtime was built without its time or I/O driver (`enable_all`), before anything is touched.
     pub async fn start(options: impl Into<NodeOptions>) -> Result<Self, StartError> {
         Self::start_on(OsFs, options).await
     }
 
-    /// As [`start`](Self::start), on another disk than the operating system's.
+    /// As [`start`](Self::start), on another file system than the operating system's.
     #[doc(hidden)]
     pub async fn start_on<F: Fs>(fs: F, options: impl Into<NodeOptions>) -> Result<Self, StartError> {
         let mut options = options.into();
@@ -113,7 +112,7 @@ impl Node {
         let identity = preflight::identity(&options)?;
         let port = preflight::hold_port(&fs, &options.config).await?;
         if let Ok(listen) = port.local_addr() {
-            // Others are told the port that it got where it asked for any.
+            // With port 0, advertise the port that was actually bound.
             options.config.listen.set_port(listen.port());
         }
         preflight::warn_of_own_entry(&options);
@@ -143,8 +142,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Waits until there is a leader, this node has applied everything that was committed when it was asked,
-    /// and calls are served.
+    /// Waits until there is a leader, this node has applied everything that was committed before the call, and requests are
+    /// served.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -156,8 +155,7 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The deadline passed first: the majority may not be up. Or, at once, the node is stopping, or
-    /// [`Error::Busy`].
+    /// The deadline passed first: a quorum may not be up. Or, at once, the node is stopping, or [`Error::Busy`].
     pub async fn wait_ready(&self, deadline: Duration) -> Result<()> {
         let ready = async {
             let wanted = self.clerk.with_deadline(deadline).read_index().await?;
@@ -169,7 +167,7 @@ impl Node {
         tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline }))
     }
 
-    /// This node's status: role, positions, sizes, times of its disk.
+    /// This node's status: role, log positions, sizes and fsync latencies.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -181,34 +179,34 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The node has stopped, or [`Error::Busy`]: more requests wait than may.
+    /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
     pub async fn node_status(&self) -> Result<NodeStatus> {
         match self.ask(Ask::Status).await? {
             Answer::Status(status) => Ok(*status),
-            other => Err(Error::Protocol(format!("a status was asked for: {other:?}"))),
+            other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
         }
     }
 
-    /// What this node has counted since it started, by name.
+    /// This node's metrics since it started, by name.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// let metrics = map.metrics().await?;
-    /// assert_eq!(metrics.counters["net_rivals"], 0); // nobody else runs as this member
+    /// assert_eq!(metrics.counters["net_rivals"], 0); // no other process runs as this member
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// The node has stopped, or [`Error::Busy`]: more requests wait than may.
+    /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
     pub async fn metrics(&self) -> Result<Metrics> {
         match self.ask(Ask::Metrics).await? {
             Answer::Metrics(metrics) => Ok(metrics),
-            other => Err(Error::Protocol(format!("figures were asked for: {other:?}"))),
+            other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
         }
     }
 
-    /// What its transport has counted; `None` once it has stopped.
+    /// The transport's counters; `None` once the node has stopped.
     #[doc(hidden)]
     pub fn net_stats(&self) -> Option<raftmap_net::Stats> {
         lock(&self.peers).as_ref().map(|peers| peers.stats())
@@ -226,18 +224,17 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The node has stopped, or [`Error::Busy`]: more requests wait than may, or 16 digests do.
+    /// The node has stopped, or [`Error::Busy`]: too many requests, or 16 digests, are queued.
     pub async fn digest(&self) -> Result<(u64, [u8; 32])> {
         match self.ask(Ask::Digest).await? {
             Answer::Digest { applied, digest } => Ok((applied.0, digest)),
-            other => Err(Error::Protocol(format!("a digest was asked for: {other:?}"))),
+            other => Err(Error::Protocol(format!("unexpected response to a digest request: {other:?}"))),
         }
     }
 
-    /// Looks whether the files in [`NodeConfig::identity`](crate::NodeConfig::identity) are others than those in use, and returns whether
-    /// they were: from then on they are shown to whoever connects, and to whom this node connects. Members
-    /// are connected anew, and clients stay whose authority is still trusted. `raftmap serve` looks every ten
-    /// seconds. Without such a directory there is nothing to look at.
+    /// Reloads the files in [`NodeConfig::identity`](crate::NodeConfig::identity), and returns whether they changed. If so, all
+    /// new connections use them: members are reconnected, and clients stay connected if their CA is still trusted.
+    /// `raftmap serve` reloads every ten seconds. Without an identity directory this does nothing.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -250,8 +247,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The files are not whole, do not belong together, are not for this node of this cluster, or do not trust
-    /// a member that is connected. Those in use stay so; while files are being exchanged this may happen once.
+    /// The files are incomplete, do not belong together, are not for this node of this cluster, or do not trust a connected
+    /// member. The current identity stays in use. This may happen once while the files are being replaced.
     pub async fn reload_identity(&self) -> Result<bool, IdentityError> {
         let peers = lock(&self.peers).clone();
         match peers {
@@ -267,7 +264,7 @@ impl Node {
         }
     }
 
-    /// The member that leads, as far as this node knows.
+    /// The id of the leader, as far as this node knows.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -279,7 +276,7 @@ impl Node {
         self.soft.borrow().leader.map(|leader| leader.0)
     }
 
-    /// This node's own clerk, for others to hold: it shares the node's session and connections.
+    /// A handle to this node's own client, which shares the node's session and connections.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -292,8 +289,8 @@ impl Node {
         self.clerk.clone()
     }
 
-    /// Resolves when the node has stopped: with the reason if it stopped by itself, because going on would
-    /// have put data at risk.
+    /// Resolves when the node has stopped, with the reason if it stopped by itself because continuing would have put data at
+    /// risk.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -307,7 +304,7 @@ impl Node {
     /// ```
     pub async fn stop_reason(&self) -> Option<StopReason> {
         let mut ended = self.ended.clone();
-        // The sender lives in the thread that sets it; if that is gone, the node is.
+        // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
         self.shared.fault()
     }
@@ -317,8 +314,8 @@ impl Node {
         self.stop_reason().await.map(Fault::from)
     }
 
-    /// Stops in order: hands over to another member if it leads, for half a second at most, answers everyone
-    /// who waits, syncs the log's last witness, frees the directory.
+    /// Stops gracefully: a leader first transfers leadership, for half a second at most. Then the node responds to all pending
+    /// requests, syncs the log's last witness, and unlocks the data directory.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -335,17 +332,15 @@ impl Node {
         let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
         let fault = self.stopped().await;
         if let Some(peers) = peers {
-            // Closing a connection drops what is still queued on it: the last answers are given time to
-            // leave.
+            // Closing a connection drops its send queue, so give the last responses time to leave.
             tokio::time::sleep(GOODBYE).await;
             peers.shutdown().await;
         }
         fault.map_or(Ok(()), Err)
     }
 
-    /// Stops at once, as SIGKILL would: nothing is flushed, nobody is told; the directory's lock is free when
-    /// this returns. Blocks its thread for as long as a sync or a snapshot under way takes. For tests of what
-    /// uses the map.
+    /// Stops at once, as SIGKILL would: nothing is flushed, and no peer or client is notified. The data directory is unlocked on
+    /// return. Blocks until a running sync or snapshot ends. For testing code that uses the map.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -367,7 +362,7 @@ impl Node {
     }
 
     fn stop_at_once(&self) {
-        // After an orderly stop there is nothing left to end.
+        // After a graceful shutdown there is nothing left to stop.
         if *self.ended.borrow() {
             return;
         }
@@ -400,7 +395,7 @@ async fn open_off_the_runtime<F: Fs>(
     tokio::task::spawn_blocking(move || open::open(&fs, &options, cluster)).await.map_err(not_opened)?
 }
 
-/// The thread that opened the directory came to no result.
+/// The error for a task that panicked or was cancelled while it opened the directory.
 fn not_opened(error: JoinError) -> StartError {
     match error.is_panic() {
         true => StartError::Panicked(error),

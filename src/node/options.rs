@@ -1,5 +1,4 @@
-//! What a node is told besides its [`NodeConfig`]: members by name, and how it comes into a cluster that
-//! exists.
+//! A node's options beyond its [`NodeConfig`]: members by host name, and how it joins an existing cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,8 +12,7 @@ use crate::raft::entry::VOTERS_MAX;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::WantedRole;
 
-/// Everything that a node can be told. [`Node::start`](crate::Node::start) takes a [`NodeConfig`] where that
-/// says enough.
+/// All options of a node. [`Node::start`](crate::Node::start) also takes a plain [`NodeConfig`].
 ///
 /// A fourth member for a cluster of three:
 ///
@@ -44,45 +42,44 @@ pub struct NodeOptions {
     pub(crate) memory: Option<u64>,
 }
 
-/// What a member does whose directory is damaged.
+/// What a member does when its data directory is damaged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Repair {
-    /// It is filled anew by the others, as one with an empty directory. What was in the directory stays beside
-    /// it until then.
+    /// The node is rebuilt from the other members, as if its directory were empty. The old files stay in quarantine until then.
     #[default]
     Auto,
-    /// It does not start, says what is damaged, and touches nothing.
+    /// The node does not start, reports the damage, and touches nothing.
     Never,
 }
 
-/// An option that does not fit.
+/// An invalid option.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OptionsError {
-    /// Two members, one address.
+    /// Two members have the same address.
     #[error("nodes {} and {} have the same address {address}", ids.0, ids.1)]
     SameAddress {
         /// The address.
         address: Address,
-        /// The two.
+        /// The two node ids.
         ids: (u64, u64),
     },
-    /// The cluster that this node joins could not call it.
-    #[error("others cannot call this node at {address}: say where they can, with --advertise HOST:PORT")]
+    /// The cluster that this node joins could not connect to it.
+    #[error("other nodes cannot connect to this node at {address}: set a reachable address with --advertise HOST:PORT")]
     Unreachable {
-        /// What it would tell them.
+        /// The address that the node would advertise.
         address: SocketAddr,
     },
-    /// Members cannot change by protocol 1. Let this node speak 2, and the others, too.
-    #[error("a node joins a cluster by protocol 2, and this one is to speak 1 alone: use --max-protocol 2")]
+    /// Protocol 1 has no membership changes. Allow protocol 2 on this node and on the others.
+    #[error("joining a cluster needs protocol 2, and this node is limited to protocol 1: use --max-protocol 2")]
     JoinsByTwo,
-    /// A protocol that this version does not speak.
-    #[error("protocol {asked} is not spoken here: 1 to {newest} are")]
+    /// A protocol version that this release does not support.
+    #[error("protocol {asked} is not supported: use 1 to {newest}")]
     Protocol {
-        /// What was asked for.
+        /// The requested version.
         asked: u32,
-        /// The newest.
+        /// The newest supported version.
         newest: u32,
     },
 }
@@ -110,8 +107,7 @@ impl NodeOptions {
         }
     }
 
-    /// As [`NodeConfig::peers`], where they may have names. A name is looked up before each call, so that a
-    /// member may move.
+    /// As [`NodeConfig::peers`], but with host names. A name is resolved before each connection attempt, so a member may move.
     #[must_use]
     pub fn peers(mut self, peers: impl IntoIterator<Item = (u64, Address)>) -> Self {
         self.config.peers.clear();
@@ -129,29 +125,27 @@ impl NodeOptions {
         Self { join, max_protocol, ..self }
     }
 
-    /// Where other members and clients reach this node. Otherwise its own entry among the peers, or else
+    /// The address at which other members and clients reach this node. Defaults to its own entry among the peers, or else
     /// [`NodeConfig::listen`].
     #[must_use]
     pub fn advertise(self, address: Address) -> Self {
         Self { advertise: Some(address), ..self }
     }
 
-    /// When this node gets its vote, the member `id` loses its own and is out: a machine is exchanged and the
-    /// cluster is never one short.
+    /// Replaces the member `id`, which is removed when this node becomes a voter, so the cluster is never one voter short.
     #[must_use]
     pub fn replacing(self, id: u64) -> Self {
         Self { wanted_role: WantedRole::Vote { replacing: Some(NodeId(id)) }, ..self }
     }
 
-    /// This node never has a vote: it holds a copy, for reads.
+    /// Makes this node a permanent learner: it never votes, and holds a copy for reads.
     #[must_use]
     pub fn without_vote(self) -> Self {
         Self { wanted_role: WantedRole::Copy, ..self }
     }
 
-    /// Where the map is larger than twice [`NodeConfig::max_raft_state`], the log may take as much as the map does, on
-    /// a disk with room for both: each snapshot writes the whole map, and so a large map is written less often. A
-    /// restart has more log to read.
+    /// If the map is larger than twice [`NodeConfig::max_raft_state`], lets the log grow as large as the map, on a disk with room
+    /// for both. Each snapshot writes the whole map, so a large map is then written less often. A restart has more log to read.
     #[must_use]
     pub fn let_log_follow_map(self) -> Self {
         Self { log_follows_map: true, ..self }
@@ -163,35 +157,35 @@ impl NodeOptions {
         Self { repair, ..self }
     }
 
-    /// How long this node waits at a restart for voters that are down, before it votes and acknowledges without their
-    /// word on what its disk should hold. Two of the longest election timeouts are the default and the least: 1 s.
+    /// How long the startup check waits for voters that are down, before this node votes and acknowledges without their
+    /// confirmation that its data is current. The default and the minimum are two of the longest election timeouts: 1 s.
     ///
-    /// Set it to more than machines take to boot, and a disk that lost synced writes at a power cut of all of them is
-    /// still outvoted. A restart beside a dead voter then takes that long.
+    /// If it is longer than the machines take to boot, a disk that lost synced writes in a cluster-wide power cut is still
+    /// outvoted. A restart while a voter is dead then takes that long.
     #[must_use]
     pub fn startup_wait(self, wait: Duration) -> Self {
         Self { startup_wait: wait, ..self }
     }
 
-    /// The bytes of memory that this node may use, where it shares its process or its machine with others. The
-    /// [quota](crate::Clerk::quota) and the bounds of its queues follow from that. Otherwise, and at most, it is the smallest of the
-    /// machine's RAM, the cgroup's limit and the process's resource limits.
+    /// The bytes of memory that this node may use, if it shares its process or machine. The [quota](crate::Clerk::quota) and the
+    /// bounds of its queues are derived from it. The default and the maximum are the smallest of the machine's RAM, the cgroup's
+    /// limit and the process's resource limits.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }
     }
 
-    /// The newest protocol that this node speaks. While one member of a cluster speaks 1 alone, all may go back
-    /// to the version before; members can only be added, removed and replaced when all speak 2.
+    /// The newest protocol version that this node uses. While one member is limited to 1, all can be downgraded to the previous
+    /// release. Members can only be added, removed and replaced once all support 2.
     #[must_use]
     pub fn max_protocol(self, protocol: u32) -> Self {
         Self { max_protocol: Version(protocol), ..self }
     }
 
-    /// Checks every setting against its range and its neighbours.
+    /// Checks every setting against its range and against related settings.
     ///
     /// # Errors
-    /// The first setting that does not fit.
+    /// The first invalid setting.
     pub fn validate(&self) -> Result<(), super::StartError> {
         self.config.validate()?;
         let (id, ids) = (self.config.id, || self.named.keys().copied());
@@ -239,7 +233,7 @@ impl NodeOptions {
         members
     }
 
-    /// Who begins the cluster together, if there is none; `None`: this node never begins one.
+    /// The initial members, if no cluster exists yet. `None`: this node never bootstraps one.
     pub(crate) fn initial_members(&self) -> Option<BTreeSet<NodeId>> {
         self.join.is_empty().then(|| self.members().into_keys().collect())
     }
@@ -249,7 +243,7 @@ impl NodeOptions {
         self.config.identity.is_some() && !self.address().socket().is_some_and(raftmap_net::is_loopback)
     }
 
-    /// Where others reach this node.
+    /// The advertised address.
     pub(crate) fn address(&self) -> Address {
         let own = || self.members().remove(&NodeId(self.config.id));
         self.advertise.clone().or_else(own).unwrap_or_else(|| self.config.listen.into())
@@ -278,7 +272,7 @@ mod tests {
     #[test]
     fn every_option_is_checked_against_its_neighbours() {
         assert!(options().validate().is_ok());
-        refuse(options().max_protocol(0), "protocol 0 is not spoken here: 1 to 2 are");
+        refuse(options().max_protocol(0), "protocol 0 is not supported: use 1 to 2");
         refuse(options().max_protocol(3), "protocol 3");
         refuse(options().peers([(0, address("a:1")), (4, address("b:1"))]), "begin at 1");
         refuse(options().peers([(3, address("a:1"))]), "not among its own peers [3]");
@@ -287,8 +281,8 @@ mod tests {
             "nodes 3 and 4 have the same address a:1",
         );
         let joining = options().join([address("a:1")]).max_protocol(2);
-        refuse(joining.clone(), "cannot call this node at 0.0.0.0:7001");
-        refuse(joining.clone().max_protocol(1), "by protocol 2");
+        refuse(joining.clone(), "cannot connect to this node at 0.0.0.0:7001");
+        refuse(joining.clone().max_protocol(1), "needs protocol 2");
         assert!(joining.advertise(address("b:1")).validate().is_ok());
         let many = (1..=65).map(|id| (id, address(&format!("node-{id}:1"))));
         refuse(options().peers(many), "65 members: 64 are the most");

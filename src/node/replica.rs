@@ -1,7 +1,6 @@
-//! One member's replica: the protocol core, the map and everyone who waits, tied together without a clock, a
-//! thread or a socket. Inputs go in by [`Replica::step`]; [`Replica::advance`] carries out what came of them
-//! through a [`Host`], in the order that safety needs. The node's thread drives it over real disks and
-//! networks, a simulated world over made-up ones.
+//! One member's replica: the Raft core, the map and the pending requests, without a clock, a thread or a socket.
+//! [`Replica::step`] takes inputs; [`Replica::advance`] carries out their effects through a [`Host`], in the order that safety
+//! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
 mod expiry;
 mod members;
@@ -46,20 +45,20 @@ use crate::wire::client::Refusal;
 pub struct ReplicaConfig {
     /// The bound of Raft state in bytes; `None` never snapshots.
     pub max_raft_state: Option<u64>,
-    /// Where half of the map is larger than that bound, it takes the bound's place.
+    /// Whether half of the map's size replaces that bound when it is larger.
     pub log_follows_map: bool,
     /// Bytes of frames on disk, of any kind, at which a snapshot is due: elections and truncations write
     /// frames too, and a log may grow by them alone.
     pub log_bytes_max: u64,
     /// Where members are reached, for hints to clients.
     pub addresses: BTreeMap<NodeId, SocketAddr>,
-    /// Most writes waiting at once, and most reads; one more gets [`Refusal::Busy`].
+    /// Maximum of pending writes, and of pending reads. Overflow gets [`Refusal::Busy`].
     pub waiting_max: usize,
-    /// Bytes of the latest changes that are kept once somebody has followed the map here; before that a quarter.
+    /// Bytes of recent changes that are kept for watches. A quarter of that until the first watch request.
     pub history_bytes: usize,
 }
 
-/// See the module's description.
+/// The Raft core, the map and the pending requests of one member.
 pub struct Replica {
     raft: Raft,
     map: StateMachine,
@@ -72,21 +71,20 @@ pub struct Replica {
     member_requests: MemberRequests,
     accounting: Accounting,
     snapshot: SnapshotState,
-    /// Snapshots that arrived since the last `advance`, or while nobody leads. The core takes one at most.
+    /// Snapshots that arrived since the last `advance`, or while there is no leader. The core installs at most one.
     arrived: Vec<Arrived>,
     disk: DiskStats,
     stages: Stages,
     fault: Option<StopReason>,
     soft: SoftState,
-    /// Where clients find who leads.
+    /// The leader's address, for redirects.
     leader_at: Option<SocketAddr>,
-    /// The end of the log that was found on the disk at the start, lowered by truncations. Which of its
-    /// entries are committed, a leader must say: until they are applied, the map lacks acknowledged writes
-    /// that are on this very disk.
+    /// The last log index recovered at startup, lowered by truncations. Only a leader can tell which of these entries are
+    /// committed: until they are applied, the map lacks acknowledged writes that are on this node's own disk.
     found: Index,
     /// The latest term in which this node has proposed the cluster id.
     proposed_id_in: Term,
-    /// The node is asked to stop, and waits so many more ticks for another leader.
+    /// The node is asked to stop, and waits this many more ticks for another leader.
     leaving: Option<u32>,
     /// Members that lost acknowledged entries: how many since the start, and the latest.
     regressions: (u64, Option<Regression>),
@@ -102,7 +100,7 @@ struct DiskStats {
     free_bytes: u64,
 }
 
-/// How many things a replica keeps for others at the moment.
+/// How many requests and snapshots a replica currently holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
     /// Requests of clients that wait for the log.
@@ -117,20 +115,19 @@ pub struct Held {
 pub enum Advanced {
     /// All of it.
     Wholly,
-    /// A good part. Take new inputs and ticks, then call again: other members wait to hear from this node.
+    /// Work is left. Process new inputs and ticks first, because other members wait to hear from this node, then call again.
     Partly,
 }
 
-/// Most ticks that a leader which is asked to stop waits for the next leader: a supervisor may give the node
-/// no more than a second.
+/// Maximum ticks that a stopping leader waits for its successor: a supervisor may give the node no more than a second.
 const LEAVE_TICKS: u32 = 50;
 
-/// A small batch: so many entries at most, of so many bytes each.
+/// The limits of a small batch: entries, and bytes per entry.
 const SMALL_ENTRIES: usize = 2;
 const SMALL_BYTES: usize = 4_096;
 
 impl Replica {
-    /// A replica that goes on from `raft` and `map`, which stand at the same snapshot.
+    /// A replica that resumes from `raft` and `map`, which are at the same snapshot.
     pub fn new(
         raft: Raft,
         map: StateMachine,
@@ -209,7 +206,7 @@ impl Replica {
         }
     }
 
-    /// Carries out what is ready. Call after one or several steps: what came together leaves together.
+    /// Carries out what is ready. Call after one or several steps: their effects are batched.
     ///
     /// # Errors
     /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
@@ -223,7 +220,7 @@ impl Replica {
             self.carry_out(now, ready, host)?;
             self.check_fault()?;
             if self.raft.has_committed() {
-                // Under load there may always be more: neither a snapshot nor a read can wait for its end.
+                // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
                 self.maybe_snapshot(host);
                 self.answer_reads(host);
                 return Ok(Advanced::Partly);
@@ -240,12 +237,12 @@ impl Replica {
         self.fault.as_ref().or(self.membership.fault()).map_or(Ok(()), |fault| Err(fault.clone()))
     }
 
-    /// The order is the protocol's: what may leave, what must be on disk, what is executed.
+    /// The order is the one that Raft requires: send messages, persist, apply.
     fn carry_out(&mut self, now: Duration, ready: Ready, host: &mut impl Host) -> Result<(), StopReason> {
         if let Some(Contradiction { leader, committed, shown }) = ready.contradiction {
             let why = format!(
-                "it has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: a member \
-                 runs on a new directory, an older copy or another cluster's, perhaps this one; stop all, put the right \
+                "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: a \
+                 member runs on a new directory, a stale copy or another cluster's, perhaps this one; stop all, put the right \
                  directories back, and delete nothing"
             );
             self.membership.fence(&why, host);
@@ -256,7 +253,7 @@ impl Replica {
                 format!("an older copy, or its disk has lost something: {loss}, as node {by} remembers");
             host.forgot(&why);
             return Err(StopReason::StaleDirectory(format!(
-                "it is {why}; start the node again, and the others fill it anew"
+                "the data directory is {why}; start the node again, and it is rebuilt from the other members"
             )));
         }
         let is_withheld = |to| self.soft.role == RoleKind::Leader && self.membership.reaches_replaced(to);
@@ -303,14 +300,14 @@ impl Replica {
             self.regressions = (self.regressions.0 + 1, Some(regression));
             tracing::error!(
                 node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
-                "a member shows less than it acknowledged: it lost data, and does not count until it is refilled"
+                "a member's log is shorter than it acknowledged: it lost data, and does not count towards a quorum until it is rebuilt"
             );
         }
         Ok(())
     }
 
-    /// Whether this node may stand still while its disk takes a batch. Only a minority of followers do: where all disks
-    /// stall at once, a majority still answers the leader.
+    /// Whether this node may block while the batch is synced. Only a minority of followers do, so that a quorum still responds to
+    /// the leader if all disks stall at once.
     fn may_wait_for(&self, batch: &Batch) -> bool {
         let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
         let is_small = (1..=SMALL_ENTRIES).contains(&entries.len())
@@ -337,7 +334,7 @@ impl Replica {
         }
         self.raft.places(durable.places);
         if let Some(segment) = durable.sealed {
-            // After `on_durable`: of what is not durable yet, the core takes nothing for sealed.
+            // Must follow `on_durable`: the core treats only durable entries as sealed.
             self.raft.sealed(segment.last());
             self.evicted.add(segment);
         }
@@ -349,7 +346,7 @@ impl Replica {
             Ok(()) => {}
             Err(Unreadable { from, error }) if from <= self.raft.snapshot_index() => {
                 sometimes!("an entry that only a follower needed could not be read");
-                tracing::warn!(entry = %from, error = chain(&error), "who needs an old entry gets a snapshot instead");
+                tracing::warn!(entry = %from, error = chain(&error), "cannot read a log entry; followers that need it will be sent a snapshot");
                 self.forget_trailing();
             }
             Err(Unreadable { error, .. }) => return self.fault = Some(StopReason::Storage(chain(&error))),
@@ -378,15 +375,14 @@ impl Replica {
         self.expire(now);
     }
 
-    // ---- Who leads ----
+    // ---- Leadership ----
 
     fn not_leader(&self) -> Refusal {
         let leader = self.soft.leader.filter(|_| self.soft.role != RoleKind::Leader);
         Refusal::NotLeader { leader: leader.and_then(|id| Some((id, self.leader_at?))) }
     }
 
-    /// Where a member is reached: as its process that is connected says, as the members agree, as this node was told, or
-    /// else where it is connected.
+    /// A member's address, from the first of: its connected process, the configuration, the command line, the connection itself.
     fn address_of(&self, id: NodeId, host: &impl Host) -> Option<SocketAddr> {
         let agreed =
             self.raft.configuration().member(id).and_then(|member| self.address_of_member(id, member));
@@ -406,7 +402,7 @@ impl Replica {
         if state.role == RoleKind::Leader {
             self.expiry.lead_from(now, self.map.log_time());
         } else if was_leader {
-            // Entries of ours may still commit under the next leader: nobody can say yet.
+            // Our entries may still commit under the next leader, so their outcome is unknown.
             self.waiting.fail_all(&Refusal::Lost, &self.not_leader(), host);
         }
         if state.leader.is_some() {
@@ -415,15 +411,14 @@ impl Replica {
         host.changed(state);
     }
 
-    // ---- Looking in ----
+    // ---- Inspection ----
 
-    /// Whether the disk lacks room for more log, or for the snapshot that would let the log go.
+    /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.
     fn is_disk_full(&self) -> bool {
         self.raft.no_space() || self.snapshot.no_space()
     }
 
-    /// In how many ticks the next one does something, 1 at least: where nobody waits for anything, ticks may come
-    /// late and together.
+    /// The number of ticks until one does something, at least 1. While nothing is pending, ticks may be deferred and coalesced.
     pub fn acts_in(&self) -> u32 {
         let is_quiet = self.waiting.count() == 0 && self.leaving.is_none() && !self.membership.is_busy();
         if is_quiet
@@ -437,7 +432,7 @@ impl Replica {
         }
     }
 
-    /// Whether this node was asked to stop and need not wait: another node leads, or none takes over.
+    /// Whether this node was asked to stop and need not wait: another node leads, or the leadership transfer has failed.
     pub fn may_leave(&self) -> bool {
         let succeeded = match self.soft.role {
             RoleKind::Leader => !self.raft.is_transferring_leadership(),
@@ -446,17 +441,17 @@ impl Replica {
         self.leaving.is_some_and(|ticks| ticks == 0 || succeeded)
     }
 
-    /// How many things this replica keeps for others. None of them stays for ever.
+    /// How many requests and snapshots this replica holds. None is held forever.
     pub fn held(&self) -> Held {
         Held { waiting: self.waiting.count(), arrived: self.arrived.len() }
     }
 
-    /// The latest member that showed less than it had acknowledged to this leader, and how many there were.
+    /// How often a member reported less than it had acknowledged to this leader, and the latest case.
     pub fn regressions(&self) -> (u64, Option<Regression>) {
         self.regressions
     }
 
-    /// Who leads, as far as this node knows.
+    /// Role, term and leader, as far as this node knows.
     pub fn soft_state(&self) -> SoftState {
         self.soft
     }
@@ -466,16 +461,16 @@ impl Replica {
         &self.map
     }
 
-    /// Which cluster this node belongs to, and whom it admits.
+    /// Which cluster this node belongs to, and which peers it admits.
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
 
-    /// The protocol core, for checks from outside.
+    /// The Raft core, for external checks.
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 }
 
-/// The hard state with which a node begins that has just written the bootstrap entry.
+/// The hard state of a node that has just written the bootstrap entry.
 pub const BOOTSTRAP_HARD_STATE: HardState = HardState { term: Term(1), vote: None };

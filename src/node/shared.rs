@@ -14,16 +14,16 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::members::NodeInfo;
 
-/// See the module's description.
+/// The state that the replica, the network and the background threads share.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// Whatever may happen to the replica.
+    /// The replica's inputs.
     pub inbox: Inbox,
-    /// Who is connected.
+    /// The connected clients.
     pub clients: Clients,
-    /// Who is behind each connection: the network's threads need that before the replica has heard of it.
+    /// The connected peers. The network's threads need them before the replica has processed the handshake.
     pub members: Mutex<BTreeMap<NodeId, Connected>>,
-    /// The node is to end as by a kill: nothing is flushed, nobody is told.
+    /// The node must end as if killed: nothing is flushed, and no peer or client is notified.
     pub crashed: AtomicBool,
     /// Why this start quarantined the log.
     pub node_info: Mutex<NodeInfo>,
@@ -31,12 +31,12 @@ pub struct Shared {
     admission: Mutex<Option<Arc<Admission>>>,
 }
 
-/// A member by the hello of its connection.
+/// A connected member, as its hello describes it.
 #[derive(Clone, Copy, Debug)]
 pub struct Connected {
-    /// From which disk it speaks.
+    /// Its disk id.
     pub disk: DiskId,
-    /// The newest protocol that it speaks.
+    /// The newest protocol version that it supports.
     pub max_protocol: Version,
 }
 
@@ -56,7 +56,7 @@ impl Shared {
         lock(&self.fault).get_or_insert(fault);
     }
 
-    /// Stops the node for this reason, once everyone who waits is answered.
+    /// Stops the node for this reason, after responding to all pending requests.
     pub fn stop_for(&self, fault: StopReason) {
         self.set_fault(fault);
         self.inbox.close();
@@ -72,7 +72,7 @@ impl Shared {
         *lock(&self.admission) = Some(admission.clone());
     }
 
-    /// How often its log was restored, once it has one.
+    /// The restore epoch: how often the cluster was restored. `None` while the log is empty.
     pub fn era(&self) -> Option<u32> {
         lock(&self.admission).as_ref()?.era()
     }
@@ -88,8 +88,7 @@ impl Shared {
     }
 }
 
-/// Ends the node's threads when its own ends, however it ends: a panic must not leave a leader that cannot
-/// hear.
+/// Stops the node when the owning thread ends, for any reason: a panic must not leave a leader that receives nothing.
 pub struct CloseOnDrop(pub Arc<Shared>);
 
 impl Drop for CloseOnDrop {
@@ -98,8 +97,7 @@ impl Drop for CloseOnDrop {
     }
 }
 
-/// Locks, also after a panic elsewhere: what a node's mutexes guard is whole at every step, and the panic
-/// ends the node.
+/// Locks, ignoring poisoning: the data under a node's mutexes is consistent at every step, and the panic stops the node.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! How a node's threads end: in order, whichever ends first, and with the runtime that started the node.
+//! Stops a node's threads in order, when any of them ends or the runtime that started the node does.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -19,7 +19,7 @@ pub(super) struct Threads<F: Fs> {
     pub(super) jobs: JoinHandle<()>,
 }
 
-/// Ends the node's threads in order when the replica's ends, for whatever reason, and says so.
+/// Stops the node's threads in order when the replica's task ends, for any reason. The returned channel then turns `true`.
 pub(super) fn watch_over<F: Fs>(
     threads: Threads<F>,
     peers: Arc<Peers>,
@@ -33,27 +33,27 @@ pub(super) fn watch_over<F: Fs>(
         let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
         drop(threads.writer.stop);
         let writer = threads.writer.writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let chores = threads.writer.chores.join().map_or_else(|_| thread("the log's chores"), |()| None);
+        let chores = threads.writer.chores.join().map_or_else(|_| thread("the segment maintenance thread"), |()| None);
         let jobs = threads.jobs.join().map_or_else(|_| thread("the snapshot writer"), |()| None);
-        // The log's own word is the one that says what to do.
+        // The log writer's error takes precedence, because it says what to do.
         if let Some(found) = writer.or(replica).or(chores).or(jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
             shared.set_fault(found);
         }
         drop(peers);
         ended.send_replace(true);
-        // Whoever drops a node does not wait, and its connections are to hear of it.
+        // Dropping a node does not wait, so keep the runtime alive until its connections have been notified.
         std::thread::sleep(GOODBYE);
     })?;
     Ok(receiver)
 }
 
-/// Runs where the node was started: the node's clerk does so, too, and would wait for ever once that has ended.
+/// Stops the node when the runtime that started it ends: the node's client runs there too, and would wait forever.
 pub(super) fn outlive(shared: Arc<Shared>, mut ended: watch::Receiver<bool>) -> impl Future<Output = ()> {
-    // Made here, not in the task: a runtime may end before it has begun that.
+    // Created outside the future: a runtime may end before it first polls the task.
     let stop = StopOnDrop(Some(shared));
     async move {
-        // The sender lives in the thread that sets it; if that is gone, the node is.
+        // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
         stop.disarm();
     }

@@ -43,7 +43,7 @@ pub enum StopReason {
     #[error("{0} ended unexpectedly; restart the node, its log is intact up to the last acknowledgement")]
     Thread(Arc<str>),
     /// The network endpoint is gone. Restart the node.
-    #[error("the network: {0}; restart the node")]
+    #[error("the network failed: {0}; restart the node")]
     Network(String),
 }
 
@@ -60,24 +60,23 @@ pub enum Fault {
     /// Any reason that concerns the data directory or the membership.
     #[error("the log: {0}")]
     Log(String),
-    /// A committed entry cannot be understood: this version is older than the one that wrote it, or the entry
-    /// is damaged.
+    /// A committed entry cannot be decoded: a newer version wrote it, or it is corrupt.
     #[error(
         "committed entry {index} of term {term} cannot be executed: {what}; do not delete anything, run the version that wrote it"
     )]
     Entry {
-        /// Its place.
+        /// The entry's index.
         index: Index,
         /// Its term.
         term: Term,
-        /// Why.
+        /// The decoder's error.
         what: String,
     },
     /// A thread of the node ended unexpectedly.
     #[error("{0} ended unexpectedly; restart the node, its log is intact up to the last acknowledgement")]
     Thread(Arc<str>),
     /// The network endpoint is gone.
-    #[error("the network: {0}; restart the node")]
+    #[error("the network failed: {0}; restart the node")]
     Network(String),
 }
 

@@ -1,4 +1,4 @@
-//! Who is connected, and where each one's answers go.
+//! The connected clients, and the destination of each one's responses.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,9 +8,9 @@ use crate::node::replica::ClientId;
 use crate::node::shared::lock;
 use crate::wire::client::Response;
 
-/// Where a client's answers go. Never blocks.
+/// The destination of a client's responses. Never blocks.
 pub trait ReplyTo: Send + Sync {
-    /// Gives an answer; lost if the client has gone.
+    /// Sends a response, which is lost if the client has disconnected.
     fn reply(&self, response: Response);
 }
 
@@ -29,17 +29,17 @@ impl Clients {
         id
     }
 
-    /// A client has gone.
+    /// A client has disconnected.
     pub fn remove(&self, id: ClientId) {
         lock(&self.connected).remove(&id);
     }
 
-    /// Whether a client is still there.
+    /// Whether a client is still connected.
     pub fn has(&self, id: ClientId) -> bool {
         lock(&self.connected).contains_key(&id)
     }
 
-    /// Answers a client, if it is still there.
+    /// Responds to a client, if it is still connected.
     pub fn reply(&self, id: ClientId, response: Response) {
         let found = lock(&self.connected).get(&id).cloned();
         if let Some(reply_to) = found {

@@ -1,5 +1,5 @@
-//! The replica's task: inputs from the inbox, the clock's ticks, and everything that comes of them. It runs beside
-//! the network's tasks, on the node's own runtime: a request goes through without a change of thread.
+//! The replica's task: feeds it inputs from the inbox and clock ticks, and carries out the results. It shares the node's own
+//! runtime with the network's tasks, so a request needs no thread switch.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,8 +10,8 @@ use crate::node::replica::{Advanced, Host, Input, Replica};
 use crate::node::stop::StopReason;
 use crate::wire::client::{Refusal, Response};
 
-/// Runs until the inbox is closed, the replica may leave, a crash is asked for, or the replica cannot go on.
-/// Everyone who waits has been answered then, except after a crash.
+/// Runs until the inbox is closed, the replica may leave, a crash is requested, or the replica fails. On return every pending
+/// request has had a response, except after a crash.
 pub async fn run(
     mut replica: Replica,
     inbox: &Inbox,
@@ -56,25 +56,25 @@ async fn work(
     }
 }
 
-/// Answers a client whose request came too late.
+/// Refuses a request that was still queued when the node stopped.
 fn refuse(input: Input, host: &mut impl Host) {
     if let Input::Client { client, request, .. } = input {
         host.reply(client, Response { id: request.id, body: Err(Refusal::Stopping) });
     }
 }
 
-/// Most late ticks that are made up for, so that a leader with much to do still sends heartbeats. Fewer than
-/// the shortest election timeout has: no message is heard between them.
+/// Maximum of late ticks that are made up for, so that a busy leader still sends heartbeats. Less than the shortest election
+/// timeout, because no message is received between them.
 pub const LATE_MAX: u32 = 3;
 
-/// Ticks that an idle node lets come together: to wake costs more than all that it does then.
+/// Maximum of ticks that an idle node coalesces: waking up costs more than the work of an idle tick.
 const TOGETHER_MAX: u32 = 8;
 
-/// Makes ticks of a host's clock.
+/// Turns a host's clock into ticks.
 #[derive(Debug)]
 pub struct Ticker {
     next: Duration,
-    /// So many ticks from `next` on do nothing, and wait for whatever comes first.
+    /// This many ticks from `next` on are no-ops, and are deferred until the next wake-up.
     idle: u32,
 }
 
@@ -84,18 +84,18 @@ impl Ticker {
         Self { next: now + TICK, idle: 0 }
     }
 
-    /// When to wake for the clock's sake.
+    /// When the task must wake up for the next tick.
     pub fn wake_at(&self) -> Duration {
         self.next + TICK * self.idle
     }
 
-    /// The replica has nothing to do: the same, once ticks that would do nothing are put off.
+    /// For an idle replica: defers the ticks that would do nothing, and returns [`wake_at`](Self::wake_at).
     pub fn doze(&mut self, replica: &Replica) -> Duration {
         self.idle = replica.acts_in().clamp(1, TOGETHER_MAX) - 1;
         self.wake_at()
     }
 
-    /// Gives the replica its inputs, and the ticks that are due. Returns how many those were.
+    /// Gives the replica its inputs and the ticks that are due. Returns the number of ticks.
     pub fn step(
         &mut self,
         now: Duration,
@@ -108,7 +108,7 @@ impl Ticker {
             replica.step(now, Input::Tick, host);
             (put_off, self.next) = (put_off + 1, self.next + TICK);
         }
-        // What has arrived comes before a tick that acts: after a pause a leader is heard before patience ends.
+        // Inputs go before any tick that acts, so that after a pause the leader is heard before the election timeout fires.
         inputs.into_iter().for_each(|input| replica.step(now, input, host));
         let (ticks, next) = due(self.next, now);
         (0..ticks).for_each(|_| replica.step(now, Input::Tick, host));
@@ -117,9 +117,8 @@ impl Ticker {
     }
 }
 
-/// How many ticks are due at `now` if the next one was due at `next`, and when the one after them is. Those
-/// that a pause of the process swallowed are not made up for: time in which nothing could be heard is no
-/// reason to lose patience.
+/// The number of ticks due at `now` if the next was due at `next`, and when the following tick is due. Ticks missed during a
+/// pause of the process are skipped: time in which no message could be received must not count towards a timeout.
 pub fn due(next: Duration, now: Duration) -> (u32, Duration) {
     let Some(late) = now.checked_sub(next) else { return (0, next) };
     let ticks = late.as_nanos() / TICK.as_nanos() + 1;

@@ -26,7 +26,6 @@ use crate::wire::handshake::Note;
 use crate::wire::hello::Hello;
 use crate::wire::members::NodeInfo;
 
-/// What the replica acts through in a running node.
 pub(in crate::node) struct LiveHost<F: Fs> {
     pub(in crate::node) peers: PeerOutput,
     pub(in crate::node) writer: WriterHandle<F>,
@@ -34,12 +33,12 @@ pub(in crate::node) struct LiveHost<F: Fs> {
     pub(in crate::node) jobs: JobSender,
     pub(in crate::node) soft: watch::Sender<SoftState>,
     pub(in crate::node) files: StateFiles<F>,
-    /// Questions for the leader: see [`leader_client`](super::leader_client).
+    /// Requests to the leader: see [`leader_client`](super::leader_client).
     pub(in crate::node) questions: mpsc::Sender<Question>,
     pub(in crate::node) started: Instant,
-    /// What this start says of itself.
+    /// The hello of this process.
     pub(in crate::node) hello: Hello,
-    /// How much of a snapshot has come.
+    /// Progress of an incoming snapshot.
     pub(in crate::node) progress: Gauge,
     /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
     pub(in crate::node) memory: Option<u64>,
@@ -81,7 +80,7 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn delete_quarantine(&mut self) {
         let files = self.files.clone();
-        // Nobody waits for it.
+        // Detached: nothing waits for the deletion.
         tokio::task::spawn_blocking(move || files.delete_quarantine());
     }
 
@@ -153,7 +152,7 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 }
 
-/// Tells the network where the members are.
+/// Gives the network the members' addresses to dial.
 pub(in crate::node) fn dial(peers: &Peers, admission: &Admission) {
     let members = admission.addresses_to_dial().into_iter();
     peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());

@@ -1,5 +1,5 @@
-//! The replica's inbox: whatever may happen to it, in order of arrival, from any thread. Each kind has a
-//! bound, and says what happens there, so that no sender can fill the node's memory or hold another one up.
+//! The replica's inbox: inputs from any thread, in order of arrival. Each lane is bounded and defines what happens on overflow,
+//! so that no sender can exhaust the node's memory or block another sender.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,17 +10,17 @@ use tokio::sync::Notify;
 use crate::node::replica::Input;
 use crate::raft::{Body, Message};
 
-/// Inputs for which an empty inbox has room beforehand, at most.
+/// Maximum preallocated capacity of an empty inbox, in inputs.
 const ROOM_MAX: usize = 256;
 
-/// What may wait here at most.
+/// The limits on queued inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Bytes of entries from members, or one message. One more is dropped: the leader sends it again.
+    /// Bytes of entries from members; a single message may exceed it. Overflow is dropped: the leader resends it.
     pub peer_bytes: usize,
-    /// Bytes of other messages from members. One more is dropped, as any message may be lost.
+    /// Bytes of other messages from members. Overflow is dropped, as any message may be lost.
     pub urgent_bytes: usize,
-    /// Requests of clients. One more is answered `Busy`.
+    /// Client requests. Overflow is refused with `Busy`.
     pub clients: usize,
     /// Bytes of those requests.
     pub client_bytes: usize,
@@ -32,7 +32,7 @@ impl Default for Bounds {
     }
 }
 
-/// Where an input comes from, and so which of the [`Bounds`] is for it.
+/// The source of an input, which decides which of the [`Bounds`] applies.
 #[derive(Clone, Copy, Debug)]
 pub enum Lane {
     /// The node's own threads; bounded by what they were given to do.
@@ -46,7 +46,7 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// The lane of a member's message of so many bytes.
+    /// The lane for a member's message of size `bytes`.
     pub fn of(message: &Message, bytes: usize) -> Self {
         match message.body {
             Body::Append(_) => Self::Peer(bytes),
@@ -70,7 +70,7 @@ impl Lane {
 pub enum Refused {
     /// The input's lane is at its bound: try later.
     Full,
-    /// Nobody reads it any more.
+    /// The inbox is closed.
     Closed,
 }
 
@@ -84,13 +84,13 @@ struct State {
     client_bytes: usize,
     closed: bool,
     sleeping: bool,
-    /// When the requests that wait came, in all.
+    /// The sum of the arrival times of the queued requests.
     came: Duration,
-    /// Requests that were drained, and how long they had waited in all.
+    /// The number of drained requests, and their total time in the queue.
     taken: (u64, Duration),
 }
 
-/// See the module's description.
+/// The replica's bounded input queue.
 pub struct Inbox {
     state: Mutex<State>,
     filled: Notify,
@@ -110,7 +110,7 @@ impl std::fmt::Debug for Inbox {
 }
 
 impl Inbox {
-    /// An inbox for as much; production's is the default.
+    /// An inbox with these bounds. Production uses the default.
     pub fn new(bounds: Bounds) -> Self {
         Self {
             state: Mutex::new(State { bounds, ..State::default() }),
@@ -142,8 +142,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Waits until there is something to drain, or `timeout` has passed. Lets the other tasks of its thread go
-    /// first: what they have for the inbox by then comes along.
+    /// Waits until there is something to drain, or `timeout` has passed. Yields to the thread's other tasks, so that their inputs
+    /// join the same batch.
     pub async fn wait(&self, timeout: Duration) {
         let sleeps = {
             let mut state = self.lock();
@@ -172,25 +172,25 @@ impl Inbox {
         state.peer_bytes = 0;
         state.clients = 0;
         state.client_bytes = 0;
-        // About as many come next, and none of them is moved for want of room.
+        // The next batch is probably of similar size: avoid reallocation.
         let next = VecDeque::with_capacity(state.inputs.len().min(ROOM_MAX));
         Some(std::mem::replace(&mut state.inputs, next))
     }
 
-    /// How many requests of clients were taken from here, and the microseconds that they had waited.
+    /// The number of client requests drained so far, and their total time in the queue in microseconds.
     pub fn counters(&self) -> [(&'static str, u64); 2] {
         let (requests, waited) = self.lock().taken;
         let micros = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
         [("node_requests", requests), ("node_requests_us_queue", micros)]
     }
 
-    /// Nothing comes in any more; what is in can still be drained.
+    /// Refuses further inputs. Queued inputs can still be drained.
     pub fn close(&self) {
         self.lock().closed = true;
         self.filled.notify_one();
     }
 
-    /// A thread that panicked while pushing left the queue whole: each change is one step.
+    /// Ignores poisoning: each change is a single step, so a panic leaves the queue consistent.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,4 +1,4 @@
-//! Carries this node's questions about its own membership to whichever node leads, through the node's own clerk.
+//! Sends this node's requests about its own membership to the current leader, through the node's own client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +12,16 @@ use crate::node::replica::Input;
 use crate::node::shared::Shared;
 use crate::wire::members::AdminRequest;
 
-/// How long one question may take.
+/// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Starts the task, which ends with the sender. One question is asked at a time.
+/// Starts the task, which sends one request at a time and ends when the sender is dropped.
 pub(in crate::node) fn start(clerk: Clerk, shared: Arc<Shared>) -> mpsc::Sender<Question> {
     let (sender, mut questions) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Some(question) = questions.recv().await {
             let answer = ask(&clerk.with_deadline(TIMEOUT), question).await;
-            // A question that has waited meanwhile is out of date.
+            // A request that was queued meanwhile is out of date.
             while questions.try_recv().is_ok() {}
             if let Some(answer) = answer {
                 let _stopping = shared.inbox.push(Lane::Own, Input::Answered(answer));

@@ -1,4 +1,4 @@
-//! The short cut from a clerk to the node of its own process.
+//! The in-process path from a client to its node, which bypasses the network.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,6 @@ use crate::node::replica::ClientId;
 use crate::node::shared::{Shared, lock};
 use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
 
-/// Ways into the node.
 #[derive(Clone, Debug)]
 pub(in crate::node) struct LocalClients {
     shared: Arc<Shared>,
@@ -26,7 +25,7 @@ pub(in crate::node) struct LocalClients {
     own_client: ClientId,
 }
 
-/// Questions of the node's own handle that wait for an answer.
+/// Pending requests of the `Node` handle itself.
 #[derive(Debug, Default)]
 struct Asked {
     next: AtomicU64,
@@ -49,7 +48,7 @@ impl LocalClients {
         Self { shared, owner, own, own_client }
     }
 
-    /// Asks the node itself.
+    /// Sends a request to this node.
     pub(in crate::node) async fn ask(&self, body: Ask) -> Result<Answer> {
         let id = self.own.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
@@ -62,7 +61,7 @@ impl LocalClients {
         response.body.map_err(Error::from)
     }
 
-    /// A clerk's connection.
+    /// Opens an in-process connection for a client.
     pub(in crate::node) fn link(&self, events: LinkEvents) -> Arc<dyn LocalServer> {
         let replies = Arc::new(ToClerk { events });
         let client = self.shared.clients.add(replies.clone());

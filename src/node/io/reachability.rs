@@ -1,4 +1,4 @@
-//! The leader calls a joining node at its advertised address before that address enters the membership. A node that only dials
+//! The leader probes a joining node at its advertised address before that address enters the membership. A node that only dials
 //! out would vote and look healthy, and no client could reach it once it leads.
 
 use std::collections::BTreeMap;
@@ -15,25 +15,25 @@ use crate::raft::membership::request::AdminError;
 use crate::wire::client::{Answer, Ask};
 use crate::wire::members::Address;
 
-/// How long one address has to answer.
+/// Timeout for one address.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Addresses of one name that are tried.
 const ADDRESSES_MAX: usize = 4;
-/// Nodes whose failed calls are remembered.
+/// Nodes whose failed probes are remembered.
 const NODES_MAX: usize = 64;
 
-/// Calls joining nodes, each one once at a time.
+/// Probes joining nodes, with at most one probe in flight for each.
 pub(in crate::node) struct Reachability {
     endpoint: ClientEndpoint,
     runtime: Handle,
     calls: Mutex<BTreeMap<NodeId, Call>>,
 }
 
-/// A call that is under way, or has failed.
+/// A probe that is in flight, or has failed.
 #[derive(Default)]
 struct Call {
     is_running: bool,
-    /// The address of the latest call that has failed, and the refusal.
+    /// The address of the latest failed probe, and the refusal.
     failed: Option<(Address, String)>,
 }
 
@@ -42,8 +42,8 @@ impl Reachability {
         Self { endpoint, runtime, calls: Mutex::default() }
     }
 
-    /// Tells `then` whether node `id` answers at `address`. A failure takes longer than the node waits, so its next request gets
-    /// that refusal at once, while the address is called again.
+    /// Tells `then` whether node `id` responds at `address`. A failing probe takes longer than the node waits, so its next
+    /// request gets the cached refusal at once, while the address is probed again.
     pub(in crate::node) fn check(
         self: &Arc<Self>,
         id: NodeId,
@@ -88,7 +88,7 @@ impl Reachability {
             why = match asked.await {
                 Ok(Answer::Status(status)) if status.id == id => return Ok(()),
                 Ok(Answer::Status(status)) => format!("node {} answers there", status.id),
-                Ok(_) => "the answer is no status".into(),
+                Ok(_) => "the response is not a status".into(),
                 Err(error) => error.to_string(),
             };
         }

@@ -1,4 +1,4 @@
-//! A node's certificate exchanged while it runs: members are connected anew and see it, and clients stay.
+//! Certificate rotation while a node runs: peers reconnect and see the new certificate, and clients stay connected.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,24 +6,24 @@ use std::path::PathBuf;
 use raftmap_net::{ClientEndpoint, Identity, IdentityError, Peers};
 use tokio::sync::Mutex;
 
-/// What the node shows, and where another may come from.
+/// The identity that the node presents, and the directory from which it is reloaded.
 #[derive(Debug)]
 pub(in crate::node) struct Renewal {
     /// `None` for a development identity, which is made once.
     pub(in crate::node) dir: Option<PathBuf>,
-    /// Held while the files are looked at: of two looks the later one counts.
+    /// Locked during a reload, so that the later of two concurrent reloads wins.
     pub(in crate::node) shown: Mutex<Identity>,
-    /// How the node's own clerk reaches other members.
+    /// The endpoint through which the node's own client reaches other members.
     pub(in crate::node) endpoint: ClientEndpoint,
 }
 
 impl Renewal {
-    /// Takes what the directory holds, and returns whether that was another identity than the one in use.
+    /// Reloads the identity from the directory. Returns whether it changed.
     pub(in crate::node) async fn look(&self, peers: &Peers) -> Result<bool, IdentityError> {
         let Some(dir) = &self.dir else { return Ok(false) };
         let mut shown = self.shown.lock().await;
         let (before, place) = (shown.clone(), dir.clone());
-        // Its disk may be slow, or far away.
+        // The directory may be on a slow or remote disk.
         let found = tokio::task::spawn_blocking(move || before.renewed(&place)).await;
         let unread =
             |error| IdentityError::Io { action: "read", path: dir.clone(), source: io::Error::other(error) };

@@ -1,5 +1,4 @@
-//! The node's own runtime, for network and replica: what an application does to its own, blocks it or ends it,
-//! makes no leader mute.
+//! The node's own runtime, for network and replica: blocking or ending the application's runtime does not delay heartbeats.
 
 use std::io;
 use std::sync::Arc;
@@ -7,12 +6,12 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Threads at most. The replica is on one of them at a time; more than a few would only hand work around.
+/// Maximum of worker threads. The replica runs on one at a time; more than a few would only pass work around.
 const THREADS_MAX: usize = 8;
-/// How long the last words of a node that stops have to leave.
+/// How long a stopping node waits for its last messages to be sent.
 pub(in crate::node) const GOODBYE: Duration = Duration::from_millis(50);
 
-/// See the module's description. It ends with its last clone, without waiting for what still runs on it.
+/// Shuts down when its last clone is dropped, without waiting for running tasks.
 #[derive(Clone, Debug)]
 pub(in crate::node) struct OwnRuntime(Arc<Inner>);
 
@@ -20,10 +19,10 @@ pub(in crate::node) struct OwnRuntime(Arc<Inner>);
 struct Inner(Option<Runtime>, Handle);
 
 impl OwnRuntime {
-    /// Half of the processors serve it: the log has its thread, and others have theirs.
+    /// Uses half of the processors: the log writer and other work have their own threads.
     ///
     /// # Errors
-    /// The system has no more threads or files.
+    /// The system is out of threads or file descriptors.
     pub(in crate::node) fn start() -> io::Result<Self> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
@@ -35,7 +34,6 @@ impl OwnRuntime {
         Ok(Self(Arc::new(Inner(Some(runtime), handle))))
     }
 
-    /// Where its tasks are started.
     pub(in crate::node) fn handle(&self) -> &Handle {
         &self.0.1
     }
@@ -43,7 +41,7 @@ impl OwnRuntime {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        // It may be dropped within another runtime, where nobody may wait.
+        // The drop may happen inside another runtime, where blocking is not allowed.
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }

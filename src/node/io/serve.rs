@@ -1,5 +1,4 @@
-//! The clients' side of the network: requests in, answers out, each client under the identity of its
-//! certificate.
+//! The client side of the network: requests and responses, each client under the identity of its certificate.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -22,7 +21,7 @@ use crate::wire::client::{
     encode_response,
 };
 
-/// Whose sessions a certificate may use: its cluster and role, so that a renewed certificate keeps them.
+/// The session owner for a certificate. It depends on cluster and role only, so a renewed certificate keeps its sessions.
 pub fn owner(name: &Name) -> Owner {
     let digest = blake3::hash(name.to_string().as_bytes());
     let mut owner = Owner::default();
@@ -30,8 +29,8 @@ pub fn owner(name: &Name) -> Owner {
     owner
 }
 
-/// Whether the holder of a certificate may ask this. A backup has what no call gives, as who owns which
-/// session, and members are everybody's: not every client may have a hand in them. A node asks for itself.
+/// Whether this role may send the request. Backups expose data that no other request does, such as session owners, and admin
+/// requests affect every client, so both need an operator. A node may request a join only for itself.
 fn may_ask(role: &Role, ask: &Ask) -> bool {
     match ask {
         Ask::Image { .. }
@@ -69,13 +68,10 @@ fn is_operator(role: &Role) -> bool {
     }
 }
 
-/// Takes clients in.
+/// Accepts client connections.
 pub(in crate::node) struct Service {
-    /// Where requests go, and who is connected.
     pub(in crate::node) shared: Arc<Shared>,
-    /// This node.
     pub(in crate::node) node: NodeId,
-    /// Its role.
     pub(in crate::node) soft: watch::Receiver<SoftState>,
     pub(in crate::node) reachability: Arc<Reachability>,
 }
@@ -119,7 +115,7 @@ struct Remote {
     notices: Option<Notices>,
 }
 
-/// Tells a client the cluster id that the node got after the welcome.
+/// Sends a client the cluster id, if the node learned it after the welcome.
 struct Notices {
     shared: Arc<Shared>,
     node: NodeId,
@@ -151,7 +147,7 @@ impl ReplyTo for Remote {
     fn reply(&self, mut response: Response) {
         match (&self.notices, &response.body) {
             (Some(notices), _) => notices.send_before(&response, &self.replies),
-            // The one refusal that such a client knows which is final, and leaves a write in doubt if it was.
+            // Of the refusals that an old client knows, only this one is final and keeps a write in doubt if it was.
             (None, Err(Refusal::QuotaExceeded { .. })) => response.body = Err(Refusal::NoSpace),
             (None, _) => {}
         }
@@ -164,7 +160,7 @@ impl ReplyTo for Remote {
         if !may_be_asked_again(&response) {
             self.replies.send(&[bytes]);
         } else if self.replies.try_send(&[bytes]) == Err(SendError::Busy) {
-            // A client that asked for much at once is no slow reader: it is told to ask again.
+            // Backpressure: a client that requested much at once is not a slow reader, so it is told to retry.
             if let Ok(busy) = encode_response(&Response { id, body: Err(Refusal::Busy) }) {
                 self.replies.send(&[busy]);
             }
@@ -172,7 +168,7 @@ impl ReplyTo for Remote {
     }
 }
 
-/// Whether this answers a read: the only answers that are large, and that can be given another time.
+/// Whether this responds to a read. Only those responses are large, and safe to request again.
 fn may_be_asked_again(response: &Response) -> bool {
     match &response.body {
         Ok(
@@ -202,13 +198,12 @@ fn may_be_asked_again(response: &Response) -> bool {
     }
 }
 
-/// One client's connection.
 struct Connection {
     client: ClientId,
     owner: Owner,
-    /// Whose certificate it is.
+    /// The role in the client's certificate.
     role: Role,
-    /// Its fingerprint.
+    /// The fingerprint of the certificate's key.
     key: [u8; 32],
     replies: Arc<Remote>,
     shared: Arc<Shared>,
@@ -217,7 +212,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Submits a request to join once the node has answered at its address.
+    /// Submits a join request once the node has responded at its advertised address.
     fn join(&self, id: u64, joiner: Joiner, length: usize) {
         let (shared, replies, client, owner) =
             (self.shared.clone(), self.replies.clone(), self.client, self.owner);
@@ -232,14 +227,14 @@ impl Connection {
 }
 
 impl ClientSession for Connection {
-    /// The inbox has bounds of its own: the credit is given back at once.
+    /// The inbox has its own bounds, so the flow-control credit is returned at once.
     fn request(&mut self, payload: Bytes, _credit: Credit) {
         match decode_request(&payload) {
             Ok(Request { id, body }) if !may_ask(&self.role, &body) => {
                 self.replies.reply(Response { id, body: Err(Refusal::NotAllowed) });
             }
             Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Revoke(key)) }) if key == self.key => {
-                let what = "it is the key of the identity that asks: ask with another one".into();
+                let what = "cannot revoke the key that this request was sent with: use another identity".into();
                 let body = Err(Refusal::AdminRequest(AdminError::Refused(what)));
                 self.replies.reply(Response { id, body });
             }
@@ -249,7 +244,7 @@ impl ClientSession for Connection {
                 self.join(id, joiner, payload.len());
             }
             Ok(request) => {
-                // A transaction of many short parts takes more memory than bytes.
+                // A transaction of many short parts takes more memory than its encoding.
                 let length = payload.len().max(request.approximate_len());
                 if let Err(response) = submit(&self.shared.inbox, self.client, self.owner, request, length) {
                     self.replies.reply(response);
@@ -270,7 +265,7 @@ impl Drop for Connection {
     }
 }
 
-/// Puts a request into the inbox, or says at once why not.
+/// Queues a request in the inbox, or returns the refusal at once.
 pub fn submit(
     inbox: &Inbox,
     client: ClientId,

@@ -1,5 +1,4 @@
-//! Reads and writes the small files that a node keeps beside its log. What they say is in
-//! [`membership::files`](crate::node::membership::files).
+//! Reads and writes the small files beside the log. [`membership::files`](crate::node::membership::files) has their content.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +19,7 @@ pub struct StateFiles<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
-    /// Nobody else opens the directory while a file is written.
+    /// Keeps the data directory locked while a file is written.
     guard: DirGuard<F>,
 }
 
@@ -50,7 +49,7 @@ impl<F: Fs> StateFiles<F> {
     pub(in crate::node) fn peers(&self) -> io::Result<PeerStarts> {
         let Some(bytes) = read(&self.fs, &self.dir, PEERS)? else { return Ok(PeerStarts::new()) };
         Ok(files::decode_peers(&bytes).unwrap_or_else(|| {
-            tracing::warn!(dir = %self.dir.display(), "{PEERS} cannot be read: the other members are met anew");
+            tracing::warn!(dir = %self.dir.display(), "{PEERS} cannot be read: it is rebuilt from new handshakes");
             PeerStarts::new()
         }))
     }
@@ -66,7 +65,7 @@ impl<F: Fs> StateFiles<F> {
                 return self.replace_durably(FENCED, &files::encode_fenced(self.disk, why));
             }
             StateFile::Commit { mark, sync } => (COMMIT, self.mark_commit(*mark, *sync)),
-            // Without a sync of the directory: one that fails says so only once, and the log must hear of it.
+            // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
             StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers(peers))),
         };
         match written {
@@ -78,17 +77,17 @@ impl<F: Fs> StateFiles<F> {
         Ok(())
     }
 
-    /// Notes why this data directory lacks something: the next start takes it for damaged.
+    /// Records why this data directory has lost state, so that the next start treats it as damaged.
     pub fn note_rollback(&self, why: &str) {
         if let Err(error) = raftmap_storage::forgot::note(&self.fs, &self.dir, why) {
-            tracing::warn!(dir = %self.dir.display(), %error, "the others will have to say it again: {why}");
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot record the rollback, so the peers will have to report it again: {why}");
         }
     }
 
     /// Deletes the files in `damaged/`.
     pub fn delete_quarantine(&self) {
         if let Err(error) = raftmap_storage::clear_aside(&self.fs, &self.dir) {
-            tracing::warn!(dir = %self.dir.display(), error = chain(&error), "the damaged files stay where they are");
+            tracing::warn!(dir = %self.dir.display(), error = chain(&error), "cannot delete the quarantined files");
         }
     }
 
@@ -133,7 +132,7 @@ pub fn fenced(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
     Ok(read(fs, dir, FENCED)?.and_then(|bytes| files::decode_fenced(&bytes, disk)))
 }
 
-/// The content of a file, if it exists. What is cut off at the limit fails its checksum.
+/// The content of a file, if it exists. A file that is truncated at the size limit fails its checksum.
 fn read(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     let file = match fs.open(&dir.join(name), false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -1,9 +1,7 @@
-//! Entries that left the heap, read back from sealed segments: which are wanted, in whose turn, and what has
-//! come.
+//! Log entries that were evicted from memory, and the queue of reads that fetch them from sealed segments.
 //!
-//! Touching a segment may wait for the disk, and so may letting go of one whose file is unlinked. Both are
-//! [`ReadJob`]s for a thread beside the replica, one read after another: a slow disk holds up those who need
-//! it, and nobody else.
+//! Reading a segment may block on the disk, and so may dropping one whose file is unlinked. Both are [`ReadJob`]s for a
+//! background thread, one read at a time: a slow disk delays only the work that needs these entries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,20 +12,20 @@ use raftmap_storage::types::{Entry, Index};
 use crate::node::host::Input;
 use crate::raft::{EvictedEntries, ReadError};
 
-/// Reads that may wait for their turn. Whoever finds no place asks again after the next one: there is one for
-/// each member, and one for the map.
+/// Maximum of queued reads, enough for one per member and one for the map. A read that does not fit is retried after the next
+/// one.
 const WANTED_MAX: usize = 16;
 
-/// The sealed segments, each with the part of it that is still the log.
+/// The sealed segments, each with the range of it that is still part of the log.
 #[derive(Debug)]
 pub struct Evicted {
-    /// By the last entry that counts.
+    /// Keyed by the segment's last valid entry.
     segments: BTreeMap<Index, Arc<SealedSegment>>,
-    /// Asked for and not here, in the order of asking.
+    /// Pending reads, in request order.
     wanted: VecDeque<Wanted>,
-    /// What was read last. The next `Ready` takes it, or nobody.
+    /// The latest result. It is dropped unless the next `Ready` takes it.
     here: Option<(Ask, Vec<Entry>)>,
-    /// Segments of no more use.
+    /// Obsolete segments, to be dropped in the background.
     gone: Vec<Arc<SealedSegment>>,
 }
 
@@ -43,29 +41,29 @@ struct Wanted {
     ask: Ask,
     /// `None` while it is being read.
     reading: Option<Reading>,
-    /// The log was cut since: what comes may be what was cut.
+    /// The log was truncated since the request, so the result may hold removed entries.
     is_stale: bool,
 }
 
 /// An entry that cannot be read back.
 #[derive(Debug)]
 pub struct Unreadable {
-    /// Its place.
+    /// Its index.
     pub from: Index,
-    /// Why.
+    /// The cause.
     pub error: ReadError,
 }
 
-/// What may wait for the disk.
+/// Work that may block on the disk.
 #[derive(Debug)]
 pub enum ReadJob {
-    /// Read entries and answer by [`Input::EvictedRead`].
+    /// Read entries and report [`Input::EvictedRead`].
     Read(Reading),
-    /// Let go of them: the file system frees the file with the last one who had it.
+    /// Drop the segments: the file system frees an unlinked file when its last handle closes.
     LetGo(Vec<Arc<SealedSegment>>),
 }
 
-/// Entries to be read, and where they stand, whatever is forgotten meanwhile.
+/// A range of entries to read. It holds their segments, so compaction meanwhile does not affect it.
 #[derive(Debug)]
 pub struct Reading {
     segments: BTreeMap<Index, Arc<SealedSegment>>,
@@ -74,7 +72,7 @@ pub struct Reading {
 }
 
 impl ReadJob {
-    /// Runs it, for as long as the disk takes. Returns what the replica must hear.
+    /// Runs the job, blocking on the disk. Returns the input for the replica, if any.
     pub fn run(self) -> Option<Input> {
         match self {
             Self::Read(reading) => Some(Input::EvictedRead(reading.run())),
@@ -99,7 +97,7 @@ impl Reading {
                 let entry = match entry {
                     Ok(entry) => entry,
                     Err(error) if entries.is_empty() => return Err(ReadError::store(error)),
-                    Err(_) => return Ok(entries), // whoever needs this one asks for it next
+                    Err(_) => return Ok(entries), // the next read reports this error
                 };
                 bytes += entry.payload.len();
                 if bytes > bytes_max && !entries.is_empty() {
@@ -122,13 +120,12 @@ impl Evicted {
         evicted
     }
 
-    /// One more was sealed.
+    /// Adds a newly sealed segment.
     pub fn add(&mut self, segment: Arc<SealedSegment>) {
         if segment.first() > segment.last() {
             return;
         }
-        // Where it begins below the end of an older one lies a truncation: the older one counts up to there
-        // only.
+        // An overlap with an earlier segment means a truncation: the earlier segment is valid only up to the overlap.
         let mut cut = self.segments.split_off(&segment.first()).into_values();
         if let Some(evicted) = cut.next() {
             if evicted.first() < segment.first() {
@@ -141,7 +138,7 @@ impl Evicted {
         self.segments.insert(segment.last(), segment);
     }
 
-    /// Nobody asks for anything up to `through` any more: segments wholly below are let go.
+    /// Drops the segments that end at or before `through`, whose entries are no longer needed.
     pub fn forget_through(&mut self, through: Index) {
         if self.segments.first_key_value().is_some_and(|(last, _)| *last <= through) {
             let kept = self.segments.split_off(&through.next());
@@ -149,16 +146,16 @@ impl Evicted {
         }
     }
 
-    /// The log was cut, and may go on otherwise.
+    /// The log was truncated: cached and pending reads are stale.
     pub fn log_was_cut(&mut self) {
         self.here = None;
         self.wanted.iter_mut().for_each(|wanted| wanted.is_stale = true);
     }
 
-    /// What was being read has come. Whoever waits for anything asks again.
+    /// The running read has finished. All waiting readers then repeat their requests.
     ///
     /// # Errors
-    /// It could not be read, and is still the log.
+    /// The read failed, and the entries are still part of the log.
     pub fn arrived(&mut self, entries: Result<Vec<Entry>, ReadError>) -> Result<(), Unreadable> {
         self.here = None;
         if let Some(Wanted { ask, .. }) = self.wanted.pop_front().filter(|wanted| !wanted.is_stale) {
@@ -168,7 +165,7 @@ impl Evicted {
         Ok(())
     }
 
-    /// What is to be done beside the replica now. To be asked after each `Ready`.
+    /// The background jobs to start now. Call after each `Ready`.
     pub fn read_jobs(&mut self) -> impl Iterator<Item = ReadJob> + use<> {
         self.here = None;
         let gone = std::mem::take(&mut self.gone);
@@ -176,7 +173,7 @@ impl Evicted {
         self.new_read().into_iter().chain(let_go)
     }
 
-    /// The read whose turn has come, if it has not been started.
+    /// The read at the front of the queue, if it has not been started.
     pub fn new_read(&mut self) -> Option<ReadJob> {
         self.wanted.front_mut().and_then(|wanted| wanted.reading.take()).map(ReadJob::Read)
     }

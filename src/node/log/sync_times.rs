@@ -1,11 +1,10 @@
-//! How long the latest syncs took: a fixed window of them, so that a status says how the disk is now.
+//! Latencies of the latest fsyncs, in a fixed window, so that a status shows the disk's current speed.
 
 use std::time::Duration;
 
-/// How many of the latest syncs count.
 const WINDOW: usize = 1024;
 
-/// See the module's description.
+/// A ring buffer of fsync latencies.
 #[derive(Debug, Default)]
 pub struct SyncTimes {
     micros: Vec<u32>,
@@ -13,7 +12,7 @@ pub struct SyncTimes {
 }
 
 impl SyncTimes {
-    /// One more sync.
+    /// Records one sync.
     pub fn record(&mut self, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         let at = usize::try_from(self.count % WINDOW as u64).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! The log's two threads: one owns the log writer and waits for orders and for the disk, the other one does
-//! its chores. While the first one sleeps, the replica may borrow the writer for a small batch.
+//! The log's two threads: one owns the log writer and waits for orders and for the disk, the other does segment maintenance
+//! (chores). While the first one sleeps, the replica may borrow the writer for a small batch.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -22,14 +22,13 @@ use crate::raft::BatchNumber;
 pub struct WriterHandle<F: Fs> {
     orders: Sender<Call<F>>,
     writer: Weak<Mutex<Writer<F>>>,
-    /// The latest batch that was handed in.
     submitted: Option<BatchNumber>,
 }
 
 /// What wakes the log's thread.
 enum Call<F: Fs> {
     Order(Order<F>),
-    /// The replica gives the writer back with work left, or failed.
+    /// The replica returns the borrowed writer with work left, or with an error.
     GoOn(Result<(), StoreError>),
 }
 
@@ -40,7 +39,7 @@ impl<F: Fs> WriterHandle<F> {
         let _stopped = self.orders.send(Call::Order(Order::Write(number, batch)));
     }
 
-    /// Writes and syncs a batch on this thread where the log is idle and its disk is quick; otherwise queues it.
+    /// Writes and syncs a batch on this thread if the log is idle and its disk is fast; otherwise queues it.
     pub fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
         let writer = self.writer.upgrade();
         let idle = writer.as_ref().and_then(|writer| writer.try_lock().ok());
@@ -56,8 +55,8 @@ impl<F: Fs> WriterHandle<F> {
     }
 }
 
-/// Ends the writer when it is dropped, so that a node that does not come up lets go of its directory: the
-/// writer finishes what is queued and syncs the last witness first.
+/// Stops the writer on drop, so that a node that fails to start releases its data directory. The writer first finishes the queued
+/// batches and syncs the last witness.
 pub struct StopOnDrop<F: Fs>(Sender<Call<F>>);
 
 impl<F: Fs> Drop for StopOnDrop<F> {
@@ -76,7 +75,7 @@ pub struct WriterThreads<F: Fs> {
     pub stop: StopOnDrop<F>,
 }
 
-/// Starts both threads. Where the node crashes, they end at once, without a last sync.
+/// Starts both threads. If the node crashes, they end at once, without a last sync.
 pub fn start<F: Fs>(
     wal: Wal<F>,
     shared: Arc<Shared>,
@@ -84,7 +83,7 @@ pub fn start<F: Fs>(
     let (orders, received) = channel();
     let (chores, to_do) = channel::<Chore<F>>();
     let done = orders.clone();
-    // Whatever ends one of these threads ends the node: a leader without a disk must not stay one.
+    // The end of either thread stops the node: a leader without a disk must not stay leader.
     let close = CloseOnDrop(shared.clone());
     let chores_thread = std::thread::Builder::new().name("raftmap-chores".into()).spawn(move || {
         let _close = close;
@@ -106,13 +105,13 @@ pub fn start<F: Fs>(
     Ok((handle, WriterThreads { writer: writer_thread, chores: chores_thread, stop }))
 }
 
-/// The log's thread. It holds the writer at all times but in its sleep.
+/// The log's thread. It holds the writer's lock except while it sleeps.
 fn work<F: Fs>(shared: &Mutex<Writer<F>>, calls: &Receiver<Call<F>>) -> Result<(), StoreError> {
     let mut writer = lock(shared);
     loop {
-        // Everything that came while the disk was at work.
+        // Take all orders that arrived during the last disk operation.
         calls.try_iter().try_for_each(|call| writer.take(call))?;
-        // After a panic in the midst of a write nothing more is written.
+        // After a panic in the middle of a write, nothing more is written.
         if writer.shared.crashed.load(Ordering::Acquire) || shared.is_poisoned() {
             return Ok(());
         }
@@ -137,7 +136,7 @@ fn work<F: Fs>(shared: &Mutex<Writer<F>>, calls: &Receiver<Call<F>>) -> Result<(
 struct Writer<F: Fs> {
     log: LogWriter<F>,
     shared: Arc<Shared>,
-    /// The latest batch that it has taken.
+    /// The latest batch that the writer has taken.
     taken: Option<BatchNumber>,
     chores: Sender<Chore<F>>,
     started: Instant,
@@ -182,7 +181,7 @@ impl<F: Fs> Writer<F> {
     }
 
     fn tell(&self, input: Input) {
-        // Refused only when the node is stopping: nobody waits for it then.
+        // Refused only when the node is stopping, and then nothing waits for the input.
         let _stopping = self.shared.inbox.push(Lane::Own, input);
     }
 

@@ -1,10 +1,9 @@
-//! The log writer without its threads: what is to be done with the log next, by what was handed in and by the
-//! host's clock. Whatever is handed in while a sync runs joins the next one. The log's chores (spare
-//! segments, purging) are given out, so that they never stand in a batch's way.
+//! The write-ahead log's writer as a state machine without threads: it decides the next step from its orders and the host's
+//! clock. Batches submitted during a sync share the next one (group commit). Segment maintenance (chores: spare segments,
+//! purging) is handed out, so that it never delays a batch.
 //!
-//! A host goes round and round: it [takes](LogWriter::take) every order that waits, takes a
-//! [turn](LogWriter::turn), passes on what comes of it and does its [`Step`]. The node's threads do so over a
-//! real disk, a simulated world over a made-up one.
+//! A host loops: it [takes](LogWriter::take) every queued order, takes a [turn](LogWriter::turn), passes on the results and
+//! performs the [`Step`]. The node's threads do so on a real disk, the simulator on a simulated one.
 
 use std::time::Duration;
 
@@ -17,59 +16,59 @@ use crate::raft::BatchNumber;
 
 /// Without a batch for this long, the witness of the last one is synced too.
 const QUIET: Duration = Duration::from_millis(50);
-/// How long to wait before asking a full disk for space again.
+/// The pause before a chore is retried on a full disk.
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
-/// How long to wait where something else was short.
+/// The pause after a shortage of another resource.
 const SHORTAGE_PAUSE: Duration = Duration::from_millis(100);
-/// How often a log that waits for a file or for space is looked after: a disk that is at work meanwhile must
-/// not pass for a stuck one, which it does after an election timeout without news.
+/// The polling interval while the log waits for a file or for space. The replica considers a disk stuck after an election timeout
+/// without a report, so progress must be reported meanwhile.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// A disk is quick while its latest [`QUICK_SYNCS`] syncs took no longer than this.
 const QUICK: Duration = Duration::from_millis(5);
 const QUICK_SYNCS: u32 = 32;
 
-/// What the writer is told, in order.
+/// A command for the writer. Orders are processed in sequence.
 pub enum Order<F: Fs> {
     /// A batch to be made durable.
     Write(BatchNumber, Batch),
-    /// What came of the chore that was given out.
+    /// The result of the chore that was handed out.
     ChoreDone(Result<ChoreDone<F>, StoreError>),
     /// No more orders follow: finish what is queued.
     Stop,
 }
 
-/// What a turn comes to.
+/// The result of a turn.
 pub struct Turn<F: Fs> {
-    /// For the replica.
+    /// An input for the replica.
     pub tell: Option<Input>,
-    /// To be run beside the writer; it ends as an [`Order::ChoreDone`].
+    /// A chore to run in the background. Its result comes back as an [`Order::ChoreDone`].
     pub chore: Option<Chore<F>>,
-    /// What the writer itself goes on with.
+    /// The writer's own next step.
     pub step: Step,
 }
 
-/// What the writer goes on with.
+/// The writer's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// [`LogWriter::sync`], and [`LogWriter::synced`] when that has ended.
     Sync,
     /// [`LogWriter::sync_witness`].
     SyncWitness,
-    /// Nothing until an order comes or the clock shows this.
+    /// Wait for an order, or until this time.
     Wait(Option<Duration>),
-    /// Nothing any more: it was stopped, and what could be written is durable.
+    /// The writer was stopped, and everything that could be written is durable.
     End,
 }
 
-/// See the module's description. Times are those of the host's monotonic clock.
+/// Decides when the log is written and synced. Times are those of the host's monotonic clock.
 pub struct LogWriter<F: Fs> {
     wal: Wal<F>,
-    /// When to look again, while the queue's front waits for a chore to make room.
+    /// When to poll again, while the first queued batch waits for a chore to make room.
     look_at: Option<Duration>,
-    /// What the replica was told last.
+    /// The state last reported to the replica.
     no_space: bool,
-    /// When a chore is tried again that found no space, or was put off.
+    /// When to retry a chore that found no space, or was deferred.
     retry_at: Option<Duration>,
     /// When the last witness is synced; `None` once it is.
     quiet_at: Option<Duration>,
@@ -81,7 +80,7 @@ pub struct LogWriter<F: Fs> {
 }
 
 impl<F: Fs> LogWriter<F> {
-    /// Goes on with an open log.
+    /// A writer for an open log.
     pub fn new(wal: Wal<F>) -> Self {
         Self {
             wal,
@@ -95,14 +94,14 @@ impl<F: Fs> LogWriter<F> {
         }
     }
 
-    /// Takes an order. Not while a sync runs.
+    /// Takes an order. Must not be called while a sync runs.
     ///
     /// # Errors
-    /// A chore or the log itself has failed, for good.
+    /// A chore or the log itself has failed permanently.
     pub fn take(&mut self, order: Order<F>, now: Duration) -> Result<(), StoreError> {
         match order {
             Order::Write(number, batch) => {
-                // What the core takes in, the log has room for: a member may hear of its cluster's limits late.
+                // The log must accept any entry that the Raft core accepts: a member may learn its cluster's limits late.
                 let largest = batch.entries.iter().map(|entry| entry.payload.len()).max().unwrap_or(0);
                 self.wal.allow(u32::try_from(largest).unwrap_or(u32::MAX));
                 self.wal.push(number.0, batch)
@@ -125,8 +124,8 @@ impl<F: Fs> LogWriter<F> {
         self.wal.chore_done(done)
     }
 
-    /// Whether a batch would be durable in a moment: nothing is before it, and the disk is quick. The host is then
-    /// waiting to sync the last witness, so it will take a turn by itself.
+    /// Whether a batch would be durable almost at once: the queue is empty, and the disk is fast. The host is then waiting to
+    /// sync the last witness, so it will take a turn by itself.
     pub fn is_quick(&self) -> bool {
         self.quick >= QUICK_SYNCS
             && self.quiet_at.is_some()
@@ -135,7 +134,7 @@ impl<F: Fs> LogWriter<F> {
             && !self.stopping
     }
 
-    /// What comes next, once every order that waits was taken.
+    /// Decides the next step. Call once all queued orders are taken.
     pub fn turn(&mut self, now: Duration) -> Turn<F> {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
@@ -152,8 +151,7 @@ impl<F: Fs> LogWriter<F> {
         (before != self.no_space).then_some(Input::NoSpace(self.no_space))
     }
 
-    /// That the disk is at work on what the log waits for. On a full one nothing is: there the next sync
-    /// tells.
+    /// Reports progress of the chore that the log waits for. A full disk makes none: there the next sync reports.
     fn news_of_chore(&mut self, now: Duration) -> Option<Input> {
         self.look_at.filter(|at| *at <= now && !self.wal.no_space())?;
         self.look_at = Some(now + LOOK);
@@ -180,7 +178,7 @@ impl<F: Fs> LogWriter<F> {
         self.wal.sync()
     }
 
-    /// The sync has ended. Returns the replica's news of it.
+    /// The sync has ended. Returns the report for the replica.
     #[must_use]
     pub fn synced(&mut self, synced: Synced, now: Duration) -> Option<Input> {
         self.look_at = synced.waiting_for_spare.then_some(now + LOOK);

@@ -1,7 +1,7 @@
-//! What this node says in a handshake, which handshakes it admits, and whom it dials.
+//! The handshake that this node sends, which handshakes it admits, and which addresses it dials.
 //!
-//! An [`Admission`] is a value. The replica keeps it up to date and gives the network a copy, which answers handshakes from
-//! it without waiting; the replica then judges each handshake again, by what it knows at that moment.
+//! An [`Admission`] is a value. The replica keeps it up to date and gives the network a copy, which answers handshakes from it
+//! without waiting; the replica then checks each handshake again against its current state.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,14 +17,14 @@ use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Con
 use crate::wire::handshake::{Extension, Handshake, IdSource, Process, Receiver};
 use crate::wire::hello::{DiskMark, Hello};
 
-/// What stays the same for one run of a node.
+/// The facts that are constant for one run of a node.
 #[derive(Clone, Debug)]
 pub struct Own {
     /// Its hello, without what depends on its log or on the receiver.
     pub hello: Hello,
-    /// This run.
+    /// The id and address of this process.
     pub process: Process,
-    /// The members that its command line lists, itself among them.
+    /// The members on its command line, including itself.
     pub peers: BTreeMap<NodeId, Address>,
     /// The addresses after `--join`.
     pub join: Vec<Address>,
@@ -37,14 +37,14 @@ pub(super) struct LogView {
     pub(super) newest: Arc<Configuration>,
     /// The newest configuration that is known to be committed.
     pub(super) settled: Arc<Configuration>,
-    /// Where these two stand in the log.
+    /// The log positions of `newest` and `settled`.
     pub(super) positions: [Position; 2],
     /// The cluster id, once it is known to be committed.
     pub(super) cluster_id: Option<ClusterUuid>,
     pub(super) has_writes: bool,
     /// The log is empty, and this node has heard of a cluster.
     pub(super) awaits_leader: bool,
-    /// This run of the node began the log, alone.
+    /// This run bootstrapped the log, as the only voter.
     pub(super) bootstrapped_alone: bool,
     pub(super) has_leader: bool,
     pub(super) is_in_startup_check: bool,
@@ -55,7 +55,7 @@ impl LogView {
         !self.newest.members.is_empty()
     }
 
-    /// Whether nothing has changed. Configurations are compared by identity, which costs nothing.
+    /// Whether nothing has changed. Configurations are compared by pointer, which is cheap.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         let flags = |view: &Self| {
             [
@@ -70,7 +70,7 @@ impl LogView {
         is_same && self.cluster_id == other.cluster_id && flags(self) == flags(other)
     }
 
-    /// The cluster id, also where this node does not know yet that its configuration is committed.
+    /// The cluster id, even if this node does not know yet that its configuration is committed.
     pub(super) fn likely_id(&self) -> Option<ClusterUuid> {
         self.cluster_id.or(self.newest.cluster_id())
     }
@@ -88,26 +88,26 @@ impl LogView {
 /// Why a handshake is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// What follows from it for this node.
+    /// The consequence for this node.
     pub cause: Cause,
     /// The reason, for the logs of both sides.
     pub words: String,
 }
 
-/// What follows from a refusal for the node that refuses.
+/// The consequence of a refusal for the node that refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// Nothing: the peer differs in version, certificate authority or settings.
     Incompatible,
     /// An error is logged: the peer is of another cluster.
     OtherCluster,
-    /// This node stops: the peer may be of another cluster, and nothing would tell its other members from this cluster's.
+    /// This node stops: the peer may be of another cluster, whose other members could not be told apart from this cluster's.
     Indistinguishable,
-    /// This node is fenced: it went ahead on silence, and the peer proves that wrong.
+    /// This node is fenced: it bootstrapped or led because no peer responded, and this peer proves that wrong.
     Fenced,
     /// This node is fenced once it has no leader: the peer's cluster was restored from this one.
     Successor,
-    /// This node stands back: the peer is connected to another process of this data directory.
+    /// This node stands back (takes no part in Raft): the peer is connected to another process of this data directory.
     SecondProcess,
     /// Nothing more: this node stands back already, and leaves the peer to the other process.
     StandsBack,
@@ -119,7 +119,7 @@ impl Cause {
     }
 }
 
-/// See the module's description.
+/// The state from which handshakes are built and checked.
 #[derive(Clone, Debug)]
 pub struct Admission {
     pub(super) own: Arc<Own>,
@@ -129,7 +129,7 @@ pub struct Admission {
     pub(super) memory: Option<u64>,
 }
 
-/// What this node says.
+/// Outgoing handshakes.
 impl Admission {
     /// The hello for `peer`.
     pub fn hello(&self, peer: NodeId) -> Hello {
@@ -167,17 +167,17 @@ impl Admission {
         Handshake { hello: self.hello(peer), extension }
     }
 
-    /// A node that is held at protocol 1 behaves as version 0.1.0 does.
+    /// Whether this node uses the handshake extension. Limited to protocol 1, it behaves like version 0.1.0.
     pub fn speaks_extension(&self) -> bool {
         self.own.hello.protocol_max.has_dynamic_membership()
     }
 
-    /// Whether members may change: the node speaks protocol 2, or its log needs it.
+    /// Whether the membership may change: the node supports protocol 2, or its log requires it.
     pub fn members_may_change(&self) -> bool {
         self.speaks_extension() || self.log.settled.cluster_id().is_some()
     }
 
-    /// The handshake of a peer as this node takes it.
+    /// Wraps a peer's handshake, without the extension if this node does not use one.
     pub fn contact(
         &self,
         id: NodeId,
@@ -190,12 +190,12 @@ impl Admission {
     }
 }
 
-/// Whom this node admits.
+/// Incoming handshakes.
 impl Admission {
     /// Whether a peer may be connected.
     ///
     /// # Errors
-    /// Why not, and what follows from that.
+    /// The reason for the refusal, and its consequence.
     pub fn judge(&self, contact: &Contact) -> Result<(), Refusal> {
         let (ours, theirs) = (self.hello(contact.id), contact.hello());
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
@@ -222,7 +222,7 @@ impl Admission {
         self.check_second_process(contact)
     }
 
-    /// Whether the peer's cluster id is this node's. `None`: one of the two has none, or does not tell it.
+    /// Whether the peer's cluster id is this node's. `None`: one of the two has none, or does not send it.
     pub(super) fn is_same_cluster(&self, contact: &Contact) -> Option<bool> {
         let extension = contact.extension()?;
         let ((ours, our_source), (theirs, their_source)) =
@@ -249,7 +249,7 @@ impl Admission {
         }
         let refuses =
             |(other, peer): (NodeId, &Peer)| other != contact.id && peer.is_refused_for(Cause::SecondProcess);
-        // A peer that has moved as well is a copy too, or will be when the first process is gone.
+        // A peer that has also moved is a copy too, or will be once the first process is gone.
         let listed = log.newest.member(contact.id).and_then(|member| member.address.as_ref());
         let has_moved =
             listed.zip(contact.extension()).is_some_and(|(listed, said)| *listed != said.process.address);
@@ -261,27 +261,28 @@ impl Admission {
         Ok(())
     }
 
-    /// The address of another process of this node's data directory that is connected to this voter, if this process is the
-    /// one to stand back: it has only just started, or its address is not the one in the voter's configuration.
+    /// The address of another process of this data directory that is connected to this voter, if this process must stand back: it
+    /// has only just started, or its address is not the one in the voter's configuration.
     fn first_process<'a>(&self, contact: &'a Contact) -> Option<&'a Address> {
         let (own, receiver) = (&self.own.process, &contact.extension()?.receiver);
         let (first, disk) = receiver.connected.as_ref()?;
         let is_other = *disk == self.own.hello.disk && first.id != own.id;
         let has_moved = receiver.address.as_ref().is_some_and(|listed| *listed != own.address);
-        // The peer may itself be the second process of its data directory, and speak of this node's copy.
+        // The peer may itself be the second process of its data directory, and be reporting this node's copy.
         let is_admissible =
             self.connected(contact.id).is_none_or(|standing| self.displaces(standing, contact).is_ok());
         let counts = is_admissible && self.log.newest.has_vote(contact.incarnation());
         (is_other && counts && (has_moved || self.log.is_in_startup_check)).then_some(&first.address)
     }
 
-    /// Whether `newer`, under the id of a peer that is connected, is another process that takes the place of `standing`.
+    /// Whether `newer`, which has the id of a connected peer, is another process that replaces the existing connection
+    /// `standing`.
     ///
     /// # Errors
-    /// Why the standing connection stays.
+    /// Why the existing connection is kept.
     pub fn displaces(&self, standing: &Contact, newer: &Contact) -> Result<bool, String> {
         let (peer, at, disk) = (standing.id, standing.socket, DiskMark::of(standing.hello().disk));
-        // Protocol 1 knows members by their ids alone.
+        // Protocol 1 identifies members by node id only.
         let by_id_alone = self.own.hello.protocol_max.has_static_membership();
         if standing.incarnation() != newer.incarnation() {
             let names = |contact: &Contact| self.log.newest.names(contact.incarnation());
@@ -289,7 +290,8 @@ impl Admission {
                 return Ok(true);
             }
             return Err(format!(
-                "node {peer} lives on another disk, {disk}, connected from {at}: if that machine still runs, stop one of the two"
+                "node {peer} is already connected with another disk id, {disk}, from {at}: if that machine still runs, stop one \
+                 of the two"
             ));
         }
         let process = |contact: &Contact| contact.extension().map(|extension| extension.process.id);
@@ -322,7 +324,7 @@ impl Admission {
     }
 }
 
-/// Where peers are.
+/// Peer addresses.
 impl Admission {
     /// The addresses of each member, in the order in which they are dialled. Without a log: those of the command line.
     pub fn addresses_to_dial(&self) -> BTreeMap<NodeId, Vec<&Address>> {
@@ -331,7 +333,7 @@ impl Admission {
             return told.iter().map(|(id, address)| (*id, vec![address])).collect();
         }
         let of_member = |id: &NodeId, logged: Option<_>| {
-            // A node that has moved may be a copy, and its log names the originals.
+            // A node that has moved may be a copy, whose log lists the addresses of the original cluster.
             let ordered = if self.has_moved() { [told.get(id), logged] } else { [logged, told.get(id)] };
             let mut addresses: Vec<&Address> = ordered.into_iter().flatten().collect();
             addresses.dedup();
@@ -340,7 +342,7 @@ impl Admission {
         configuration.named().map(|(id, member)| (*id, of_member(id, member.address.as_ref()))).collect()
     }
 
-    /// Whether all addresses after `--join` are dialled although a peer is connected: that one may be unable to lead.
+    /// Whether to dial all `--join` addresses even though a peer is connected: that peer may be unable to lead.
     pub fn seeks_peers(&self) -> bool {
         !self.log.has_leader
     }
@@ -383,19 +385,19 @@ impl Admission {
     }
 }
 
-/// What this node's log says.
+/// Facts from this node's log.
 impl Admission {
     /// The cluster id, once this node knows that it is committed.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.log.cluster_id
     }
 
-    /// How often the cluster was restored. `None`: the log is empty.
+    /// The restore epoch: how often the cluster was restored. `None`: the log is empty.
     pub fn era(&self) -> Option<u32> {
         self.log.has_begun().then_some(self.log.settled.era)
     }
 
-    /// This node on its data directory.
+    /// This node's id and disk id.
     pub fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.own.hello.node, disk: self.own.hello.disk }
     }

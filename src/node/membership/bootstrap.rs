@@ -1,11 +1,11 @@
-//! How an empty log begins: by the request of `raftmap init`, or by the node's command line.
+//! How an empty log is bootstrapped: by the request of `raftmap init`, or from the node's command line.
 //!
-//! A node that was started with `--join` begins a log only for `init`. It is the only voter at first, adds the other initial
+//! A node that was started with `--join` bootstraps only for `init`. It is the only voter at first, adds the other initial
 //! members as learners, and serves once they all vote.
 //!
-//! A node that was started without `--join` asks its peers, by their handshakes, under which data directory they know it. One
-//! that comes late writes the same first entry as the others and is an ordinary follower. One that takes the place of another
-//! directory must not: that one may have made promises.
+//! A node that was started without `--join` learns from its peers' handshakes under which disk id they know it. A late initial
+//! member writes the same first entry as the others and is an ordinary follower. A node that replaces an earlier data directory
+//! must not: the earlier one may have voted or acknowledged entries.
 //!
 //! | the peers                                                                   | so this node           |
 //! |-----------------------------------------------------------------------------|------------------------|
@@ -35,19 +35,19 @@ use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
 use crate::wire::cluster::{BootstrapState, Init};
 use crate::wire::hello::DiskMark;
 
-/// Longest election timeouts for which the initial members wait for one that does not come: 5 s by default. Programs that
-/// start a majority wait 10 s for a leader.
+/// How long the initial members wait for a missing one, in longest election timeouts: 5 s by default. Programs that start a
+/// majority wait 10 s for a leader.
 const MAJORITY_TIMEOUT: u32 = 10;
 /// How long a node without peers listens for members that joined an earlier data directory of its id. Two of them dial every
-/// second; a first call has 5 s by default.
+/// second; a client's first call times out after 5 s by default.
 const ALONE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What becomes of an empty log whose node was started without `--join`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// That is not known yet.
+    /// Undecided so far.
     Wait,
-    /// The log begins with the bootstrap entry, though these initial members have not said hello.
+    /// Write the bootstrap entry, although these initial members have not sent a hello.
     Bootstrap { without: Vec<NodeId> },
     /// A cluster exists, and its leader sends this node a snapshot.
     Join,
@@ -63,11 +63,11 @@ pub(super) fn deadline(bootstrap: &Bootstrap, longest_election: u32) -> u64 {
     }
 }
 
-/// The table of the module's description.
+/// Implements the table in the module documentation.
 pub(super) fn verdict(admission: &Admission, bootstrap: &Bootstrap, is_late: bool) -> Verdict {
     let own = admission.incarnation();
     let contacts = || admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
-    // A node that only joins does not speak for the initial member whose id it has.
+    // A node that can only join does not count as the initial member with its id.
     let bootstraps = |contact: &&Contact| {
         bootstrap.voters.contains(&contact.id) && contact.hello().protocol_min.has_static_membership()
     };
@@ -96,7 +96,7 @@ pub(super) fn verdict(admission: &Admission, bootstrap: &Bootstrap, is_late: boo
     }
 }
 
-/// The peers that speak protocol 1 alone: they cannot fill an empty log.
+/// The peers that support only protocol 1: they cannot send a snapshot to an empty log.
 fn older(admission: &Admission) -> Vec<NodeId> {
     let contacts = admission.peers.iter().filter_map(|(_, peer)| peer.contact.as_ref());
     contacts
@@ -106,18 +106,18 @@ fn older(admission: &Admission) -> Vec<NodeId> {
 }
 
 impl Membership {
-    /// Begins an empty log, or records that this node never will, once that is known.
+    /// Bootstraps an empty log, or records that this node never will, once that is decided.
     pub(super) fn bootstrap_or_join(&mut self, raft: &mut Raft, host: &mut impl Host) {
         if raft.has_begun() {
             self.bootstraps_at = None;
             return;
         }
-        // Also after a crash between the record and the log.
+        // This also covers a crash between writing `CLUSTER` and writing the log.
         if self.init().is_some() {
             return self.begin([self.admission.incarnation().id].into(), raft, host);
         }
         let Some(deadline) = self.bootstraps_at else {
-            // Version 0.1.0 has a log from its first start on, whether or not a cluster has come of that.
+            // Version 0.1.0 has a log from its first start on, whether or not a cluster has formed.
             if self
                 .admission
                 .peers
@@ -138,11 +138,11 @@ impl Membership {
             }
             Verdict::Join => {
                 self.update_record(host, |_| {});
-                tracing::info!("the log is empty, and the cluster has one: this node waits to be filled");
+                tracing::info!("the log is empty, and a cluster exists: this node waits for a snapshot from the leader");
             }
             Verdict::AwaitUpgrade { older } => tracing::warn!(
-                "the log is empty, and the cluster has one: this node is filled once node {} is upgraded; to begin a new cluster \
-                 beside version 0.1.0, start it with --max-protocol 1",
+                "the log is empty, and a cluster exists: this node is filled once node {} is upgraded; to bootstrap a new cluster \
+                 with members of version 0.1.0, start it with --max-protocol 1",
                 listed(&older)
             ),
         }
@@ -155,12 +155,12 @@ impl Membership {
         if let Err(error) = raft.bootstrap(&Bootstrap { voters, ..self.bootstrap.clone() }) {
             self.fault = Some(StopReason::Storage(chain(&error)));
         }
-        // Peers do not remember an empty directory. Without new handshakes this node could be emptied and bootstrap again.
+        // Peers do not remember an empty directory. Without new handshakes this node could be wiped and bootstrap again.
         self.look_at_raft(raft, host);
         host.reconnect();
     }
 
-    /// How far this node is on its way into a cluster.
+    /// This node's progress in bootstrapping or joining.
     pub(super) fn state(&self, raft: &Raft) -> BootstrapState {
         if self.init().is_some() {
             BootstrapState::Initializing
@@ -189,7 +189,7 @@ impl Membership {
             || init.members.first().is_none_or(|first| first.incarnation != own)
         {
             return Err(format!(
-                "node {} on disk {} is not the first of the members, by rising ids",
+                "node {} on disk {} is not the first of the members in ascending order of id",
                 own.id, own.disk
             ));
         }
@@ -202,7 +202,7 @@ impl Membership {
                 return Err(why);
             }
         }
-        tracing::info!("bootstraps a new cluster for init");
+        tracing::info!("bootstrapping a new cluster for raftmap init");
         self.bootstrap_or_join(raft, host);
         Ok(())
     }
@@ -212,7 +212,7 @@ impl Membership {
         self.record.as_ref()?.init.as_ref()
     }
 
-    /// Whether this node has begun a cluster for `init`, and is still its only voter.
+    /// Whether this node has bootstrapped a cluster for `init`, and is still its only voter.
     pub(super) fn awaits_initial_members(&self, raft: &Raft) -> bool {
         self.init().is_some_and(|init| {
             !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))

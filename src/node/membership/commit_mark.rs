@@ -1,9 +1,9 @@
-//! The commit mark: an entry that this node knew to be committed is not cut after a restart.
+//! The commit mark: an entry that this node knew to be committed is not truncated after a restart.
 //!
-//! Raft does not persist the commit index, and needs none while data directories keep what they have synced. Where one was
-//! rolled back, a leader can be elected that lacks a committed entry, or has another one under the same index and term. So
-//! the node writes a recent committed entry's position and checksum to `COMMIT`, and after a start follows no leader before
-//! that one has confirmed the entry. If the leader lacks it, this node may hold the last copy: it is fenced.
+//! Raft does not persist the commit index, and need not while data directories keep what they have synced. If one was rolled
+//! back, a leader can be elected that lacks a committed entry, or has another one under the same index and term. So the node
+//! writes a recent committed entry's position and checksum to `COMMIT`, and after a restart follows a leader only once it has
+//! confirmed the entry. If the leader lacks the entry, this node may hold the last copy, and is fenced.
 
 use raftmap_storage::types::{Entry, NodeId, Term};
 
@@ -23,13 +23,13 @@ const WRITE_EVERY: u64 = 10;
 pub(super) struct CommitMarks {
     /// The mark that this run started with, until this node knows again that the entry is committed.
     unconfirmed: Option<CommitMark>,
-    /// The latest append of a leader that has not confirmed it yet.
+    /// The latest append from a leader that has not confirmed the mark yet.
     held: Option<(Incarnation, Message)>,
     /// The latest entry that was applied.
     applied: Option<CommitMark>,
-    /// An applied entry that is written once it is durable here. Under load the latest one may never be.
+    /// An applied entry to record once it is durable here. Under load the latest applied entry may never be durable in time.
     next: Option<CommitMark>,
-    /// What `COMMIT` has from this run.
+    /// The mark that this run last wrote to `COMMIT`.
     written: Option<CommitMark>,
 }
 
@@ -41,7 +41,7 @@ impl CommitMarks {
 }
 
 impl Membership {
-    /// Notes the last entry of those that were just applied, while this node is in `term`.
+    /// Records the last entry just applied, while this node is in `term`.
     pub fn applied(&mut self, last: &Entry, term: Term) {
         let marks = &mut self.marks;
         marks.unconfirmed.take_if(|mark| mark.position.index <= last.position.index);
@@ -57,7 +57,7 @@ impl Membership {
         }
     }
 
-    /// Syncs the mark at an orderly stop.
+    /// Syncs the mark at a graceful shutdown.
     pub fn stop(&mut self, raft: &Raft, host: &mut impl Host) {
         self.store_commit_mark(true, raft, host);
     }
@@ -87,7 +87,7 @@ impl Membership {
         peer.contact.as_ref()?.extension().map(|_| mark)
     }
 
-    /// Asks a peer to confirm the mark. Returns whether an answer is needed before this node follows that peer.
+    /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
     pub fn awaits_confirmation(&self, peer: NodeId, host: &mut impl Host) -> bool {
         let mark = self.unconfirmed_by(peer);
         mark.into_iter().for_each(|mark| host.note(peer, Note::Compare(mark)));
@@ -113,7 +113,7 @@ impl Membership {
         None
     }
 
-    /// Answers the peers that have asked about an entry, as far as the entries are at hand.
+    /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
     pub fn compare_commit_marks(
         &mut self,
         raft: &Raft,
@@ -158,7 +158,7 @@ impl Membership {
         if self.unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
             return;
         }
-        // A cluster that is only beginning is refused once it has an id of its own. Until then its leader is not followed.
+        // A cluster that is still bootstrapping is refused once it has its own id. Until then its leader is not followed.
         let has_id =
             self.admission.connected(leader).is_some_and(|contact| contact.handshake.cluster_id().is_some());
         if has_id || self.cluster_id().is_none() {

@@ -1,4 +1,4 @@
-//! What follows from a handshake, and from the end of a connection.
+//! Handles handshakes, notes and disconnects of peers.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::node::stop::StopReason;
 use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::wire::handshake::Note;
 
-/// Ticks for which a refusal counts without another handshake. The longest pause between two dials is 16 s.
+/// Ticks after which a refusal expires, unless another handshake renews it. The longest pause between two dials is 16 s.
 const REFUSAL_LASTS: u64 = 2_000;
 /// Ticks before the same error about one peer is logged again.
 const LOG_AGAIN: u64 = 6_000;
@@ -32,7 +32,7 @@ pub enum PeerEvent {
 }
 
 impl Membership {
-    /// Takes in what the network reports.
+    /// Handles an event from the network.
     pub fn on_event(
         &mut self,
         event: PeerEvent,
@@ -53,19 +53,19 @@ impl Membership {
         self.look_at_raft(raft, host);
     }
 
-    /// The message, if Raft is to hear it.
+    /// The message, if it may be passed to Raft.
     pub fn screen(&mut self, from: Incarnation, message: Message, host: &mut impl Host) -> Option<Message> {
         if self.hears(from.id) { self.unless_unconfirmed(from, message, host) } else { None }
     }
 
-    /// Whether anything from this peer is taken.
+    /// Whether messages from this peer are accepted.
     pub fn hears(&self, peer: NodeId) -> bool {
         !self.stands_back
             && self.admission.peers.get(peer).is_none_or(|peer| peer.connection != Connection::Expelled)
     }
 
-    /// Whether a leader's messages for this member would reach a data directory that was replaced. That node would follow for
-    /// ever and hold the connection, where silence makes it ask and learn that it is out.
+    /// Whether a leader's messages for this member would reach a replaced incarnation. That node would follow forever and hold
+    /// the connection; without messages it asks the leader, and learns that it was replaced.
     pub fn reaches_replaced(&self, member: NodeId) -> bool {
         self.replaced.contains(&member)
     }
@@ -86,7 +86,7 @@ impl Membership {
         }
     }
 
-    /// Tells a connected peer what this node's handshake is now, if the peer can read that.
+    /// Sends this node's current handshake to a connected peer, if the peer supports notes.
     pub(super) fn renew_handshake(&self, peer: &Contact, host: &mut impl Host) {
         if peer.extension().is_some() {
             host.note(peer.id, Note::Handshake(Box::new(self.admission.handshake(peer.id, peer.socket))));
@@ -117,7 +117,7 @@ impl Membership {
         }
     }
 
-    /// Judges the handshake of a connection that stands, and records it or ends the connection.
+    /// Checks the handshake of an established connection, and records it or closes the connection.
     fn admit(&mut self, contact: &Contact, host: &mut impl Host) -> bool {
         if let Err(refusal) = self.admission.judge(contact) {
             self.row(contact.id).connection = Connection::Expelled;
@@ -131,15 +131,15 @@ impl Membership {
         true
     }
 
-    /// Judges every standing connection again: this node's log, or its place, has changed.
+    /// Checks every established connection again: this node's log has changed, or it now stands back.
     pub(super) fn admit_again(&mut self, host: &mut impl Host) {
         for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
             self.admit(&contact, host);
         }
     }
 
-    /// Records the peer's data directory. An empty one is not recorded: it must hear, after a restart too, that another one was
-    /// there before it.
+    /// Records the peer's data directory. An empty one is not recorded: the peer must learn, also after a restart, that it had
+    /// another one before.
     fn remember(&mut self, contact: &Contact, host: &mut impl Host) {
         let theirs = contact.hello();
         if !theirs.has_begun() {
@@ -165,7 +165,7 @@ impl Membership {
     }
 
     fn refused(&mut self, contact: &Contact, Refusal { cause, words }: Refusal, host: &mut impl Host) {
-        // Several processes may run under one node id. A stranger among them does not take back what another has shown.
+        // Several processes may run under one node id. Refusing a foreign one must not erase the refusal recorded for another.
         let is_stranger = matches!(cause, Cause::Incompatible | Cause::OtherCluster);
         let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
             peer.connected().is_some()
@@ -181,7 +181,7 @@ impl Membership {
                     && contact.hello().protocol_max.has_static_membership() =>
             {
                 let words = format!(
-                    "the log is empty, and the cluster has one: this node is filled once node {} is upgraded",
+                    "the log is empty, and a cluster exists: this node is filled once node {} is upgraded",
                     contact.id
                 );
                 self.log_error(contact, words);
@@ -194,7 +194,7 @@ impl Membership {
         }
     }
 
-    /// Fences this node if it has met its cluster's successor lately, while it had a leader.
+    /// Fences this node if, while it had a leader, it recently met a cluster that was restored from its own.
     pub(super) fn lost_leader(&mut self, host: &mut impl Host) {
         let successor = self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::Successor));
         if let Some((words, _)) = successor.and_then(|(_, peer)| peer.logged.clone()) {
@@ -211,7 +211,7 @@ impl Membership {
         over.into_iter().for_each(|id| self.row(id).refused = None);
     }
 
-    /// Logs an error about a peer, unless that was done a moment ago: a refused peer dials again.
+    /// Logs an error about a peer, with a rate limit: a refused peer keeps dialling.
     fn log_error(&mut self, contact: &Contact, words: String) {
         let now = self.now;
         let Peer { logged, logged_before, .. } = self.row(contact.id);

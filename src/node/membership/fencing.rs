@@ -1,7 +1,7 @@
 //! The handshakes that fence this node: it exits, keeps its files, and does not start again while `FENCED` is there.
 //!
-//! A node bootstraps, or leads alone, because nobody answers. These handshakes prove that silence wrong. The list is short on
-//! purpose: every other stranger is only refused, or a stray process could stop a working cluster.
+//! A node bootstraps, or leads alone, because no peer responds. These handshakes prove that decision wrong. The list is short on
+//! purpose: any other foreign peer is only refused, or a stray process could stop a working cluster.
 
 use super::admission::{Admission, Cause, Refusal};
 use super::peers::Contact;
@@ -20,8 +20,8 @@ impl Admission {
         }
         let why = if self.is_rolled_back_to_alone(contact) {
             format!(
-                "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the data \
-                 directory of node {own} is an older copy; start it with its current one, or with a new one and --join"
+                "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the \
+                 data directory of node {own} is a stale copy; start it with its current one, or with a new one and --join"
             )
         } else if !self.shows_other_cluster(contact) {
             return Ok(());
@@ -32,7 +32,7 @@ impl Admission {
             )
         } else if self.bootstrapped_in_place_of_a_member(contact) {
             format!(
-                "node {own} began a new log alone, and is a member of the cluster of node {peer}: its volume is lost or not \
+                "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
                  mounted; start it with that volume, or with a new data directory and --join"
             )
         } else {
@@ -43,7 +43,7 @@ impl Admission {
 
     /// Whether the peer's log is known to be another cluster's.
     fn shows_other_cluster(&self, contact: &Contact) -> bool {
-        // Without both ids: the peer's configuration names data directories, and not this one.
+        // If a cluster id is missing: the peer's configuration names data directories, and not this one.
         let by_hello = || {
             let (theirs, own) = (contact.hello(), DiskMark::of(self.own.hello.disk));
             let is_ours = [self.log.cluster_id, self.log.newest.cluster_id()]
@@ -55,8 +55,8 @@ impl Admission {
         self.is_same_cluster(contact).map_or_else(by_hello, |is_same| !is_same)
     }
 
-    /// Whether the peer is an initial member that this cluster began without and has not met since, and its own cluster has
-    /// writes and expects this node.
+    /// Whether the peer is an initial member that this cluster was bootstrapped without and has not met since, and the peer's own
+    /// cluster has writes and expects this node.
     fn never_had(&self, contact: &Contact) -> bool {
         let configuration = &self.log.newest;
         let was_met = || {
@@ -99,7 +99,7 @@ impl Admission {
     /// Whether the peer's cluster was restored from this one, and the peer is at a voter's address.
     fn is_successor(&self, contact: &Contact) -> bool {
         let Some(said) = contact.extension() else { return false };
-        // Not the addresses after `--join`: those outlast their members. At level 1 only `--peers` has any.
+        // The `--join` addresses do not count: they outlast their members. At cluster version 1 only `--peers` has addresses.
         let is_there = self.log.newest.voting().iter().any(|(id, voter)| {
             let address = voter.address.as_ref().or(self.own.peers.get(id));
             address.is_some_and(|address| {
@@ -111,7 +111,7 @@ impl Admission {
 
     fn is_only_voter(&self) -> bool {
         let (configuration, own) = (&self.log.newest, self.incarnation());
-        // A new data directory is filled from a snapshot, in which an earlier one of its node id may be the only voter.
+        // A new data directory starts from a snapshot, in which an earlier incarnation of its node id may be the only voter.
         configuration.has_vote(own)
             && configuration.voters().chain(configuration.outgoing()).all(|voter| voter.id == own.id)
     }

@@ -1,7 +1,7 @@
-//! What a node records beside its log, and the bytes of those files. `storage/FORMAT.md` has their layout.
+//! The state files beside the log, and their encoding. `storage/FORMAT.md` has their layout.
 //!
-//! `CLUSTER`, `COMMIT` and `FENCED` name the data directory that they were written for, and count for no other: released
-//! versions leave them behind when they quarantine a log.
+//! `CLUSTER`, `COMMIT` and `FENCED` contain a disk id, and are ignored in any other data directory: released versions leave them
+//! behind when they quarantine a log.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::codec;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::{CommitMark, Init};
 
-/// Most bytes of any of these files.
+/// Maximum size of any of these files.
 pub const FILE_BYTES_MAX: usize = 32 * 1024;
 
 /// Magic and format version.
@@ -38,7 +38,7 @@ pub enum StateFile {
     Commit {
         /// The entry.
         mark: CommitMark,
-        /// Whether the file is synced, as it is at an orderly stop.
+        /// Whether the file is synced, as it is at a graceful shutdown.
         sync: bool,
     },
     /// `PEERS`: written in the background.
@@ -59,7 +59,7 @@ pub enum NotStored {
 pub struct ClusterRecord {
     /// The cluster id, once it is known to be committed.
     pub id: Option<ClusterUuid>,
-    /// The entry that carried the id, at level 1: the commit mark of last resort.
+    /// The entry that carried the id, at cluster version 1: the fallback commit mark.
     pub id_entry: Option<CommitMark>,
     /// The initial members, from the request of `init` until they all vote.
     pub init: Option<Init>,
@@ -70,9 +70,9 @@ pub struct ClusterRecord {
 pub struct PeerStart {
     /// The data directory.
     pub disk: DiskId,
-    /// How often the peer had been started from it.
+    /// The boot counter: how often the peer had been started from that directory.
     pub boot: u64,
-    /// The memory that it could use. Versions before 0.3.0 do not tell that.
+    /// The peer's memory limit. Versions before 0.3.0 do not report it.
     pub memory: Option<u64>,
 }
 
@@ -167,7 +167,7 @@ fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// What stands between the magic and the hash, if both are right.
+/// The bytes between the magic and the hash, if both are valid.
 fn unsealed<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
     let (content, hash) = bytes.split_last_chunk::<{ blake3::OUT_LEN }>()?;
     content.strip_prefix(magic).filter(|_| blake3::hash(content) == *hash)

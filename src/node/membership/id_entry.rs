@@ -1,4 +1,4 @@
-//! The log entry that gives a cluster its id while its configuration is at level 1 and has no room for one.
+//! The log entry that gives a cluster its id at cluster version 1, whose configuration has no field for one.
 //!
 //! The entry closes session 0, which never exists, with the id as the session's owner: released versions apply it without
 //! effect. It counts only as the first command of a log, so that all members agree on one of several.

@@ -1,8 +1,8 @@
-//! How a node comes into a cluster, and how it notices that it is out.
+//! How a node joins a cluster, and how it learns that it was removed.
 //!
-//! A node whose data directory its newest configuration does not name asks the leader to add it, once a second. So does one
-//! that has heard no leader for a while, because a removed member never sees the configuration that removes it, and one that
-//! has moved, so that the configuration gets its new address. An answer that waiting does not change stops the node.
+//! A node whose incarnation is not in its newest configuration asks the leader to add it, once a second. So does a node that has
+//! had no leader for a while, because a removed member never sees the configuration that removes it, and a node that has moved,
+//! so that the configuration gets its new address. A permanent refusal stops the node.
 
 use std::net::SocketAddr;
 
@@ -19,56 +19,56 @@ use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskMark;
 use crate::wire::members::{AdminError, AdminRequest, Joiner, MemberRole, Members, WantedRole};
 
-/// Ticks between two looks at how this node stands.
+/// Ticks between two checks of this node's membership.
 const LOOK_EVERY: u64 = 100;
-/// Ticks until the first look of a node that was started empty and with `--join`.
+/// Ticks until the first check, for a node that was started empty and with `--join`.
 const FIRST_LOOK: u64 = 10;
-/// Looks without a leader after which a member asks whether it still is one.
+/// Checks without a leader after which a node asks whether it is still a member.
 const LEADERLESS: u32 = 5;
-/// Looks between two questions of a node that has no other reason to ask: at level 1 others may know of a configuration that
-/// names directories, and a learner may have been restarted with other flags.
+/// Checks between two requests of a node that has no other reason to ask: at cluster version 1 others may know a configuration
+/// with disk ids, and a learner may have been restarted with other flags.
 const SELDOM: u32 = 10;
-/// Ticks for which a refusal shows who is at a peer's address now.
+/// Ticks for which a refusal counts as evidence of which node is at a peer's address.
 const REFUSED_LATELY: u64 = 300;
-/// Ticks between two log lines about one thing that goes on.
+/// Ticks between two log lines on the same topic.
 const LOG_AGAIN: u64 = 1_000;
 
-/// A question for whichever node leads. The answer comes as [`Input::Answered`](crate::node::host::Input::Answered), or never.
+/// A request to the current leader. The response, if any, arrives as [`Input::Answered`](crate::node::host::Input::Answered).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
     /// The request to add this node, or to update its entry. `None` asks for the members.
     pub joiner: Option<Joiner>,
-    /// More addresses at which to look for the leader: the command line may name nobody, or only members that have left.
+    /// More addresses at which to look for the leader: the command line may list no members, or only removed ones.
     pub connected: Vec<SocketAddr>,
 }
 
-/// The leader's answer to a [`Question`].
+/// The leader's response to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaderAnswer {
     /// The members.
     Members(Box<Members>),
-    /// Why the request is not granted, or not yet.
+    /// Why the request was refused, permanently or for now.
     NotGranted(AdminError),
 }
 
-/// This node's way into its cluster.
+/// This node's progress in joining its cluster.
 #[derive(Debug)]
 pub(super) struct Join {
     /// The role that the command line asks for.
     pub(super) asked: WantedRole,
-    /// The role that this node asks for: without a member to replace, once that replacement is over.
+    /// The role that this node requests: `asked`, without the member to replace once that replacement is complete.
     wanted_role: WantedRole,
     next_look: u64,
     looks: u32,
-    /// Looks in a row without a leader.
+    /// Consecutive checks without a leader.
     leaderless: u32,
     /// The leader has answered this node, which has no vote yet.
     is_joining: bool,
     /// This node has had the role that it asked for.
     has_arrived: bool,
-    /// The latest log line: its topic, its words and its tick.
+    /// The latest log line: its topic, text and tick.
     logged: Option<(Topic, String, u64)>,
-    /// What stands in the way now, for `status`.
+    /// What currently blocks the join, for `status`.
     pub(super) waits_for: Option<String>,
 }
 
@@ -81,7 +81,7 @@ enum Topic {
     Ends,
 }
 
-/// How a node stands in its newest configuration.
+/// A node's role in its newest configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
     Outside,
@@ -104,7 +104,7 @@ impl Join {
         }
     }
 
-    /// Logs a line, unless that was done a moment ago.
+    /// Logs a line, with a rate limit.
     fn log(&mut self, now: u64, topic: Topic, words: String) {
         self.waits_for = matches!(topic, Topic::Waits | Topic::Trouble).then(|| words.clone());
         let is_known = |(said, before, at): &(Topic, String, u64)| {
@@ -121,16 +121,16 @@ impl Join {
     }
 }
 
-/// The side that asks.
+/// The joining node's side.
 impl Membership {
-    /// Looks at how this node stands, when that is due.
+    /// Checks this node's membership, if a check is due.
     pub(super) fn tend_join(&mut self, raft: &Raft, host: &mut impl Host) {
         if self.now < self.join.next_look || !self.admission.speaks_extension() {
             return;
         }
         if self.join.looks == 0 && self.state(raft) == BootstrapState::AwaitsInit {
             tracing::info!(
-                "this node joins a cluster that it finds by --join; a new one begins with raftmap init"
+                "this node joins the cluster at its --join addresses; to bootstrap a new one, run raftmap init"
             );
         }
         let (id, standing, join) = (self.admission.incarnation().id, self.standing(raft), &mut self.join);
@@ -150,8 +150,8 @@ impl Membership {
         if standing == Standing::Outside && !self.join.is_joining {
             if self.join.leaderless >= SELDOM {
                 let words = format!(
-                    "node {id} has no vote, and finds no leader to let it in: start the other members, or bootstrap a new cluster \
-                     with raftmap init; where a majority of the disks is lost for good, see raftmap restore --help"
+                    "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
+                     with raftmap init; if a majority of the data directories is permanently lost, see raftmap restore --help"
                 );
                 self.join.log(self.now, Topic::Trouble, words);
             }
@@ -168,7 +168,7 @@ impl Membership {
             self.ask_leader(None, host);
         }
         if let Some((here, of)) = host.snapshot_progress().filter(|_| standing != Standing::Voter) {
-            let words = format!("node {id} is being filled: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
+            let words = format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
             self.join.log(self.now, Topic::Snapshot, words);
         }
         let wanted =
@@ -217,7 +217,7 @@ impl Membership {
         let (id, standing, join) = (self.admission.incarnation().id.0, self.standing(raft), &mut self.join);
         if standing == Standing::Outside && !join.is_joining {
             join.is_joining = true;
-            // This id has had its vote, so that replacement is over: whoever has the other id now came later.
+            // This id is already a voter, so the replacement is complete: a node that has the other id now joined later.
             if has_vote(members, id) && join.wanted_role != WantedRole::Copy {
                 join.wanted_role = WantedRole::Vote { replacing: None };
             }
@@ -231,7 +231,7 @@ impl Membership {
                 && other != id
                 && has_vote(members, other)
             {
-                tracing::info!("node {other} stays: --replace counts only where a node comes in as one more");
+                tracing::info!("node {other} stays: --replace applies only to a node that joins as an additional member");
             }
         }
     }
@@ -245,7 +245,7 @@ impl Membership {
                 let words = format!("node {id} is not let in yet: waiting for {waits_for}");
                 return self.join.log(now, Topic::Waits, words);
             }
-            // Such a log does not say whose it is.
+            // A log at cluster version 1 does not identify its cluster.
             AdminError::Retired { .. } if raft.configuration().cluster_version.has_static_membership() => {
                 format!(
                     "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
@@ -253,15 +253,15 @@ impl Membership {
                 )
             }
             AdminError::Retired { disk } => format!(
-                "disk {} of node {id} was replaced, and what is on it counts no more; to use this machine again, start it with a new \
+                "disk {} of node {id} was replaced, and its data is obsolete; to use this machine again, start it with a new \
                  directory in place of {dir}, and with --join",
                 DiskMark::of(*disk)
             ),
             AdminError::Closed { .. } => format!(
-                "node {id} was removed by hand; if it shall come back: raftmap member allow {id}, then start it with a new \
+                "node {id} was removed by an operator; to add it again: raftmap member allow {id}, then start it with a new \
                  directory in place of {dir}, and with --join"
             ),
-            // A leader that tells its cluster id shows in the table of peers.
+            // A leader that sends its cluster id would be in the peer table.
             AdminError::Foreign
                 if self
                     .admission
@@ -271,10 +271,11 @@ impl Membership {
             {
                 return self.stop_among_strangers();
             }
-            // A member that runs is heard several times a second.
+            // A running member is heard from several times a second.
             AdminError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
                 let words = format!(
-                    "node {id} is let in once its old disk has been silent for 20 of the longest election timeouts: 10 s by default"
+                    "node {id} can join once its previous incarnation has been silent for 20 of the longest election timeouts: \
+                     10 s by default"
                 );
                 return self.join.log(now, Topic::Waits, words);
             }
@@ -290,7 +291,7 @@ impl Membership {
         self.fault = Some(StopReason::Removed(over));
     }
 
-    /// Whether members of another cluster answer in place of so many voters that the rest are no quorum.
+    /// Whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
     fn is_among_strangers(&self, raft: &Raft) -> bool {
         let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.refused) {
             Some((Cause::OtherCluster, at)) => self.now < at + REFUSED_LATELY,
@@ -319,9 +320,9 @@ impl Membership {
     }
 }
 
-/// The side that leads.
+/// The leader's side.
 impl Membership {
-    /// Takes the next step towards what a node or an operator asks about the members.
+    /// Takes the next step for an admin request from a node or an operator.
     ///
     /// # Errors
     /// See [`Raft::admin_request`].
@@ -359,8 +360,8 @@ impl Membership {
         raft.admin_request(admin_request)
     }
 
-    /// Writes this leader's address into the configuration, before it adds anybody: the members of a copy that has grown would
-    /// otherwise call its original, and fence it.
+    /// Writes this leader's address into the configuration before it adds a member. Otherwise the new members of a copied cluster
+    /// would dial the original node, and fence it.
     pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
         let is_recorded = !self.admission.has_moved() || own.is_none_or(|own| own.role != Role::Voter);
@@ -372,7 +373,7 @@ fn has_vote(members: &Members, id: u64) -> bool {
     members.get(id).is_some_and(|member| member.role == MemberRole::Voter)
 }
 
-/// What a node with a new data directory finds in a cluster that exists.
+/// Describes, for the log, whether a node with a new data directory replaces an earlier incarnation.
 fn whose_place(members: &Members, id: u64) -> String {
     let before = members.get(id).and_then(|member| Some((member.disk?, member.heard_ms)));
     match before.filter(|(disk, _)| *disk != GONE) {

@@ -1,9 +1,10 @@
-//! Admission, bootstrap and join: which cluster this node belongs to, and whom it talks to. No I/O: the replica calls it, it
-//! acts through the replica's [`Host`], and the simulator runs it unchanged.
+//! Admission, bootstrap and join: which cluster this node belongs to, and which peers it talks to. No I/O: the replica calls it,
+//! it acts through the replica's [`Host`], and the simulator runs it unchanged.
 //!
 //! # The invariant
-//! Every acknowledged write belongs to one cluster id, and no node cuts, overwrites or deletes it on the word of another cluster
-//! or of a second process of one member. So no node bootstraps that knows of a log, and in doubt a node stops and keeps its files.
+//! Every acknowledged write belongs to one cluster id, and no node truncates, overwrites or deletes it because of another cluster
+//! or a second process of one member. So a node that knows of a log never bootstraps, and in doubt a node stops and keeps its
+//! files.
 
 mod admission;
 mod bootstrap;
@@ -46,27 +47,27 @@ use crate::wire::cluster::{ClusterInfo, CommitMark};
 /// Ticks between two tries to write `CLUSTER` on a full disk.
 const RETRY_EVERY: u64 = 100;
 
-/// Ticks between two looks at this node's memory limit, which may change while it runs.
+/// Ticks between two checks of this node's memory limit, which may change while it runs.
 const MEMORY_EVERY: u64 = 300;
 
-/// What a node is told at its start.
+/// The membership settings that a node starts with.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// What it says of itself.
+    /// The node's own hello, process and addresses.
     pub own: Own,
     /// The data directory's path, for messages.
     pub dir: String,
     /// The role that it asks for.
     pub wanted_role: WantedRole,
-    /// The first entry of the log that its command line would begin.
+    /// The first log entry, if the node bootstraps from its command line.
     pub bootstrap: Bootstrap,
     /// Ticks of the longest election timeout.
     pub longest_election: u32,
-    /// A random cluster id, should this node be the one to propose it.
+    /// A random cluster id, in case this node is the one to propose it.
     pub drawn_id: ClusterUuid,
 }
 
-/// What a node finds in its data directory at its start, beside the log.
+/// The state that a node finds in its data directory at startup, besides the log.
 #[derive(Clone, Debug, Default)]
 pub struct Found {
     /// The content of `CLUSTER`.
@@ -79,14 +80,14 @@ pub struct Found {
     pub quarantine: Option<Quarantine>,
     /// The entries that are not applied yet hold a client's command.
     pub has_writes: bool,
-    /// This start has begun the log, with no other voter.
+    /// This start has bootstrapped the log, with no other voter.
     pub bootstrapped_alone: bool,
 }
 
 /// The files in `damaged/`.
 #[derive(Clone, Copy, Debug)]
 pub struct Quarantine {
-    /// Their cluster, where they still tell it.
+    /// Their cluster id, if it can still be read.
     pub cluster_id: Option<ClusterUuid>,
 }
 
@@ -95,19 +96,19 @@ pub struct Quarantine {
 pub enum NotServing {
     /// The cluster id is about to be committed.
     NoClusterId,
-    /// `init` has begun the cluster, and this node is its only voter so far.
+    /// `init` has bootstrapped the cluster, and this node is its only voter so far.
     Initializing,
 }
 
-/// See the module's description.
+/// One node's state for admission, bootstrap and join.
 #[derive(Debug)]
 pub struct Membership {
     admission: Arc<Admission>,
     /// The host's copy of the admission is out of date.
     is_unpublished: bool,
-    /// [`Admission::stands_back`], which every message asks for.
+    /// [`Admission::stands_back`], cached because every message needs it.
     stands_back: bool,
-    /// [`Admission::replaced`], which every message of a leader asks for.
+    /// [`Admission::replaced`], cached because every message of a leader needs it.
     replaced: Vec<NodeId>,
     dir: String,
     /// Ticks since the start.
@@ -121,7 +122,7 @@ pub struct Membership {
     /// While this node may bootstrap by its command line: the tick from which a majority is enough.
     bootstraps_at: Option<u64>,
     bootstrapped_alone: bool,
-    /// The cluster id that this node proposes, until the log has one or a command without one.
+    /// The cluster id that this node proposes, until the log has an id or any other command.
     proposed_id: Option<ClusterUuid>,
     has_writes: bool,
     has_advised_join: bool,
@@ -176,7 +177,7 @@ impl Membership {
         membership
     }
 
-    /// What the network answers handshakes from.
+    /// The admission from which the network answers handshakes.
     pub fn admission(&self) -> &Arc<Admission> {
         &self.admission
     }
@@ -191,7 +192,7 @@ impl Membership {
         self.fault.as_ref()
     }
 
-    /// Whether this node stays in its startup check, whatever time passes.
+    /// Whether this node stays in its startup check, regardless of timeouts.
     pub fn is_held(&self, raft: &Raft) -> bool {
         self.stands_back && raft.is_in_startup_check()
     }
@@ -201,7 +202,7 @@ impl Membership {
         self.bootstraps_at.is_some() || self.init().is_some()
     }
 
-    /// What keeps this node out of its cluster, in the words of its log.
+    /// What keeps this node out of its cluster, as it was logged.
     pub fn waits_for(&self, raft: &Raft) -> Option<String> {
         let refusing =
             self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::SecondProcess));
@@ -304,7 +305,7 @@ impl Membership {
         raft.set_cluster_id(self.cluster_id());
     }
 
-    /// A snapshot of this leader has replaced the map. At level 1 the cluster id is not in it, and is that of the leader.
+    /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
     pub fn installed(&mut self, leader: NodeId, map: &StateMachine, raft: &mut Raft, host: &mut impl Host) {
         self.has_writes |= id_entry::has_writes(map);
         let theirs = self.admission.connected(leader).and_then(|contact| contact.handshake.cluster_id());
@@ -388,7 +389,7 @@ impl Membership {
         self.record.is_some() || self.quarantine.is_some()
     }
 
-    /// Changes `CLUSTER`, or makes it.
+    /// Updates or creates `CLUSTER`.
     fn update_record(&mut self, host: &mut impl Host, change: impl FnOnce(&mut ClusterRecord)) {
         let mut record = self.record.clone().unwrap_or_default();
         change(&mut record);

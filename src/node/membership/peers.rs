@@ -1,4 +1,4 @@
-//! The one table of peers: who is connected, what each said last, and which data directory it ran from before.
+//! The peer table: each peer's connection state, latest handshake and previous data directory.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::wire::cluster::CommitMark;
 use crate::wire::handshake::{Extension, Handshake};
 use crate::wire::hello::Hello;
 
-/// Peers in the table. At the limit those go that are neither members nor connected.
+/// Maximum size of the table. At the limit, peers that are neither members nor connected are dropped.
 const PEERS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// One handshake of a peer.
@@ -24,9 +24,9 @@ pub struct Contact {
     pub id: NodeId,
     /// The socket address at the other end of the connection.
     pub socket: SocketAddr,
-    /// The address that this node dialled. `None`: the peer called.
+    /// The address that this node dialled. `None`: the connection is inbound.
     pub dialled: Option<Address>,
-    /// What the peer said.
+    /// The peer's handshake.
     pub handshake: Arc<Handshake>,
 }
 
@@ -41,7 +41,7 @@ impl Contact {
         self.handshake.extension.as_ref()
     }
 
-    /// The peer on its data directory.
+    /// The peer's node id and disk id.
     pub fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.id, disk: self.hello().disk }
     }
@@ -57,15 +57,15 @@ pub(super) struct Peer {
     /// The latest handshake that was admitted in this run.
     pub(super) contact: Option<Contact>,
     pub(super) connection: Connection,
-    /// Why its latest handshake was refused, and at which tick. A connection ends that.
+    /// Why its latest handshake was refused, and at which tick. Cleared when it connects.
     pub(super) refused: Option<(Cause, u64)>,
     /// The latest error that was logged about it, and at which tick.
     pub(super) logged: Option<(String, u64)>,
     /// The error before that: two processes that take turns under one id cause two.
     pub(super) logged_before: Option<(String, u64)>,
-    /// Its log has this node's commit mark, as it said on this connection.
+    /// The peer has confirmed this node's commit mark on this connection.
     pub(super) has_commit_mark: bool,
-    /// The entry that it asked about, while that is read from the disk.
+    /// The mark that the peer asked to confirm, while its entry is read from disk.
     pub(super) asks_about: Option<CommitMark>,
 }
 
@@ -103,7 +103,6 @@ impl Peer {
     }
 }
 
-/// See the module's description.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
@@ -134,7 +133,7 @@ impl Peers {
         self.0.entry(id).or_default()
     }
 
-    /// The content of `PEERS`: the incarnations of the members, or of anybody while the log is empty.
+    /// The content of `PEERS`: the incarnations of the members, or of all peers while the log is empty.
     pub(super) fn last_starts(&self, configuration: &Configuration) -> PeerStarts {
         let members = self
             .iter()

@@ -1,22 +1,22 @@
-//! Whether a damaged or rolled-back data directory may be quarantined, so that the leader fills this node again.
+//! Whether a damaged or rolled-back data directory may be quarantined, so that the leader rebuilds this node.
 
 use raftmap_storage::types::DiskId;
 
 use super::admission::can_be_dialled;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 
-/// A member's data directory and its place.
+/// A member's data directory, address and cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Whereabouts<'a> {
     /// The id of the data directory, if it is known.
     pub disk: Option<DiskId>,
     /// The member's address, if it is known.
     pub address: Option<&'a Address>,
-    /// On the node's side the cluster of the files that are in `damaged/` already, on the leader's side its own.
+    /// On the node's side, the cluster id of the files already in `damaged/`. On the leader's side, the leader's cluster id.
     pub cluster_id: Option<ClusterUuid>,
 }
 
-/// Compares what the node finds with what a leader says of that member.
+/// Compares the node's local state with the leader's entry for that member.
 ///
 /// # Errors
 /// Why the files must stay as they are.

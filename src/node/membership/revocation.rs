@@ -1,4 +1,4 @@
-//! Which keys may be revoked: none without which the cluster would stand still.
+//! Which keys may be revoked: none whose loss would make the cluster unavailable.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,11 @@ use raftmap_net::Fingerprint;
 
 use crate::raft::membership::configuration::Configuration;
 
-/// Whether the members go on without this key. `own` is the leader's, `keys` are those by which the members are
-/// connected, the leader's among them.
+/// Whether the cluster keeps working without this key. `own` is the leader's key; `keys` are those of the connected members,
+/// including the leader.
 ///
 /// # Errors
-/// Why not, in words.
+/// The reason why the key cannot be revoked.
 pub(in crate::node) fn check(
     key: [u8; 32],
     configuration: &Configuration,
@@ -22,7 +22,7 @@ pub(in crate::node) fn check(
     }
     if own.0 == key {
         return Err(
-            "the node that leads has this key: give it a new identity first, or let another one lead".into(),
+            "the leader uses this key: give it a new identity first, or transfer leadership".into(),
         );
     }
     let is_believed = |other: &Fingerprint| other.0 != key && !configuration.revoked.contains(&other.0);
@@ -49,7 +49,7 @@ mod tests {
         let may = |key, configuration: &Configuration, keys: &_| {
             check([key; 32], configuration, Fingerprint([1; 32]), keys)
         };
-        assert!(may(1, &configuration, &keys).unwrap_err().contains("the node that leads"));
+        assert!(may(1, &configuration, &keys).unwrap_err().contains("the leader uses"));
         assert_eq!(may(3, &configuration, &keys), Ok(()));
         assert_eq!(may(9, &configuration, &keys), Ok(()), "a client's");
         configuration.revoked.insert([3; 32]);

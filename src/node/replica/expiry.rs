@@ -1,58 +1,56 @@
-//! Log time: what the log itself knows of passing time. It is the last log time plus the leader's monotonic
-//! time since its election, so it never goes back, no wall clock matters, and an outage ages nothing: neither
-//! one without a leader nor one in which the leader's process stood still.
+//! Log time: the clock by which TTLs and sessions expire. It is the last logged time plus the leader's monotonic time since its
+//! election, so it never goes back and ignores wall clocks. It stands still during an outage: while there is no leader, or the
+//! leader's process is paused.
 
 use std::time::Duration;
 
 use crate::kv::{LogTime, StateMachine};
 
-/// Most time that counts between two looks at the clock. A leader looks at each tick; where more time has
-/// gone by, its process was stopped, and perhaps all others with it.
+/// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
+/// was paused, and perhaps all others too.
 const STEP_MAX: Duration = Duration::from_secs(1);
 
 /// Ticks between two entries that only advance log time.
 const PAUSE_TICKS: u32 = 100;
-/// The same while there are keys with a TTL.
+/// Ticks between two such entries while there are keys with a TTL.
 const TTL_PAUSE_TICKS: u32 = 10;
 /// Log time that may pass without an entry while there are such keys. The next leader continues from the last entry, so a leader
 /// change extends a TTL by this much at most.
 const UNWRITTEN_MS_MAX: u64 = 5_000;
-/// The same at the beginning of a term. It doubles from there, so that short terms count for half of their time at least.
+/// That limit at the start of a term. It doubles from there, so that at least half of a short term's time counts.
 const UNWRITTEN_MS_MIN: u64 = 250;
 
 /// The leader's clock: it stamps entries, and decides when sessions and TTLs need an entry in order to expire.
 #[derive(Debug)]
 pub(super) struct Expiry {
-    /// Where this reign began.
+    /// Log time at the start of this term.
     base: LogTime,
-    /// Time that has counted since.
+    /// Time counted since `base`.
     led: Duration,
-    /// The host's clock at the latest look.
+    /// The latest reading of the host's clock.
     seen: Duration,
     latest: LogTime,
-    /// Ticks until the next such entry may be proposed.
+    /// Ticks until the next entry that only advances log time may be proposed.
     pause: u32,
 }
 
 impl Expiry {
-    /// Goes on from `latest`.
     pub(super) fn new(latest: LogTime) -> Self {
         Self { base: latest, led: Duration::ZERO, seen: Duration::ZERO, latest, pause: 0 }
     }
 
-    /// This node leads from `now` on, over a log that has come to `latest`. Log time that an earlier reign of
-    /// this node counted and never wrote is void: others have led since, and went on from what was written.
+    /// This node leads from `now` on, and the log has reached `latest`. Log time that this node counted in an earlier term
+    /// and never wrote is discarded: later leaders have continued from the written time.
     pub(super) fn lead_from(&mut self, now: Duration, latest: LogTime) {
         (self.base, self.latest) = (latest, latest);
         (self.led, self.seen) = (Duration::ZERO, now);
     }
 
-    /// The latest stamp.
     pub(super) fn latest(&self) -> LogTime {
         self.latest
     }
 
-    /// The time of an entry made `now`. To be called at each tick too.
+    /// The log time for an entry created `now`. Must also be called at each tick.
     pub(super) fn stamp(&mut self, now: Duration) -> LogTime {
         self.led += now.saturating_sub(self.seen).min(STEP_MAX);
         self.seen = self.seen.max(now);

@@ -1,4 +1,4 @@
-//! Who the members are and how they do, as this node knows it.
+//! Serves requests for the member list and each member's health, as this node knows them.
 //!
 //! A follower answers at once. A leader first counts its voters ([`Raft::check_voters`](crate::raft::Raft::check_voters)).
 //! A request never joins a check that began before it arrived, and at most one check begins in a tick, so the
@@ -14,7 +14,7 @@ use crate::raft::{Incarnation, RoleKind, Status, Tolerance, VoterCheck};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
-/// Requests for the members that wait at a leader.
+/// Pending requests for the member list at a leader.
 #[derive(Debug, Default)]
 pub(super) struct MemberRequests {
     /// Requests that arrived since the latest check began.
@@ -86,7 +86,7 @@ impl Replica {
         }
     }
 
-    /// The members by the newest configuration. A leader knows how they do.
+    /// The members of the newest configuration. Only a leader knows their progress.
     fn members(&self, tolerates: Option<u32>) -> Members {
         let (status, configuration) = (self.raft.status(), self.raft.configuration());
         let listed = configuration.members.iter().map(|(id, member)| self.member(&status, *id, member));
@@ -111,7 +111,7 @@ impl Replica {
 
     /// Where clients are sent for this member.
     pub(super) fn address_of_member<'a>(&'a self, id: NodeId, member: &'a Member) -> Option<&'a Address> {
-        // At level 1 the configuration has no addresses, and the command line says where a member is reached.
+        // At cluster version 1 the configuration has no addresses, and they come from the command line.
         self.membership
             .admission()
             .address_for_clients(Incarnation { id, disk: member.disk }, member.address.as_ref()?)

@@ -1,35 +1,32 @@
-//! Questions that wait for a change of their keys. Between two questions a follower costs a member nothing.
+//! Watch requests that wait for a change of their keys (long polling). Between two requests a mirror costs a member nothing.
 //!
-//! They lie by what their keys begin with. A write looks up its own prefixes of the lengths in use, and where nobody
-//! waits there are none.
+//! Requests are indexed by key prefix. A write looks up its key's prefixes of the lengths in use: none if no request waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{Asker, ClientId};
 use crate::kv::WatchRequest;
 
-/// Prefixes are cut here, so that a write looks up no more than so many.
+/// Prefixes are truncated to this length, which bounds the lookups per write.
 const PREFIX_BYTES: usize = 64;
-/// Questions of one connection that wait at once; one more is answered `Busy`.
+/// Maximum of parked requests per connection. Overflow is refused with `Busy`.
 const OF_ONE_MAX: usize = 16_384;
-/// Bytes of all questions that wait; one more is answered `Busy`.
+/// Maximum bytes of all parked requests. Overflow is refused with `Busy`.
 const BYTES_MAX: usize = 64 << 20;
-/// What a question takes beside its keys.
-const QUESTION_BYTES: usize = 512;
+/// The memory of a request, besides its keys.
+const REQUEST_BYTES: usize = 512;
 
-/// The tick at which a question has waited long enough, and its number.
+/// The tick at which a request times out, and its sequence number.
 type Ticket = (u64, u64);
 
-/// A question that has waited.
 #[derive(Debug)]
 pub(super) struct Parked {
     pub(super) asker: Asker,
     pub(super) watch: Box<WatchRequest>,
-    /// Its keys have not changed up to here. History may have let go of that stretch meanwhile.
+    /// The watched keys have not changed up to this index. The history may have dropped that range meanwhile.
     pub(super) quiet_until: u64,
 }
 
-/// See the module's description.
 #[derive(Debug, Default)]
 pub(super) struct ParkedRequests {
     parked: BTreeMap<Ticket, Parked>,
@@ -37,7 +34,7 @@ pub(super) struct ParkedRequests {
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<Ticket>>>,
     /// To be answered.
     woken: VecDeque<Parked>,
-    /// Of both: how many each connection has, and their bytes.
+    /// For `parked` and `woken` together: the count per connection, and the total bytes.
     of_each: BTreeMap<ClientId, usize>,
     bytes: usize,
     ticks: u64,
@@ -49,7 +46,7 @@ impl ParkedRequests {
         self.parked.len() + self.woken.len()
     }
 
-    /// Lets a question wait for `ticks` at most. `false`: there is no room for it.
+    /// Parks a request for at most `ticks`. `false`: there is no room for it.
     pub(super) fn park(&mut self, asker: Asker, watch: Box<WatchRequest>, ticks: u32) -> bool {
         let is_greedy = self.of_each.get(&asker.client).is_some_and(|count| *count >= OF_ONE_MAX);
         if is_greedy || self.bytes + bytes(&watch) > BYTES_MAX {
@@ -77,7 +74,7 @@ impl ParkedRequests {
         }
     }
 
-    /// Wakes those that have waited long enough. The map has applied everything up to `applied`.
+    /// Wakes the requests that have timed out. The map has applied everything up to `applied`.
     pub(super) fn tick(&mut self, applied: u64) {
         self.ticks += 1;
         while let Some(ticket) = self.parked.keys().next().filter(|(due, _)| *due <= self.ticks) {
@@ -85,7 +82,7 @@ impl ParkedRequests {
         }
     }
 
-    /// Wakes all of them. The map has applied everything up to `applied`, entry by entry.
+    /// Wakes all requests. The map has applied everything up to `applied`, entry by entry.
     pub(super) fn wake_all(&mut self, applied: u64) {
         while let Some(ticket) = self.parked.keys().next() {
             self.wake(*ticket, applied);
@@ -111,7 +108,6 @@ impl ParkedRequests {
         !self.woken.is_empty()
     }
 
-    /// The next one that is to be answered.
     pub(super) fn next_woken(&mut self) -> Option<Parked> {
         let parked = self.woken.pop_front()?;
         self.bytes -= bytes(&parked.watch);
@@ -129,5 +125,5 @@ fn prefix(watch: &WatchRequest) -> &[u8] {
 }
 
 fn bytes(watch: &WatchRequest) -> usize {
-    QUESTION_BYTES + 3 * watch.longest_key()
+    REQUEST_BYTES + 3 * watch.longest_key()
 }

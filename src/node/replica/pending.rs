@@ -1,6 +1,5 @@
-//! Everyone who waits for the log: writes by the place of their entry, reads by their round of confirmations
-//! and then by the index they must see applied. Each gets exactly one answer, also when leadership or the
-//! node ends.
+//! Requests that wait for the log: writes by the position of their entry, reads by their ReadIndex round and then by the index
+//! that must be applied. Each gets exactly one response, also when leadership is lost or the node stops.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,23 +10,22 @@ use crate::kv::{Fingerprint, Owner, SessionId};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
 
-/// Bytes of the questions of all reads that wait; one more gets [`Refusal::Busy`].
+/// Maximum bytes of the queries of all pending reads. Overflow gets [`Refusal::Busy`].
 const READ_BYTES_MAX: usize = 64 << 20;
 
-/// A read and where its answer goes.
+/// A pending read, and the destination of its response.
 #[derive(Debug)]
 pub struct ReadWaiter {
     /// The connection.
     pub client: ClientId,
     /// The request's id.
     pub id: u64,
-    /// The question.
+    /// The query.
     pub query: Query,
 }
 
-/// What tells a write from all others: its session, its number there, the session's owner, and the command's
-/// fingerprint. A program whose memory was copied, or a session of another log, may use the same numbers for
-/// another command.
+/// Identifies a write: its session, its sequence number, the session's owner, and the command's fingerprint. A cloned process, or
+/// a session of another log, may use the same numbers for another command.
 pub type WriteId = (SessionId, u64, Owner, Fingerprint);
 
 /// A connection, and a request's id there.
@@ -37,11 +35,11 @@ type Asker = (ClientId, u64);
 struct WriteWaiter {
     /// The entry that the write became.
     position: Position,
-    /// What the write is known by; `None` for requests without a number.
+    /// `None` for requests without a sequence number.
     write: Option<WriteId>,
-    /// Who asked first.
+    /// The first request for this write.
     asker: Asker,
-    /// Who asked for the same write since.
+    /// Retries of the same write.
     again: Vec<Asker>,
 }
 
@@ -51,14 +49,14 @@ impl WriteWaiter {
     }
 }
 
-/// See the module's description.
+/// The pending writes and reads of a replica.
 #[derive(Debug)]
 pub struct Waiting {
-    /// In the order of their entries. Whoever lost its entry is refused before another one takes the index.
+    /// In log order. A write that lost its entry is refused before another one takes the index.
     writes: VecDeque<WriteWaiter>,
-    /// The index of each write that has a number.
+    /// The index of each write that has a sequence number.
     places: BTreeMap<WriteId, Index>,
-    /// Requests that wait for an entry together with an earlier one.
+    /// The number of retries that wait for the entry of an earlier request.
     again: usize,
     /// Reads for which no round has begun.
     queued: Vec<ReadWaiter>,
@@ -66,18 +64,18 @@ pub struct Waiting {
     rounds: VecDeque<(ReadId, Vec<ReadWaiter>)>,
     /// Confirmed reads by the index they wait for.
     confirmed: BTreeMap<Index, Vec<ReadWaiter>>,
-    /// Stale reads that wait until everything is applied that was found on the disk at the start.
+    /// Stale reads that wait until the log recovered at startup is applied.
     starting: Vec<ReadWaiter>,
     /// Reads that can be answered.
     readable: VecDeque<ReadWaiter>,
     reads: usize,
-    /// Bytes of their questions.
+    /// Bytes of the queries of all pending reads.
     read_bytes: usize,
     max: usize,
 }
 
 impl Waiting {
-    /// Nobody waits; at most `max` writes and as many reads may.
+    /// An empty set, for at most `max` writes and `max` reads.
     pub fn new(max: usize) -> Self {
         Self {
             writes: VecDeque::new(),
@@ -117,7 +115,7 @@ impl Waiting {
         self.writes.push_back(WriteWaiter { position, write, asker: (client, id), again: Vec::new() });
     }
 
-    /// A write that is in the log already: this request waits for the same entry. `false`: it is not.
+    /// Attaches a retry to the entry of a pending write. `false`: no such write is pending.
     pub fn write_again(&mut self, write: &WriteId, client: ClientId, id: u64) -> bool {
         let place = self.places.get(write).map(|index| self.before(*index));
         let Some(waiter) = place.and_then(|place| self.writes.get_mut(place)) else { return false };
@@ -131,8 +129,8 @@ impl Waiting {
         self.writes.partition_point(|waiter| waiter.position.index < index)
     }
 
-    /// The requests that wait for the entry applied at `position`. Those that waited there for another term's
-    /// entry are refused: it is lost.
+    /// The requests that wait for the entry applied at `position`. Requests for another term's entry at that index are refused:
+    /// their entry is lost.
     pub fn take_write<H: Host>(
         &mut self,
         position: Position,
@@ -162,7 +160,7 @@ impl Waiting {
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
 
-    /// A snapshot took the place of all entries up to `through`: what became of them is not known.
+    /// A snapshot replaced all entries up to `through`: their outcome is unknown.
     pub fn lost_through(&mut self, through: Index, host: &mut impl Host) {
         let kept = self.writes.split_off(self.before(through.next()));
         let lost = std::mem::replace(&mut self.writes, kept);
@@ -199,25 +197,24 @@ impl Waiting {
         }
     }
 
-    /// A stale read: whatever this node has applied will do.
+    /// Queues a read that is served from whatever this node has applied.
     pub fn read_as_it_is(&mut self, read: ReadWaiter) {
         self.count_in(&read);
         self.readable.push_back(read);
     }
 
-    /// A stale read at a node that has not applied yet what it found on its disk at the start.
+    /// Queues a stale read until the log recovered at startup is applied.
     pub fn read_what_was_found(&mut self, read: ReadWaiter) {
         self.count_in(&read);
         self.starting.push(read);
     }
 
-    /// Everything found at the start is applied: the reads that waited for it can be answered.
+    /// The log recovered at startup is applied: the reads that waited for it can be answered.
     pub fn found_is_applied(&mut self) {
         self.readable.extend(self.starting.drain(..));
     }
 
-    /// No leader was heard in time to say what is committed of the log found at the start: reads that wait
-    /// for it are refused.
+    /// Refuses the reads that wait for the log recovered at startup: no leader has told in time how much of it is committed.
     pub fn fail_starting(&mut self, refusal: &Refusal, host: &mut impl Host) {
         let reads = std::mem::take(&mut self.starting);
         self.refuse_reads(reads, refusal, host);
@@ -260,7 +257,7 @@ impl Waiting {
         self.refuse_reads(reads, refusal, host);
     }
 
-    /// Leadership or the node ends: nobody waits any longer.
+    /// Refuses all pending requests: leadership is lost, or the node stops.
     pub fn fail_all(&mut self, writes: &Refusal, reads: &Refusal, host: &mut impl Host) {
         let lost = std::mem::take(&mut self.writes);
         self.refuse_writes(lost, writes, host);

@@ -1,8 +1,8 @@
 //! The quota: a leader refuses a write that would grow the map beyond it.
 //!
-//! The leader decides before it proposes, so applying an entry stays what it is in every version. A quota that an operator has set
-//! stands in the configuration. Otherwise it follows from the smallest memory that a voter has told in its latest handshake, which
-//! `PEERS` keeps across restarts.
+//! The leader decides before it proposes, so applying an entry works alike in every version. A quota set by an operator is stored
+//! in the configuration. Otherwise it is derived from the smallest memory that a voter has reported in its latest handshake,
+//! which `PEERS` keeps across restarts.
 
 use std::collections::VecDeque;
 
@@ -13,27 +13,26 @@ use crate::kv::{Growth, Request};
 use crate::wire::client::Refusal;
 use crate::wire::quota::Quota;
 
-/// Memory that is left to the process itself, its queues and its log: this much, or half where that is less.
+/// Memory reserved for the process itself, its queues and its log: this much, or half of the memory if that is less.
 const RESERVED_BYTES: u64 = 512 << 20;
 /// Copies of the map that must fit: the map, the image that a snapshot or backup holds while every pair is overwritten, and a
 /// snapshot that is being installed.
 const COPIES: u64 = 3;
-/// How many times their bytes in the log unapplied entries are taken to add to the map.
+/// The assumed growth of the map per byte of unapplied log entries.
 const GROWTH_PER_LOG_BYTE: u64 = 4;
 
-/// The quota where none is set, for voters of which the smallest has so much memory.
+/// The default quota, given the smallest memory of any voter.
 pub fn automatic_quota(memory: u64) -> u64 {
     (memory - RESERVED_BYTES.min(memory / 2)) / COPIES
 }
 
-/// What one node keeps about the quota.
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
-    /// The quota where none is set.
+    /// The default quota, used if none is set.
     automatic: Option<u64>,
-    /// The map was found far beyond the automatic quota, after an upgrade or with less memory. It may grow to twice that.
+    /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so that quota is doubled.
     was_found_larger: bool,
-    /// Upper bounds of what the entries add that this leader has proposed and not applied.
+    /// For each entry that this leader has proposed and not applied, an upper bound of the bytes that it adds.
     reservations: VecDeque<(Index, u64)>,
     /// Their sum.
     reserved: u64,
@@ -41,7 +40,7 @@ pub(super) struct Accounting {
 }
 
 impl Accounting {
-    /// The entry at `index` is proposed, and adds at most so many bytes.
+    /// The entry at `index` is proposed, and adds at most `bytes`.
     pub(super) fn reserve(&mut self, index: Index, bytes: u64) {
         self.reservations.push_back((index, bytes));
         self.reserved += bytes;
@@ -63,7 +62,7 @@ impl Replica {
         Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic }
     }
 
-    /// Follows the voters' memory, and warns once when the map has passed 80 % of its quota.
+    /// Updates the automatic quota from the voters' memory, and warns once when the map has passed 80 % of its quota.
     pub(super) fn tend_quota(&mut self) {
         let (used, automatic) =
             (self.map.footprint(), self.membership.smallest_memory().map(automatic_quota));
@@ -109,7 +108,7 @@ impl Replica {
         if !has_caught_up {
             return Err(Refusal::Busy);
         }
-        // Two transactions that free the same pair both seem to add nothing. The margin bounds what comes of that.
+        // Two transactions that free the same pair both seem to add nothing. The margin bounds the resulting overshoot.
         let Growth { net, gross } = self.map.growth(request);
         let growth = if expected + gross <= quota.saturating_add(quota / 8) { net } else { gross };
         if growth == 0 || expected + growth <= quota {

@@ -1,4 +1,4 @@
-//! Reads: confirmed in rounds that they share, and answered a few at a time.
+//! Reads: confirmed in shared ReadIndex rounds, and answered in bounded batches.
 
 use raftmap_storage::types::Index;
 
@@ -10,7 +10,7 @@ use crate::node::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
 
-/// Cost of the reads that are answered in one go. A read of a value or of the length costs 1.
+/// Maximum cost of the reads in one batch. A read of a value or of the length costs 1.
 const READS_AT_ONCE: usize = 256;
 /// Cost of a read of a page, which has up to a mebibyte.
 pub(super) const PAGE_COST: usize = 64;
@@ -27,14 +27,14 @@ impl Replica {
         host.reply(read.client, Response { id: read.id, body: Err(refusal) });
     }
 
-    /// Any member answers that has applied `at_least`. One that has not points to the leader, which is quicker than
-    /// to wait for its word; and the leader confirms the read, so that an older answer means another log.
+    /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
+    /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
     pub(super) fn read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl Host) {
         let (applied, asker) = (self.map.applied().index, Asker { client: read.client, id: read.id });
         let is_led = self.soft.leader.is_some() && !self.raft.waits_in_vain();
         let is_follower = self.soft.role == RoleKind::Follower;
         match read.query {
-            // Silence from a member that is cut off, or takes no entries, would pass for "nothing has changed".
+            // Silence from a member that is partitioned, or accepts no entries, would look like "nothing has changed".
             Query::WatchRequest(_) if !is_led || is_follower && !self.raft.has_room() => {
                 self.queue_read(read, host)
             }
@@ -54,7 +54,7 @@ impl Replica {
         }
     }
 
-    /// Whether this node's map is that of a cluster: its log has begun, and is not one for which `init` is still under way.
+    /// Whether this node's map belongs to a cluster: its log is not empty, and `init` is not still in progress.
     pub(super) fn has_cluster(&self) -> bool {
         self.raft.has_begun() && self.membership.not_serving(&self.raft) != Some(NotServing::Initializing)
     }
@@ -87,7 +87,7 @@ impl Replica {
         {
             cost += self.answer(read, host);
         }
-        // A share of their own, so that neither kind starves the other.
+        // Watches have their own budget, so that neither they nor reads starve the other.
         let (mut cost, is_leader) = (0, self.soft.role == RoleKind::Leader);
         let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };
         while cost < READS_AT_ONCE
@@ -97,7 +97,7 @@ impl Replica {
         }
     }
 
-    /// Returns what the answer has cost.
+    /// Returns the cost of the response.
     fn answer(&mut self, ReadWaiter { client, id, query }: ReadWaiter, host: &mut impl Host) -> usize {
         let index = self.map.applied().index;
         let (cost, answer) = match query {

@@ -1,4 +1,4 @@
-//! What clients ask: each request is answered here, or handed to the writes or the reads.
+//! Dispatches client requests: each is answered here, or passed to the write or read path.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ impl Replica {
     ) {
         let id = request.id;
         let write = match request.body {
-            // It would answer that there is nothing, and it does not know its cluster's limits.
+            // Without a cluster this node would report an empty map, and does not know the cluster's limits.
             Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
                 return host.reply(client, Response { id, body: Err(self.not_leader()) });
             }
@@ -110,7 +110,6 @@ impl Replica {
         }
     }
 
-    /// Does the next step towards a wish about the members.
     fn admin_request(&mut self, admin_request: &AdminRequest, host: &impl Host) -> Result<Answer, Refusal> {
         if let AdminRequest::Revoke(key) = admin_request
             && self.soft.role == RoleKind::Leader
@@ -126,7 +125,7 @@ impl Replica {
         )
     }
 
-    /// Members of 0.1.0 stop at an entry that holds one.
+    /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.
     fn knows_transactions(&self) -> Result<(), Refusal> {
         self.raft.is_raised().map_err(|error| match error {
             AdminError::NotLeader { .. } => self.not_leader(),

@@ -1,4 +1,4 @@
-//! A replica's snapshots: when one is taken, when it may be written, and what becomes of those that arrive.
+//! A replica's snapshots: when one is taken, when it may be written, and how received ones are installed.
 
 use std::sync::Arc;
 
@@ -11,26 +11,25 @@ use crate::node::stop::{StopReason, chain};
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::{Body, Incarnation, Message, RoleKind, SoftState};
 
-/// Where our own snapshots stand.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotState {
-    /// The newest one published here; what a member that fell behind gets.
+    /// The newest snapshot published here, which is sent to lagging members.
     latest: Option<SnapshotId>,
-    /// One whose file cannot be sent: who needs it waits for the next.
+    /// A snapshot whose file cannot be sent. Members that need it wait for the next one.
     spoiled: Option<SnapshotId>,
-    /// The map as it shall be written, once this disk holds everything that is in it, and the configuration there.
+    /// The image and its configuration, to be written once all entries in it are durable here.
     taken: Option<(Image, Arc<Configuration>)>,
     /// A snapshot is being written.
     writing: bool,
     /// Ticks to wait before another try, after a snapshot failed.
     pause: u32,
-    /// The last snapshot found no room on the disk, so the log cannot let anything go.
+    /// The last snapshot found no room on the disk, so the log cannot be compacted.
     no_space: bool,
-    /// Members that wait for one that can fill an empty log.
+    /// Members that wait for a new snapshot, from which an empty log can start.
     awaited_by: Vec<Incarnation>,
 }
 
-/// How far the log's bound follows the map: some 20 bytes of memory go with each entry, and a file with each 16 MiB.
+/// The cap on a log bound that grows with the map: each entry costs some 20 bytes of memory, and each 16 MiB a file.
 const FOLLOWS_MAX: u64 = 2 << 30;
 
 /// Ticks between a failed snapshot and the next try.
@@ -49,7 +48,7 @@ impl SnapshotState {
         self.no_space
     }
 
-    /// A transfer of an older one may end late, and says nothing about the latest.
+    /// Marks the latest snapshot as unsendable. A transfer of an earlier one may fail late, and says nothing about the latest.
     pub(super) fn spoil(&mut self, snapshot: SnapshotId) {
         if self.latest == Some(snapshot) {
             self.spoiled = self.latest;
@@ -66,16 +65,15 @@ impl SnapshotState {
     }
 }
 
-/// Bytes of log at which a snapshot is due. Later while the latest snapshot is being sent: its receiver goes
-/// on with the log behind it, which the next snapshot drops.
+/// Bytes of log at which a snapshot is due. The threshold is higher while the latest snapshot is being sent: its receiver needs
+/// the log after it, which the next snapshot would compact.
 fn due_at(bound: u64, sends_one: bool) -> u64 {
     if sends_one { bound.saturating_add(bound / 2) } else { bound / 4 * 3 }
 }
 
 impl Replica {
-    /// The log's bound. One that may follow the map is half of the latest snapshot, so that the log, which stays below
-    /// twice its bound, takes no more than the map. A larger one would save the disk little, and a restart has
-    /// to go through all of it.
+    /// The log's bound. If it follows the map, it is half of the latest snapshot, so that the log, which stays below twice its
+    /// bound, is no larger than the map. A larger bound would save few disk writes, and a restart has to read the whole log.
     pub(super) fn log_bound(&self) -> Option<u64> {
         let follows = self.snapshot.latest.filter(|_| self.config.log_follows_map);
         self.config
@@ -83,7 +81,7 @@ impl Replica {
             .map(|bound| bound.max(follows.map_or(0, |latest| (latest.length / 2).min(FOLLOWS_MAX))))
     }
 
-    /// Another snapshot is the latest: the log's bound may be another one.
+    /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn let_log_follow_map(&mut self) {
         if self.config.log_follows_map {
             self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
@@ -109,7 +107,7 @@ impl Replica {
         }
     }
 
-    /// The map as it is, and the configuration there: of a later configuration nobody knows whether it stays.
+    /// The current map, and the configuration at its applied index: a later configuration may still be truncated.
     pub(super) fn image(&self) -> (Image, Arc<Configuration>) {
         (self.map.image(), self.configuration_at(self.map.applied().index))
     }
@@ -130,13 +128,13 @@ impl Replica {
         let most = if self.raft.no_space() { least / 4 } else { most };
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
         let near = self.raft.raft_state_bytes() >= most || self.disk.log_bytes >= frames;
-        // After a snapshot that found no room others are tried: nothing else shows that there is some again.
+        // After a snapshot that found no room, keep retrying: nothing else shows that there is room again.
         let near = near || self.snapshot.no_space;
         if !self.snapshot.may_begin() || !near {
             return false;
         }
         let latest = self.snapshot.latest.map_or(Index(0), |snapshot| snapshot.position.index);
-        // Until a written snapshot is marked, its log is still here: another one would drop no more.
+        // Until a written snapshot is recorded in the log, its entries are still here: another snapshot would compact no more.
         self.map.applied().index > latest && self.raft.snapshot_index() >= latest
     }
 
@@ -146,7 +144,7 @@ impl Replica {
         self.make_room();
         match result {
             Ok(snapshot) => {
-                // Where nothing was applied since, the same file was written again.
+                // If nothing was applied since, the same file was written again.
                 if let Some(spoiled) = self.snapshot.spoiled.take()
                     && self.snapshot.latest == Some(spoiled)
                     && spoiled.position == snapshot.position
@@ -162,7 +160,7 @@ impl Replica {
                 }
                 self.snapshot.latest = Some(snapshot);
                 self.let_log_follow_map();
-                // Without a bound the log stays whole: the file only fills others.
+                // Without a bound the log is never compacted: the snapshot is only for other members to catch up.
                 if self.config.max_raft_state.is_some() {
                     self.raft.snapshot_published(snapshot);
                 }
@@ -174,7 +172,7 @@ impl Replica {
         }
     }
 
-    /// Members that waited for the snapshot which was being written get it, or hear that there is none.
+    /// Sends the snapshot just written to the members that waited for it, or reports their transfers as failed.
     pub(super) fn serve_who_awaits(&mut self, is_written: bool, host: &mut impl Host) {
         for peer in std::mem::take(&mut self.snapshot.awaited_by) {
             match is_written && self.soft.role == RoleKind::Leader {
@@ -184,14 +182,14 @@ impl Replica {
         }
     }
 
-    /// On a full disk, entries that are kept for followers go: followers can be sent a snapshot instead.
+    /// On a full disk, drops the entries that are kept for followers, which can be sent a snapshot instead.
     pub(super) fn make_room(&mut self) {
         if self.is_disk_full() {
             self.forget_trailing();
         }
     }
 
-    /// Lets go of the entries that the snapshot stands for: followers that need them get the snapshot.
+    /// Drops the entries that the snapshot covers: followers that need them get the snapshot.
     pub(super) fn forget_trailing(&mut self) {
         self.raft.make_room();
         self.evicted.forget_through(self.raft.forget_evicted());
@@ -203,7 +201,7 @@ impl Replica {
         }
         // An empty log has no limits yet.
         if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
-            tracing::warn!(from = %arrived.from, "a snapshot with other limits than ours was not taken");
+            tracing::warn!(from = %arrived.from, "ignored a snapshot whose limits differ from this node's");
             return;
         }
         self.arrived.push(arrived);
@@ -227,8 +225,8 @@ impl Replica {
         }
     }
 
-    /// Discards snapshots that were not installed: they came too late. While nobody leads, the newest one
-    /// waits for the next leader.
+    /// Discards snapshots that came too late to be installed. While there is no leader, the newest one is kept for the next
+    /// leader.
     pub(super) fn discard_late(&mut self, host: &mut impl Host) {
         self.arrived.sort_by_key(|arrived| arrived.snapshot.position.index);
         let kept = if self.raft.soft_state().leader.is_none() { self.arrived.pop() } else { None };
@@ -238,8 +236,8 @@ impl Replica {
         self.arrived.extend(kept);
     }
 
-    /// Whether a snapshot of everything up to `index` could fill an empty log: where configurations name disks, its
-    /// configuration must, or the log could mean another disk by its own node.
+    /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
+    /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
     fn fills(&self, index: Index) -> bool {
         self.configuration_at(index).cluster_version.has_dynamic_membership()
             || self.raft.configuration().cluster_version.has_static_membership()
@@ -247,8 +245,8 @@ impl Replica {
 
     /// Sends the latest snapshot, or one that is taken for this member.
     pub(super) fn send_snapshot(&mut self, peer: Incarnation, host: &mut impl Host) {
-        // An empty disk in the place of a lost one waits for a seat of its own. Filled before, it would be taken for one
-        // that had a seat, and be told that it is out.
+        // An empty data directory that replaces a lost one must first be added to the configuration. With a log before that, it
+        // would be mistaken for a former member, and be told that it was removed.
         if self.raft.is_displaced(peer) {
             return self.raft.snapshot_sent(peer, Err(()));
         }

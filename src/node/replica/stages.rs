@@ -1,5 +1,5 @@
-//! Where the time of this node's writes goes, as sums that only grow: whoever reads them twice has the mean of the
-//! time between. A leader alone has any. For figures only: nothing is decided by them.
+//! The latency of this node's writes by stage, as monotonic sums: two readings give the mean for the interval between them. Only
+//! a leader records any. For metrics only.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use raftmap_storage::types::Index;
 
 use crate::raft::BatchNumber;
 
-/// See the module's description. Times are those of the host's monotonic clock.
+/// Times are those of the host's monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Stages {
-    /// Those that are in no batch yet: how many, and the sum of the times at which they came.
+    /// Writes that are in no batch yet: their number, and the sum of their arrival times.
     proposed: (u32, Duration),
     /// Batches with entries that are not committed, oldest first. Bounded by what may be uncommitted.
     batches: VecDeque<Sent>,
@@ -55,7 +55,7 @@ impl Stages {
         here.for_each(|sent| _ = sent.durable_at.get_or_insert(now));
     }
 
-    /// A majority has everything up to this entry.
+    /// A quorum has everything up to this entry.
     pub(super) fn committed(&mut self, through: Index, now: Duration) {
         let done = self.batches.iter().take_while(|sent| sent.through <= through).count();
         for sent in self.batches.drain(..done) {
@@ -65,7 +65,7 @@ impl Stages {
         }
     }
 
-    /// So many writes were applied together, and then answered.
+    /// A batch of `writes` was applied, and then answered.
     pub(super) fn answered(&mut self, writes: usize, apply: Duration, reply: Duration) {
         let writes = u32::try_from(writes).unwrap_or(u32::MAX);
         self.writes += u64::from(writes);
@@ -73,12 +73,12 @@ impl Stages {
         self.reply += reply * writes;
     }
 
-    /// Who leads has changed: what is under way is not followed any further.
+    /// Leadership has changed: stops tracking the writes in flight.
     pub(super) fn break_off(&mut self) {
         (self.proposed, self.batches) = Default::default();
     }
 
-    /// Each sum in microseconds with its name, and how many writes it is of.
+    /// The number of writes, and each stage's sum in microseconds, by name.
     pub(super) fn named(&self) -> [(&'static str, u64); 6] {
         let micros = |sum: Duration| u64::try_from(sum.as_micros()).unwrap_or(u64::MAX);
         [

@@ -1,4 +1,4 @@
-//! How this node is, and what it has counted.
+//! This node's status, node info and metrics.
 
 use super::{Host, Replica};
 use crate::raft::RoleKind;
@@ -6,7 +6,7 @@ use crate::wire::client::{Metrics, NodeStatus};
 use crate::wire::members::NodeInfo;
 
 impl Replica {
-    /// How this node is.
+    /// This node's status.
     pub fn status(&self) -> NodeStatus {
         let raft = self.raft.status();
         let (fsync_p50_us, fsync_p99_us) = self.disk.syncs.percentiles();
@@ -36,7 +36,7 @@ impl Replica {
         let (configuration, told) = (self.raft.configuration(), host.node_info());
         let startup_wait = || {
             format!(
-                "node {} takes no part before all voters have greeted it, or --startup-wait is over",
+                "node {} is in its startup check until all voters have responded, or --startup-wait has elapsed",
                 self.raft.status().id
             )
         };
@@ -52,7 +52,7 @@ impl Replica {
         }
     }
 
-    /// What this node has counted. A new counter of the replica's is a line here; others have their lists.
+    /// This node's metrics. Add a new counter of the replica here; other components have their own lists.
     pub(super) fn metrics(&self, host: &impl Host) -> Metrics {
         let quota = self.quota();
         let own = [

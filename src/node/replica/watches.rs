@@ -1,4 +1,4 @@
-//! What a member tells those who follow its map: the changes at once where there are some, else when they come.
+//! Serves watch requests: at once if there are changes to report, otherwise when the next change is applied.
 
 use super::parked::{Parked, ParkedRequests};
 use super::reads::PAGE_COST;
@@ -7,11 +7,11 @@ use crate::config::TICK;
 use crate::kv::{Effect, History, PAGE_BYTES, StateMachine, Through, WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Refusal, Response};
 
-/// The longest that a question waits for a change.
+/// The longest that a request waits for a change.
 const WAIT_MS_MAX: u32 = 10_000;
-/// The longest that it waits for this member to catch up: a follower hears of a commit some ticks late.
+/// The longest that a request waits for this member to catch up: a follower learns of a commit some ticks late.
 const CATCH_UP_MS: u32 = 200;
-/// Entries of history that cost as much to look through as a value to read.
+/// Scanning this many entries of history costs as much as reading one value.
 const LOOKED_THROUGH: u64 = 128;
 
 /// The latest changes of the map, and the requests that wait for the next ones.
@@ -139,7 +139,7 @@ fn tell(Asker { client, id }: Asker, response: Result<WatchResponse, Refusal>, h
     );
 }
 
-/// In reads of a value.
+/// The cost of a response, where reading one value costs 1.
 fn cost(response: &WatchResponse) -> usize {
     let looked = (response.index - response.after) / LOOKED_THROUGH;
     let bytes: usize =

@@ -1,4 +1,4 @@
-//! Writes: from a request to its entry, and from a committed entry to the map and to whoever waits for it.
+//! Writes: from a request to its entry, and from a committed entry to the map and the response.
 
 use std::time::Duration;
 
@@ -12,8 +12,7 @@ use crate::raft::entry::{self, Kind};
 use crate::raft::{ProposeError, RoleKind};
 use crate::wire::client::{Refusal, Response, answer_to};
 
-/// Bytes that a payload needs beside key and value, at most. What it has room for stays in memory as long as the
-/// entry does.
+/// Maximum bytes of a payload besides key and value. A payload's spare capacity stays in memory as long as the entry does.
 const PAYLOAD_ROOM: usize = 64;
 
 impl Replica {
@@ -57,8 +56,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Gives a new cluster its id by an entry, where the configuration cannot be raised to level 2 yet. Entries of earlier
-    /// leaders are applied first: one of them may carry an id.
+    /// Gives a new cluster its id by an entry, if the cluster version cannot be raised to 2 yet. Entries of earlier leaders are
+    /// applied first: one of them may carry an id.
     pub(super) fn propose_cluster_id(&mut self) {
         let Some(id) = self.membership.id_to_propose().filter(|_| self.soft.role == RoleKind::Leader) else {
             return;
@@ -73,7 +72,7 @@ impl Replica {
         }
     }
 
-    /// One entry, stamped with log time.
+    /// Appends one entry, stamped with log time.
     fn append(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
         let at = self.expiry.stamp(now);
         self.append_proposal(Proposal { at, request })
@@ -117,7 +116,7 @@ impl Replica {
         }
     }
 
-    /// A leader that is about to stop or hand over writes its log time, from which the next one goes on.
+    /// A leader that is about to stop or transfer leadership writes its log time, from which the next leader continues.
     pub(super) fn write_log_time(&mut self, now: Duration) {
         if self.soft.role == RoleKind::Leader && self.map.next_key_expiry().is_some() && !self.is_disk_full()
         {
@@ -145,7 +144,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Executes one entry. What is to be said of it joins `answers`.
+    /// Applies one entry, and appends its responses to `answers`.
     fn apply_one(
         &mut self,
         now: Duration,
@@ -160,7 +159,7 @@ impl Replica {
             Kind::NoOp => {
                 self.map.skip(position);
                 if self.soft.role == RoleKind::Leader && position.term == self.soft.term {
-                    // Everything of earlier terms is applied: log time goes on from the latest of it.
+                    // All entries of earlier terms are applied: log time continues from the latest of them.
                     self.expiry.lead_from(now, self.map.log_time());
                 }
             }

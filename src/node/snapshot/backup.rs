@@ -1,5 +1,5 @@
-//! The map held still for a backup, and given out in parts. Each image has a thread of its own: a backup does
-//! not wait for the snapshot that is being written, nor the snapshot for a slow backup.
+//! Point-in-time images of the map for backups, served in parts. Each image has its own thread: a backup does not wait for the
+//! snapshot that is being written, nor the snapshot for a slow backup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use crate::node::shared::Shared;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, PART_BYTES, Refusal, Response};
 
-/// Images held at once: each keeps in memory what the map replaces meanwhile.
+/// Maximum of images held at once: each keeps in memory the pairs that the map overwrites meanwhile.
 const IMAGES_MAX: usize = 4;
-/// An image goes when its client has asked for no part for so long.
+/// An image is released when its client has requested no part for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// And so long after its last part, which may have been lost on its way.
+/// The timeout after the last part, which may have been lost and be requested again.
 const SILENCE_AT_END_MAX: Duration = Duration::from_secs(5);
 
-/// An image goes so soon after its client.
+/// The polling interval: an image is released this soon after its client disconnects.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The images that are being given out.
+/// The images that are being served.
 pub struct Images {
     shared: Arc<Shared>,
     cluster: ClusterId,
@@ -43,12 +43,12 @@ struct Held {
 }
 
 impl Images {
-    /// None so far, of a node of this cluster.
+    /// An empty set, for a node of this cluster.
     pub fn new(shared: Arc<Shared>, cluster: ClusterId) -> Self {
         Self { shared, cluster, next: 1, held: BTreeMap::new() }
     }
 
-    /// Holds one more, and tells its number.
+    /// Holds another image, and responds with its number.
     pub fn hold(&mut self, asker: Asker, image: Image, configuration: &Configuration) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.has(held.client));
@@ -92,10 +92,10 @@ impl Images {
     }
 }
 
-/// Until its client has gone, or has been silent for too long.
+/// Serves parts until the client disconnects or times out.
 fn give_out(holder: ClientId, image: &Image, wanted: &Receiver<(Asker, u64)>, shared: &Shared) {
     let (mut parts, mut asked) = (Parts::new(image.chunks()), Instant::now());
-    while shared.clients.has(holder) && asked.elapsed() < parts.patience() {
+    while shared.clients.has(holder) && asked.elapsed() < parts.timeout() {
         match wanted.recv_timeout(LOOK) {
             Ok((Asker { client, id }, offset)) => {
                 shared.clients.reply(client, Response { id, body: parts.at(offset) });
@@ -107,7 +107,7 @@ fn give_out(holder: ClientId, image: &Image, wanted: &Receiver<(Asker, u64)>, sh
     }
 }
 
-/// An image's content in order. The latest part can be had again.
+/// An image's content in order. The latest part can be requested again.
 struct Parts<'a> {
     chunks: Chunks<'a>,
     offset: u64,
@@ -120,7 +120,7 @@ impl<'a> Parts<'a> {
         Self { chunks, offset: 0, latest: Bytes::new(), last: false }
     }
 
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         if self.last { SILENCE_AT_END_MAX } else { SILENCE_MAX }
     }
 
@@ -130,7 +130,7 @@ impl<'a> Parts<'a> {
             self.latest = self.next();
         }
         if offset != self.offset {
-            let what = format!("parts are given in their order: {offset} is not at {}", self.offset);
+            let what = format!("parts must be requested in order: got offset {offset}, the current part is at {}", self.offset);
             return Err(Refusal::BadRequest { what });
         }
         Ok(Answer::Part { bytes: self.latest.clone(), last: self.last })

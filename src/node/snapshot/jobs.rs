@@ -1,6 +1,6 @@
-//! Work beside the replica: writing a snapshot file, reading one that arrived, hashing an image. One thread,
-//! one job after another, and a second one for what members wait for: older entries of the log, and between
-//! them the small files beside it. What comes of it goes back through the inbox.
+//! Background jobs: writing a snapshot file, reading a received one, hashing an image. One thread runs these in sequence. A
+//! second thread reads the evicted log entries that members wait for, and writes the state files in between. Results go back
+//! through the inbox.
 
 use std::mem::discriminant;
 use std::path::{Path, PathBuf};
@@ -31,35 +31,35 @@ use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::peer::Announcement;
 
-/// Digests that may wait for the thread at once; one more is answered `Busy`.
+/// Maximum of queued digests. Overflow is refused with `Busy`.
 pub const DIGESTS_MAX: usize = 16;
 
-/// What the thread works with.
+/// The resources of the job threads.
 pub struct Jobs<F: Fs> {
     /// The disk.
     pub fs: F,
     /// The node's directory.
     pub dir: PathBuf,
-    /// Whose snapshots these are.
+    /// The cluster that the snapshots belong to.
     pub cluster: ClusterId,
     /// Where results and answers go.
     pub shared: Arc<Shared>,
     /// How members are reached.
     pub peers: Arc<Peers>,
-    /// Nobody else opens the directory while a snapshot is being written.
+    /// Keeps the data directory locked while a snapshot is written.
     pub guard: DirGuard<F>,
     /// The small files beside the log.
     pub files: StateFiles<F>,
 }
 
-/// What waits for the second thread.
+/// A job for the second thread.
 enum Short {
     ReadJob(ReadJob),
     /// [`Unwritten`] has a file.
     Store,
 }
 
-/// The latest content of each file that waits to be written: a slow disk makes no queue.
+/// The latest unwritten content of each file, so that a slow disk builds no queue.
 type Unwritten = Arc<Mutex<Vec<StateFile>>>;
 
 /// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
@@ -74,7 +74,7 @@ pub struct JobSender {
 }
 
 impl JobSender {
-    /// Starts a job, or answers that too many of its kind wait.
+    /// Starts a job, or responds `Busy` if too many of its kind are queued.
     pub fn start(&mut self, job: Job) {
         match job {
             Job::HoldImage { asker, image, configuration } => {
@@ -96,7 +96,7 @@ impl JobSender {
         let _stopping = self.jobs.send(job);
     }
 
-    /// Has a file written in the background, in place of earlier content that still waits.
+    /// Writes a file in the background, replacing earlier content that is still queued.
     pub fn store(&self, file: StateFile) {
         let mut unwritten = lock(&self.unwritten);
         if unwritten.is_empty() {
@@ -111,7 +111,7 @@ impl<F: Fs> Jobs<F> {
     /// Starts the threads. They end when the sender is dropped.
     pub fn start(self) -> std::io::Result<(JobSender, JoinHandle<()>)> {
         let unwritten = Unwritten::default();
-        let (read_jobs, older) = start_errands(self.shared.clone(), self.files.clone(), unwritten.clone())?;
+        let (read_jobs, reader) = start_reader(self.shared.clone(), self.files.clone(), unwritten.clone())?;
         let (jobs, received) = channel();
         let (shared, digests) = (self.shared.clone(), Arc::<AtomicUsize>::default());
         let images = Images::new(shared.clone(), self.cluster);
@@ -124,7 +124,7 @@ impl<F: Fs> Jobs<F> {
                 }
                 self.run(job);
             }
-            if let Err(panic) = older.join() {
+            if let Err(panic) = reader.join() {
                 std::panic::resume_unwind(panic);
             }
         })?;
@@ -143,7 +143,7 @@ impl<F: Fs> Jobs<F> {
                 peers::send_snapshot(&self.fs, &self.dir, &self.peers, &self.shared, peer, announcement);
             }
             Job::Discard { map } => drop(map),
-            Job::ReadEvicted(read_job) => run_errand(read_job, &self.shared.inbox),
+            Job::ReadEvicted(read_job) => run_read_job(read_job, &self.shared.inbox),
             // Each image has a thread of its own.
             Job::HoldImage { .. } | Job::GivePart { .. } => {}
             Job::Digest { client, id, image } => {
@@ -154,7 +154,7 @@ impl<F: Fs> Jobs<F> {
     }
 }
 
-fn start_errands<F: Fs>(
+fn start_reader<F: Fs>(
     shared: Arc<Shared>,
     files: StateFiles<F>,
     unwritten: Unwritten,
@@ -164,7 +164,7 @@ fn start_errands<F: Fs>(
         let _close = CloseOnDrop(shared.clone());
         for short in read_jobs {
             match short {
-                Short::ReadJob(read_job) => run_errand(read_job, &shared.inbox),
+                Short::ReadJob(read_job) => run_read_job(read_job, &shared.inbox),
                 Short::Store => {
                     let waiting = std::mem::take(&mut *lock(&unwritten));
                     waiting.iter().for_each(|file| drop(files.store(file)));
@@ -175,16 +175,16 @@ fn start_errands<F: Fs>(
     Ok((sender, thread))
 }
 
-fn run_errand(read_job: ReadJob, inbox: &Inbox) {
+fn run_read_job(read_job: ReadJob, inbox: &Inbox) {
     if let Some(input) = read_job.run() {
         let _stopping = inbox.push(Lane::Own, input);
     }
 }
 
-/// Writes and publishes a snapshot of `image`, in no other directory than the guard's, if there is one.
+/// Writes and publishes a snapshot of `image`. With a guard, only in the directory that the guard holds.
 ///
 /// # Errors
-/// See [`SnapshotError`]; nothing counts then.
+/// See [`SnapshotError`]; the snapshot does not count then.
 pub fn write<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -209,10 +209,10 @@ pub fn write<F: Fs>(
     writer.publish()
 }
 
-/// A configuration as a snapshot has it beside its voters: at the first level nothing, so that programs of that level read it.
+/// Encodes a configuration for a snapshot. Empty at cluster version 1, so that old versions can read the snapshot.
 ///
 /// # Errors
-/// No such configuration may be written.
+/// The configuration cannot be encoded.
 pub fn configuration_bytes(configuration: &Configuration) -> Result<Bytes, ConfigurationError> {
     if configuration.cluster_version.has_static_membership() {
         Ok(Bytes::new())
@@ -224,7 +224,7 @@ pub fn configuration_bytes(configuration: &Configuration) -> Result<Bytes, Confi
 /// The configuration at a snapshot's position.
 ///
 /// # Errors
-/// The file is sound, and what stands there is no configuration of this version.
+/// The file is intact, but this version cannot decode its configuration.
 pub fn configuration_of(reader: &Reader) -> Result<Configuration, ConfigurationError> {
     match reader.roster() {
         bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
@@ -232,8 +232,7 @@ pub fn configuration_of(reader: &Reader) -> Result<Configuration, ConfigurationE
     }
 }
 
-/// What the replica hears of a snapshot that was written. Where the disk itself failed, what it holds is
-/// unknown, and the node must stop.
+/// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
 pub fn written(result: Result<SnapshotId, SnapshotError>) -> Input {
     match result {
         Err(error) if error.is_final() => Input::Failed(StopReason::Storage(chain(&error))),
@@ -241,10 +240,10 @@ pub fn written(result: Result<SnapshotId, SnapshotError>) -> Input {
     }
 }
 
-/// Why a published snapshot is not read into a map.
+/// Why a published snapshot cannot be loaded into a map.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The file is damaged, or the disk does not give it back.
+    /// The file is damaged or unreadable.
     #[error(transparent)]
     File(#[from] SnapshotError),
     /// Its content is damaged, or another version wrote it.
@@ -254,17 +253,17 @@ pub enum LoadError {
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
     /// It belongs to another cluster.
-    #[error("it is of cluster {found}, this node is of {ours}")]
+    #[error("the snapshot is of cluster {found}, this node is of {ours}")]
     OtherCluster {
-        /// The snapshot's.
+        /// The snapshot's cluster.
         found: ClusterId,
-        /// This node's.
+        /// This node's cluster.
         ours: ClusterId,
     },
-    /// Its map ends elsewhere than its name says.
-    #[error("it is named {name} and holds {found}")]
+    /// The map's last entry differs from the position in the file name.
+    #[error("the snapshot is named {name} but ends at {found}")]
     OtherPosition {
-        /// What its name says.
+        /// The position in the file name.
         name: Position,
         /// The last entry in the map.
         found: Position,
@@ -292,8 +291,7 @@ pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<St
     }
 }
 
-/// Reads a snapshot that was found whole when its directory was opened, or when it was published: the configuration there,
-/// and the map.
+/// Loads the configuration and the map of a snapshot that was verified when its directory was opened, or when it was published.
 ///
 /// # Errors
 /// See [`LoadError`].

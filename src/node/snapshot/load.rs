@@ -1,5 +1,4 @@
-//! A map that is built while its snapshot is still being read: a large one on a thread of its own, so that disk
-//! and processor work at the same time.
+//! Builds a map while its snapshot is still being read. A large one is built on its own thread, so that I/O and decoding overlap.
 
 use std::hint::black_box;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -7,19 +6,18 @@ use std::thread::JoinHandle;
 
 use crate::kv::{Restore, RestoreError, StateMachine};
 
-/// Bytes of a snapshot that is worth a thread.
+/// The snapshot size from which a thread is worthwhile.
 const LARGE: u64 = 4 << 20;
-/// Chunks that wait for the thread at most: 8 MiB.
+/// Maximum of chunks queued for the thread: 8 MiB.
 const WAITING: usize = 128;
 
-/// See the module's description. Dropped early, it leaves nothing.
+/// A map under construction. Dropping it early leaves nothing behind.
 pub(in crate::node) enum Building {
     Here(Box<Restore>),
     Beside(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, RestoreError>>),
 }
 
 impl Building {
-    /// For a snapshot of so many bytes.
     pub(in crate::node) fn new(length: u64) -> Self {
         (length >= LARGE).then(Self::beside).flatten().unwrap_or_else(|| Self::Here(Box::default()))
     }
@@ -29,7 +27,8 @@ impl Building {
         let thread = std::thread::Builder::new().name("raftmap-build".into()).spawn(move || {
             let mut restore = Restore::new();
             for chunk in chunks {
-                // glibc grows a thread's heap by no more than is asked for: a system call for each page of the map.
+                // glibc grows a thread's heap only by the requested size, which would cost a system call for each page of the
+                // map.
                 drop(black_box(Vec::<u8>::with_capacity(chunk.len() * 3 / 2)));
                 restore.feed(&chunk)?;
             }
@@ -38,7 +37,7 @@ impl Building {
         Some(Self::Beside(sender, thread.ok()?))
     }
 
-    /// Takes the next content. What is wrong with it, [`Building::finish`] says.
+    /// Takes the next chunk. [`Building::finish`] reports any error in it.
     pub(in crate::node) fn feed(&mut self, content: &[u8]) {
         match self {
             Self::Here(restore) => drop(restore.feed(content)),

@@ -1,5 +1,4 @@
-//! Snapshots on their way in, whatever carries them: where a transfer goes on that broke off, what becomes of
-//! its bytes, and what a failure means to the node.
+//! Incoming snapshots, independent of the transport: resuming an interrupted transfer, storing its bytes, and handling failures.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -16,46 +15,46 @@ use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
 use crate::wire::peer::Announcement;
 
-/// Most bytes of a snapshot that a leader may send.
+/// Maximum size of a snapshot that a leader may send.
 const SNAPSHOT_MAX: u64 = 1 << 40;
 
-/// Where a node takes snapshots in.
+/// Receives a node's snapshots.
 pub struct Arrivals<F: Fs> {
     fs: F,
     dir: PathBuf,
     cluster: ClusterId,
     guard: Option<DirGuard<F>>,
-    /// A snapshot whose transfer broke off: another one of the same digest goes on where it stopped.
+    /// An interrupted transfer. A new transfer with the same digest resumes it.
     broken_off: Arc<Mutex<Option<Receiver<F>>>>,
     progress: Gauge,
 }
 
-/// Shows others how far a snapshot is.
+/// A shared view of the progress of an incoming snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct Gauge(Arc<Mutex<Option<Progress>>>);
 
 impl Gauge {
-    /// Of the snapshot that is coming in, if there is one.
+    /// The progress of the current transfer, if there is one.
     pub fn read(&self) -> Option<Progress> {
         *lock(&self.0)
     }
 }
 
-/// How much of a snapshot is here.
+/// How much of a snapshot has been received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes that have come.
+    /// Bytes received.
     pub here: u64,
-    /// Bytes in all.
+    /// Total bytes.
     pub of: u64,
 }
 
-/// Why a snapshot is not taken.
+/// Why a snapshot is refused.
 #[derive(Debug)]
 pub struct Refused {
-    /// In words for the sender.
+    /// The message for the sender.
     pub why: String,
-    /// The disk itself has failed, what it holds is unknown, and the node must stop.
+    /// Set if the disk itself has failed: its content is unknown, and the node must stop.
     pub fault: Option<StopReason>,
 }
 
@@ -99,7 +98,7 @@ impl<F: Fs> Clone for Arrivals<F> {
 }
 
 impl<F: Fs> Arrivals<F> {
-    /// Into this directory, of this cluster.
+    /// Receives snapshots of `cluster` into `dir`.
     pub fn new(fs: F, dir: PathBuf, cluster: ClusterId) -> Self {
         Self { fs, dir, cluster, guard: None, broken_off: Arc::default(), progress: Gauge::default() }
     }
@@ -109,15 +108,15 @@ impl<F: Fs> Arrivals<F> {
         Self { guard: Some(guard), ..self }
     }
 
-    /// Of each snapshot that comes in here.
+    /// The gauge for all transfers to this receiver.
     pub fn progress(&self) -> Gauge {
         self.progress.clone()
     }
 
-    /// Takes an announced snapshot of `length` bytes up, where its last transfer broke off or anew.
+    /// Accepts an announced snapshot of `length` bytes, and resumes its last transfer if that was interrupted.
     ///
     /// # Errors
-    /// The announcement is none, or the snapshot cannot be taken.
+    /// The announcement is invalid, or the snapshot cannot be accepted.
     pub fn accept(&self, from: NodeId, announcement: &[u8], length: u64) -> Result<Arriving<F>, Refused> {
         let announcement = Announcement::decode(announcement).map_err(|error| error.to_string())?;
         let snapshot = announcement.snapshot;
@@ -131,11 +130,11 @@ impl<F: Fs> Arrivals<F> {
             Some(receiver) => receiver,
             None => self.begin(snapshot)?,
         };
-        // Half a map is not kept for a transfer that may never go on.
+        // The partial map is not kept for a transfer that may never resume, so it is rebuilt from the file.
         receiver.rewind();
         let work = Some((receiver, Building::new(length)));
         let arriving = Arriving { arrivals: self.clone(), from, announcement, work };
-        // Found out at the end, it would have filled the disk for nothing, again and again.
+        // Check for space first: otherwise every retry would fill the disk for nothing.
         self.find_room(length.saturating_sub(arriving.offset()))?;
         Ok(arriving)
     }
@@ -148,20 +147,20 @@ impl<F: Fs> Arrivals<F> {
         })
     }
 
-    /// Whether `left` bytes that are to come have room.
+    /// Whether the disk has room for the remaining `left` bytes.
     fn find_room(&self, left: u64) -> Result<(), String> {
         match self.fs.available_space(&self.dir) {
             Ok(space) if space < left => {
-                Err(format!("{left} bytes are to come, the disk has room for {space}"))
+                Err(format!("the snapshot needs {left} more bytes, the disk has room for {space}"))
             }
-            // Where the room cannot be told, writing finds out, and a disk that fails stops the node there.
+            // If the free space is unknown, the writes will find out, and a failing disk stops the node there.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 }
 
-/// A snapshot on its way in. Dropped before its end, it has broken off: what came is kept for the next
-/// transfer if the disk has room for the rest.
+/// An incoming snapshot. Dropping it early interrupts the transfer: the received bytes are kept for the next transfer if the disk
+/// has room for the rest.
 pub struct Arriving<F: Fs> {
     arrivals: Arrivals<F>,
     from: NodeId,
@@ -171,7 +170,7 @@ pub struct Arriving<F: Fs> {
 }
 
 impl<F: Fs> Arriving<F> {
-    /// How many of its bytes are here.
+    /// The number of bytes received.
     pub fn offset(&self) -> u64 {
         self.work.as_ref().map_or(0, |(receiver, _)| receiver.offset())
     }
@@ -183,7 +182,7 @@ impl<F: Fs> Arriving<F> {
     pub fn chunk(&mut self, bytes: &[u8]) -> Result<(), Refused> {
         let (mut receiver, mut building) = self.take_work()?;
         receiver.write(bytes)?;
-        // After a break the map catches up at twice the file's pace: all at once, the sender would give up meanwhile.
+        // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time out.
         for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
             let Some(content) = receiver.read_back()? else { break };
             building.feed(content);
@@ -194,10 +193,10 @@ impl<F: Fs> Arriving<F> {
         Ok(())
     }
 
-    /// Publishes the file and ends its map, so that the replica only has to exchange its own.
+    /// Publishes the file and completes its map, so that the replica only has to swap maps.
     ///
     /// # Errors
-    /// It is not what was announced, or cannot be kept.
+    /// The snapshot does not match its announcement, or cannot be stored.
     pub fn finish(mut self) -> Result<Arrived, Refused> {
         let (mut receiver, mut building) = self.take_work()?;
         while let Some(content) = receiver.read_back()? {
@@ -210,7 +209,7 @@ impl<F: Fs> Arriving<F> {
         let map = jobs::as_named(building.finish().map_err(LoadError::from)?, &reader)?;
         let configuration = jobs::own_configuration(&reader, *cluster)?;
         if configuration.membership() != membership {
-            return Err("the snapshot and its announcement name other members".to_owned().into());
+            return Err("the snapshot and its announcement list different members".to_owned().into());
         }
         Ok(Arrived { from: self.from, term, snapshot, configuration, map })
     }
@@ -225,7 +224,7 @@ impl<F: Fs> Drop for Arriving<F> {
         *lock(&self.arrivals.progress.0) = None;
         let Some((receiver, _)) = self.work.take() else { return };
         let left = receiver.id().length.saturating_sub(receiver.offset());
-        // On a full disk its bytes are in the way of the log.
+        // On a full disk the partial file would take space that the log needs.
         if self.arrivals.find_room(left).is_ok() {
             *lock(&self.arrivals.broken_off) = Some(receiver);
         }

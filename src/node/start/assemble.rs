@@ -35,7 +35,7 @@ use crate::node::snapshot::jobs::Jobs;
 use crate::node::snapshot::receive::Arrivals;
 use crate::node::stop::StopReason;
 
-/// What a node has for others before it listens to them.
+/// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct Network {
     pub(in crate::node) port: Port,
     pub(in crate::node) identity: Identity,
@@ -52,7 +52,7 @@ pub(in crate::node) fn run<F: Fs>(
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes(usual, usable));
     let shared = Arc::new(Shared::new(Bounds { peer_bytes, client_bytes, ..usual }));
-    // Closing the inbox ends whatever ran before an error.
+    // Closing the inbox stops any thread that was started before an error.
     assemble(fs, options, network, opened, &shared).inspect_err(|_| shared.inbox.close())
 }
 
@@ -92,7 +92,7 @@ fn assemble<F: Fs>(
     let service =
         Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
     let peers = start_network(port, &options, identity, input, service, runtime.handle())?;
-    // By the newest configuration: which one is committed, a node does not know after its start.
+    // Use the newest configuration: after a restart a node does not know which one is committed.
     peers.revoke(&replica.raft().configuration().revoked);
 
     let (writer, writer_threads) = threads::start(wal, shared.clone()).map_err(no_thread)?;
@@ -131,7 +131,7 @@ fn assemble<F: Fs>(
     Ok(Node { clerk, clients, shared, peers, renewal, ended, soft, _runtime: runtime })
 }
 
-/// The clerk that goes to this node first.
+/// The node's own client, which tries this node first.
 fn own_clerk(options: &NodeOptions, endpoint: ClientEndpoint, clients: &LocalClients) -> Clerk {
     let mut members = options.members();
     let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
@@ -153,8 +153,8 @@ fn start_network<F: Fs>(
     let peer_config = PeerConfig {
         listen: config.listen,
         identity,
-        // Whoever calls at once must be known. The order of dialling, and members with names, follow as soon as the network
-        // is there.
+        // A peer that connects at once must already be known. The dial order and members with host names are set once the network
+        // is up.
         peers: input
             .first
             .addresses_to_dial()
@@ -164,7 +164,7 @@ fn start_network<F: Fs>(
         limits: raftmap_net::Limits::default(),
     };
     let shared = input.shared.clone();
-    // A leader that cannot hear must not stay one.
+    // A leader that cannot receive messages must not stay leader.
     let on_dead = Box::new(move |reason| shared.stop_for(StopReason::Network(reason)));
     let peers = Peers::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
     Ok(Arc::new(peers))

@@ -9,7 +9,7 @@ use crate::wire::client::REQUEST_MAX;
 /// One queue takes at most this fraction of the memory.
 const QUEUE_SHARE: u64 = 32;
 
-/// In bytes, and no more than the node was `given`. `None`: nobody tells of a limit.
+/// The usable memory in bytes, at most `given`. `None`: no limit is known.
 pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
     let resources = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
     resources
@@ -20,13 +20,13 @@ pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
         .min()
 }
 
-/// The bound of one queue, in bytes: `usual`, or less where memory is short. It always takes a few of the largest requests.
+/// The bound of one queue, in bytes: `usual`, or less if memory is short. A few of the largest requests always fit.
 pub(in crate::node) fn queue_bytes(usual: usize, memory: Option<u64>) -> usize {
     let share = memory.and_then(|memory| usize::try_from(memory / QUEUE_SHARE).ok());
     share.map_or(usual, |share| usual.min(share.max(2 * REQUEST_MAX)))
 }
 
-/// The smallest limit in the files of Linux.
+/// The smallest limit in Linux's `/proc` and cgroup files.
 fn of_system(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let ram = read("/proc/meminfo".as_ref()).and_then(|text| {
         let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;

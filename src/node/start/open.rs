@@ -1,5 +1,5 @@
-//! From a directory to a replica: opens the log, makes the cluster's first entry where there is none, checks
-//! that this node belongs here, and puts core and map together where they stopped.
+//! From a data directory to a replica: opens the log, writes the bootstrap entry if there is none, checks that this node belongs
+//! here, and recovers the Raft core and the map.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,37 +33,35 @@ use crate::wire::handshake::Process;
 use crate::wire::hello::Hello;
 use crate::wire::peer::ENTRIES_MAX;
 
-/// Sizes that are not settings: what suits every node in production. A simulated world draws smaller ones.
+/// Sizes that are not settings, because they suit every node in production. The simulator picks smaller ones.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
     /// The log's segments, spares and writes.
     pub log: Options,
-    /// Payload bytes of the log's end that stay on the heap, at most, beyond what is not sealed yet.
+    /// Maximum payload bytes of the log's tail that stay in memory, in addition to unsealed entries.
     pub tail_bytes: usize,
     /// Payload bytes in one append.
     pub append_bytes: usize,
     /// Entries in one append.
     pub append_entries: usize,
-    /// Appends on their way to one follower.
+    /// Appends in flight to one follower.
     pub inflight_appends: usize,
-    /// Payload bytes on their way to one follower.
+    /// Payload bytes in flight to one follower.
     pub inflight_bytes: usize,
     /// Payload bytes proposed and not committed, or not on the leader's disk.
     pub uncommitted_bytes: u64,
-    /// Writes that wait for the log at once, and as many reads.
+    /// Maximum of pending writes, and of pending reads.
     pub waiting: usize,
-    /// Bytes of the latest changes that are kept for those who follow the map.
+    /// Bytes of recent changes that are kept for watches.
     pub history_bytes: usize,
 }
 
 impl Sizes {
-    /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most
-    /// `payload_max`.
+    /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most `payload_max`.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
         Self {
             log: Options::new(max_raft_state, payload_max),
-            // Whoever is further behind gets a snapshot: at most this many times what its own log takes at
-            // once.
+            // A follower that lags by more gets a snapshot. The tail is at most this multiple of the log's bound.
             tail_bytes: max_raft_state
                 .map_or(TAIL_BYTES, |bound| bound.saturating_mul(64).min(TAIL_BYTES as u64) as usize),
             append_bytes: 1 << 20,
@@ -76,7 +74,7 @@ impl Sizes {
         }
     }
 
-    /// The same, with shorter queues where memory is short.
+    /// These sizes, with shorter queues if memory is short.
     fn within(self, memory: Option<u64>) -> Self {
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
         Self {
@@ -87,14 +85,14 @@ impl Sizes {
     }
 }
 
-/// The most of [`Sizes::tail_bytes`].
+/// The upper limit of [`Sizes::tail_bytes`].
 const TAIL_BYTES: usize = 8 << 20;
 
-/// Room for a bootstrap entry of as many members as there may be.
+/// Room for a bootstrap entry with the maximum number of members.
 const BOOTSTRAP_BYTES: usize = 8 * VOTERS_MAX + LIMITS_BYTES_MAX + 64;
 
-/// Segments that the frames on disk may fill beyond twice the log's bound before a snapshot is due for their
-/// sake: what a purge leaves because only whole segments go.
+/// Segments that the frames on disk may fill beyond twice the log's bound before they trigger a snapshot. A purge leaves this
+/// much, because it deletes only whole segments.
 const SLACK_SEGMENTS: u64 = 4;
 
 /// A node's parts, ready to run.
@@ -103,17 +101,16 @@ pub struct Opened<F: Fs> {
     pub wal: Wal<F>,
     /// Core and map.
     pub replica: Replica,
-    /// What this node says first to others.
+    /// The hello that this node sends to peers.
     pub hello: Hello,
     /// The small files beside the log.
     pub files: StateFiles<F>,
 }
 
-/// Opens or makes a node's directory, where its certificate is of `cluster`. Blocks on the disk.
+/// Opens or creates the data directory of a node whose certificate is of `cluster`. Blocks on the disk.
 ///
-/// The development identity proves no more than that everybody runs on this machine, and may be made anew at
-/// any time: with it the log says which cluster it belongs to, and members of different ones refuse each
-/// other's hello.
+/// The development identity only proves that all nodes run on this machine, and may be regenerated at any time. With it, the log
+/// determines the cluster, and members of different clusters refuse each other's hello.
 ///
 /// # Errors
 /// See [`StartError`]. Nothing acknowledged is touched.
@@ -181,10 +178,10 @@ pub fn open_sized<F: Fs>(
     {
         configurations.insert(0, (snapshot.position.index, first_configuration));
     }
-    // The handshake says how the log began, whatever the command line has become since.
+    // The handshake reports the log's bootstrap settings, even if the command line has changed since.
     let mut begun = asked.clone();
     if !waits {
-        // Once configurations name disks, the log alone says who is a member.
+        // Once configurations have disk ids, the log alone defines the membership.
         let initial_members = configurations.is_empty().then_some(&membership.voters);
         belongs(options, initial_members, map.limits())?;
         (begun.voters, begun.limits) =
@@ -195,7 +192,7 @@ pub fn open_sized<F: Fs>(
     let start = Start { count: boot, mark: seed as u16 }; // any part of it will do
     let mut hello = hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark);
     if waits && options.initial_members().is_none() {
-        // Nobody can take it in by protocol 1, and no founder may take it for one of them.
+        // Protocol 1 cannot add this node, and no initial member may count it as one of them.
         hello.protocol_min = Version::V2;
     }
     let process = Process { id: process, address: options.address() };
@@ -207,7 +204,7 @@ pub fn open_sized<F: Fs>(
         longest_election: config.timing.ticks().2,
         drawn_id: cluster_id,
     };
-    // An empty log may be filled by a cluster with any limits.
+    // An empty log may catch up from a cluster with any limits.
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
     let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
     let (sealed, snapshot) = (std::mem::take(&mut recovered.sealed), recovered.snapshot);
@@ -217,7 +214,7 @@ pub fn open_sized<F: Fs>(
     Ok(Opened { wal, replica, hello, files })
 }
 
-/// Reads the files beside a log that has so many configurations among its entries.
+/// Reads the state files beside a log that has `configurations` configuration entries.
 fn found<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -257,8 +254,8 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
     }
 }
 
-/// A log whose configurations name disks is shared only with members that understand them, whatever this one was
-/// told to speak; and only those can fill a log that `awaits_leader`.
+/// Raises the protocol version to what the log needs, whatever the option says: only protocol 2 can share a log whose
+/// configurations have disk ids, or send a snapshot to a log that `awaits_leader`.
 fn at_level(
     options: &NodeOptions,
     configurations: &[(Index, Arc<Configuration>)],
@@ -270,7 +267,7 @@ fn at_level(
     options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
 }
 
-/// Whether an empty log waits for what others say of it. Before protocol 2 founders do not ask.
+/// Whether an empty log waits for its peers' handshakes. Under protocol 1 initial members bootstrap without waiting.
 fn asks_others(options: &NodeOptions) -> bool {
     options.initial_members().is_none_or(|initial_members| {
         options.max_protocol.has_dynamic_membership()
@@ -278,12 +275,12 @@ fn asks_others(options: &NodeOptions) -> bool {
     })
 }
 
-/// Where members are called, of those that have numbers.
+/// The members that have IP addresses rather than host names.
 fn addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
     options.members().into_iter().filter_map(|(id, address)| Some((id, address.socket()?))).collect()
 }
 
-/// Where a volume is not mounted, or a relative path leads elsewhere than before, nothing else shows it.
+/// Logs that the directory is new: nothing else reveals an unmounted volume, or a relative path that now resolves elsewhere.
 fn tell_of_new_log(options: &NodeOptions) {
     let config = &options.config;
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
@@ -292,7 +289,8 @@ fn tell_of_new_log(options: &NodeOptions) {
         tracing::warn!(
             node,
             %dir,
-            "this directory is empty: the others fill it if they have a log; if this member has run before, its volume is not where it was"
+            "this directory is empty: the node catches up from the other members if they have a log; if this member has run \
+             before, its volume is not where it was"
         );
     } else if options.members().len() > 1 {
         tracing::warn!(
@@ -317,7 +315,7 @@ fn bootstrap(options: &NodeOptions, cluster: ClusterId) -> Result<Bootstrap, Sta
     Ok(Bootstrap { cluster, voters, limits })
 }
 
-/// Makes the bootstrap entry durable before the node speaks to anybody.
+/// Makes the bootstrap entry durable before the node sends any message.
 fn write_bootstrap<F: Fs>(
     wal: &mut Wal<F>,
     recovered: &mut Recovered,
@@ -338,7 +336,7 @@ fn write_bootstrap<F: Fs>(
     Ok(())
 }
 
-/// Makes everything that is queued durable, with the room that it needs.
+/// Makes all queued batches durable, and runs the chores that make room for them.
 ///
 /// # Errors
 /// The disk is full or fails.
@@ -372,7 +370,7 @@ fn restore<F: Fs>(
     Ok((Arc::new(Configuration::first(&bootstrap.voters)), StateMachine::new(limits)))
 }
 
-/// What the entries of configurations say, with their places.
+/// Decodes configuration entries, each with its index.
 fn configurations(entries: &[Entry]) -> Result<Vec<(Index, Arc<Configuration>)>, StartError> {
     let read = |entry: &Entry| {
         let broken =
@@ -400,8 +398,8 @@ fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
         .map_err(|error| chain(&error))
 }
 
-/// Ids and limits come from the log once there is one; a node told otherwise is told so. One that joins is told of neither,
-/// nor has one to repeat limits where members come and go.
+/// Checks the node's initial members and limits against those in its log. A joining node specifies neither, and with dynamic
+/// membership the limits need not be repeated.
 fn belongs(
     options: &NodeOptions,
     initial_members: Option<&BTreeSet<NodeId>>,
@@ -504,7 +502,7 @@ fn raft(
     Raft::new(config, restored).map_err(|error| StartError::Core(chain(&error)))
 }
 
-/// Everything before the heap's first entry is in sealed segments.
+/// The last index that is only in sealed segments: the one before the in-memory tail.
 fn sealed_through(recovered: &Recovered) -> Index {
     recovered.tail.first().map_or(recovered.last.index, |entry| entry.position.index.prev())
 }

@@ -1,5 +1,4 @@
-//! What a node needs before its directory is touched: members that it can reach, an identity, and its
-//! address.
+//! What a node needs before its data directory is touched: reachable members, an identity, and its listen address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,21 +18,19 @@ use crate::raft::membership::configuration::Address;
 
 /// How long a node of this process that has just stopped may still hold its address.
 const ENDING_HERE: Duration = Duration::from_millis(250);
-/// How long a process that was killed may hold it: it gives back its memory first, which takes a second for 4
-/// GiB.
+/// How long a killed process may hold the address: it first frees its memory, which takes a second for 4 GiB.
 const ENDING: Duration = Duration::from_secs(10);
-/// The three seconds for which a node alone listens, and an election.
+/// The three seconds for which a single node listens before it bootstraps, plus an election.
 const LISTENING: Duration = Duration::from_secs(5);
 
-/// An address beyond this machine, if there is one among those that the node listens on or dials: one is
-/// enough to ask for a real identity.
+/// A non-loopback address among those that the node listens on or dials, if any. One is enough to require a real identity.
 fn farthest(options: &NodeOptions) -> SocketAddr {
     let (listen, members) = (options.config.listen, options.members());
     let others = members.values().chain(&options.join).filter_map(Address::socket);
     std::iter::once(listen).chain(others).find(|address| !is_loopback(*address)).unwrap_or(listen)
 }
 
-/// Who this node is to others.
+/// The node's mTLS identity.
 pub(in crate::node) fn identity(options: &NodeOptions) -> Result<Identity, StartError> {
     let config = &options.config;
     let (role, farthest) = (Role::Node(config.id), farthest(options));
@@ -43,8 +40,7 @@ pub(in crate::node) fn identity(options: &NodeOptions) -> Result<Identity, Start
     })
 }
 
-/// Takes the node's address before its directory is touched: whoever has it is this node already, or what is
-/// left of it.
+/// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
 pub(in crate::node) async fn hold_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Port, StartError> {
     let limits = raftmap_net::Limits::default();
     let in_use = match Port::bind(config.listen, &limits, ENDING_HERE).await {
@@ -53,31 +49,31 @@ pub(in crate::node) async fn hold_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
         }
         bound => return Ok(bound?),
     };
-    let by = in_use.map_or_else(|| "somebody".into(), |in_use| in_use.to_string());
-    tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {ENDING:?} for it to be given back");
+    let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());
+    tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {ENDING:?} for it to be released");
     match Port::bind(config.listen, &limits, ENDING).await {
         Err(error) => Err(holder(fs, config).await.map_or(error.into(), StartError::Storage)),
         Ok(port) => Ok(port),
     }
 }
 
-/// Waits while the only founder listens for members: callers expect a node alone to serve once it has started.
+/// Waits while the only initial member listens for peers: callers expect a single node to serve once it has started.
 pub(in crate::node) async fn lead_alone(mut soft: watch::Receiver<SoftState>) {
     let _is_filled_instead =
         tokio::time::timeout(LISTENING, soft.wait_for(|soft| soft.leader.is_some())).await;
 }
 
-/// Who has the node's directory, if anybody does.
+/// The error that names the process holding the node's directory, if there is one.
 async fn holder<F: Fs>(fs: &F, config: &NodeConfig) -> Option<OpenError> {
     let (fs, dir) = (fs.clone(), config.dir.clone());
     tokio::task::spawn_blocking(move || raftmap_storage::in_use(&fs, &dir)).await.ok().flatten()
 }
 
-/// Of two members the one with the smaller id dials first, from the socket on which it listens.
+/// Checks that this node can reach the members with higher ids: the smaller id dials first, from its listening socket.
 pub(in crate::node) fn check_reach(options: &NodeOptions) -> Result<(), StartError> {
     let (id, listen) = (NodeId(options.config.id), options.config.listen);
     let family = |address: SocketAddr| address.ip().to_canonical().is_ipv4();
-    // A socket of IPv6 on all addresses has those of IPv4, too.
+    // An IPv6 wildcard socket also covers IPv4.
     let reaches = |address: SocketAddr| match listen {
         _ if address.ip().is_unspecified() || address.port() == 0 => false,
         SocketAddr::V4(_) => address.is_ipv4(),
@@ -91,7 +87,8 @@ pub(in crate::node) fn check_reach(options: &NodeOptions) -> Result<(), StartErr
     }
 }
 
-/// No leader checks the addresses of the initial members. Behind NAT or a proxy the two rightly differ, and `--advertise` says so.
+/// Warns if the node's own entry differs from its listen address, because no leader checks the addresses of initial members. With
+/// NAT or a proxy the two rightly differ, and `--advertise` confirms that.
 pub(in crate::node) fn warn_of_own_entry(options: &NodeOptions) {
     let (id, listen) = (options.config.id, options.config.listen);
     let is_elsewhere = |own: &SocketAddr| *own != listen && !listen.ip().is_unspecified();

@@ -1,8 +1,7 @@
-//! What becomes of a damaged directory: its files are set aside, and the others fill this node anew, as they
-//! fill one with an empty directory.
+//! Repair of a damaged data directory: its files are quarantined, and the node is rebuilt from the others as if it were empty.
 //!
-//! Nothing is touched before the others have shown that they can: a leader that a majority has just confirmed,
-//! without this node, members that may change, and a seat for this very disk at this address.
+//! Nothing is touched until the others have shown that they can rebuild it: a quorum without this node has just confirmed a
+//! leader, the membership can change, and the configuration has this incarnation at this address.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,16 +27,15 @@ use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration};
 use crate::wire::members::Members;
 
-/// How long the others have to answer. A start that fails for their silence is tried again by whoever
-/// supervises it.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long the other members have to respond. If they do not, the start fails, and the node's supervisor retries it.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is damaged, where that is why a node does not open.
+/// The damage, if that is why the data directory does not open.
 pub(in crate::node) fn damage(error: &StartError) -> Option<&Damage> {
     if let StartError::Storage(OpenError::Damaged(damage)) = error { Some(damage) } else { None }
 }
 
-/// Where the other members are, if they are to fill this node, which does not open for this reason.
+/// The addresses of the other members, if they are to rebuild this node after it failed to open with `error`.
 pub(in crate::node) async fn who_fills<F: Fs>(
     fs: &F,
     error: &StartError,
@@ -56,8 +54,8 @@ pub(in crate::node) async fn who_fills<F: Fs>(
         let asked = others.iter().map(Address::as_str).collect::<Vec<_>>().join(",");
         tracing::warn!(
             node, %dir, %damage, asked,
-            "the others cannot fill this node: they have no leader, or their members cannot change yet; nothing was touched; \
-             where its members are elsewhere, name one with --join"
+            "cannot rebuild this node: the other members have no leader, or their membership cannot change yet; nothing was \
+             touched; if the members are at other addresses, name one with --join"
         );
         return None;
     };
@@ -76,12 +74,12 @@ pub(in crate::node) async fn who_fills<F: Fs>(
         tracing::warn!(node, %dir, %damage, "{why}");
         return None;
     }
-    tracing::warn!(node, %dir, %damage, "the others fill this node anew; its files go to `damaged` until it votes again");
+    tracing::warn!(node, %dir, %damage, "rebuilding this node from the other members; its files are quarantined in `damaged` until it votes again");
     let listed = members.members.into_iter().filter(|member| member.id != node);
     Some(once_each(listed.filter_map(|member| member.address).chain(options.join.iter().cloned())))
 }
 
-/// Those whom the start line names, and then those whom the log does: the first may all have left.
+/// The addresses on the command line, then those in the log: the former may all have left the cluster.
 async fn whom_to_ask<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
     let (fs, dir, id) = (fs.clone(), options.config.dir.clone(), NodeId(options.config.id));
     let configurations =
@@ -92,7 +90,7 @@ async fn whom_to_ask<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
     once_each(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
 }
 
-/// The last configuration that can be read in a damaged log, and that of its newest sound snapshot.
+/// The last readable configuration in a damaged log, and that of its newest intact snapshot.
 fn configurations_left<F: Fs>(fs: &F, dir: &Path) -> Vec<Configuration> {
     let Ok(log) = salvage(fs.clone(), dir, CONFIGURATION) else { return Vec::new() };
     let of_entry = log.kept().last().and_then(|entry| Configuration::decode(&entry.payload).ok());
@@ -113,18 +111,18 @@ async fn ask(others: &[Address], identity: &Identity) -> Option<(Members, Option
     }
     let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current());
     let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
-    let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(PATIENCE);
+    let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(MEMBERS_TIMEOUT);
     Some((clerk.members().await.ok()?, clerk.cluster_id()))
 }
 
-/// Moves the damaged files away, into a folder beside the new ones.
+/// Quarantines the damaged files in `damaged/`.
 pub(in crate::node) async fn set_aside<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
     let (fs, dir) = (fs.clone(), options.config.dir.clone());
     let moved = tokio::task::spawn_blocking(move || raftmap_storage::set_aside(&fs, &dir)).await;
     Ok(moved.map_err(crate::node::not_opened)??)
 }
 
-/// What a repair has left in `damaged/`, if anything. Files that do not say whose they are have no cluster id, and so stay.
+/// What a repair has left in `damaged/`, if anything. Files without a readable disk id get no cluster id, and so are kept.
 pub(in crate::node) fn quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<Quarantine>> {
     let damaged = dir.join(DAMAGED);
     let names = match fs.list(&damaged) {

@@ -1,5 +1,4 @@
-//! The members' side of the network: messages in and out of the replica, and snapshots on streams of their
-//! own.
+//! The peer side of the network: Raft messages to and from the replica, and snapshots on separate streams.
 
 mod output;
 #[cfg(test)]
@@ -26,20 +25,20 @@ use crate::wire::handshake::{Handshake, Note};
 use crate::wire::peer::{self};
 use crate::wire::{KIND_GREETING, KIND_NOTE, KIND_RAFT};
 
-/// Takes in what members send.
+/// Handles handshakes, messages and snapshots from members.
 pub struct PeerInput<F: Fs> {
-    /// Where messages go.
+    /// The node's shared state, with the inbox.
     pub shared: Arc<Shared>,
     /// The admission with which the node has started.
     pub first: Arc<Admission>,
-    /// Where snapshots come in.
+    /// The receiver of snapshots.
     pub arrivals: Arrivals<F>,
     /// The directory's lock.
     pub guard: DirGuard<F>,
 }
 
 impl<F: Fs> PeerHandler for PeerInput<F> {
-    // A handshake is far below its limit; an empty one is refused by the other side, and said so there.
+    // A handshake is far below its size limit. An empty one would be refused, and logged, by the peer.
     fn hello(&self, peer: u64) -> Bytes {
         self.admission().hello(NodeId(peer)).encode().unwrap_or_default()
     }
@@ -76,7 +75,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
-        // It was read when it was checked.
+        // The hello was already decoded successfully when it was checked.
         let Ok(contact) = self.contact(peer, &Rival::new(address, hello), None) else { return };
         let theirs = contact.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
@@ -93,18 +92,18 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
                 lock(&self.shared.members).remove(&NodeId(peer));
                 self.report(PeerEvent::Disconnected(NodeId(peer)));
             }
-            // The inbox has bounds of its own: the transport's credit for the frame is given back at once.
+            // The inbox has its own bounds, so the frame's flow-control credit is returned at once.
             Event::Frame { peer, kind: KIND_RAFT | KIND_GREETING, payload, .. } => {
                 return self.message(peer, &payload);
             }
             Event::Frame { peer, kind: KIND_NOTE, payload, .. } => {
                 let note = Note::decode(&payload).map_err(|error| error.to_string())?;
                 let input = Input::Link(PeerEvent::Note(NodeId(peer), note));
-                // A new connection begins with all that notes have said.
+                // The error closes the connection. The next handshake repeats everything that notes have said.
                 self.shared
                     .inbox
                     .push(Lane::Urgent(payload.len()), input)
-                    .map_err(|_| "no room for a note")?;
+                    .map_err(|_| "the inbox is too full for a note")?;
             }
             Event::Frame { peer, kind, .. } => {
                 tracing::warn!(peer, kind, "a message of an unknown kind was ignored: the sender is newer");
@@ -121,7 +120,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
             .is_some_and(|connected| connected.max_protocol.has_static_membership());
         let is_empty = self.admission().era().is_none();
         if is_old && is_empty {
-            return Err("this disk has no vote before all members speak protocol 2".into());
+            return Err("an empty data directory cannot become a voter until all members support protocol 2".into());
         }
         let arriving = self.arrivals.accept(from, &offer.announcement, offer.length);
         let arriving = arriving.map_err(|refused| report(&self.shared.inbox, refused))?;
@@ -139,7 +138,7 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
             one_disk = %disk(&one),
             other = %other.addr,
             other_disk = %disk(&other),
-            "two processes run as this one member and take turns: stop the copy, or acknowledged writes may be lost"
+            "two processes run as this one member and connect in turn: stop the copy, or acknowledged writes may be lost"
         );
     }
 }
@@ -176,11 +175,10 @@ impl<F: Fs> PeerInput<F> {
     }
 }
 
-/// A snapshot on its way in.
 struct IncomingSnapshot<F: Fs> {
     arriving: Arriving<F>,
     shared: Arc<Shared>,
-    /// Nobody else opens the directory while a snapshot comes in.
+    /// Keeps the data directory locked during the transfer.
     _guard: DirGuard<F>,
 }
 
@@ -197,7 +195,7 @@ impl<F: Fs> SnapshotWriter for IncomingSnapshot<F> {
     }
 }
 
-/// Hands a failed disk to the replica. Returns the words for the sender.
+/// Reports a disk failure to the replica. Returns the message for the sender.
 fn report(inbox: &Inbox, refused: Refused) -> String {
     if let Some(fault) = refused.fault {
         let _stopping = inbox.push(Lane::Own, Input::Failed(fault));

@@ -1,4 +1,4 @@
-//! Messages and snapshots on their way to other members.
+//! Outgoing messages and snapshots.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub struct PeerOutput {
 }
 
 impl PeerOutput {
-    /// Sends a message, or drops it: Raft sends again what matters.
+    /// Sends a message, or drops it: Raft retries what matters.
     pub fn send(&self, outbound: &Outbound) {
         match peer::encode_parts(&outbound.message) {
             Ok(Some(parts)) => {
@@ -38,7 +38,8 @@ impl PeerOutput {
         }
     }
 
-    /// Sends a note. Where it finds no room the connection ends: a new one begins with all that notes have said.
+    /// Sends a note. If the send queue is full, closes the connection: the next handshake repeats everything that notes have
+    /// said.
     pub fn note(&self, to: NodeId, note: &Note) {
         if !note.encode().is_ok_and(|bytes| self.peers.send(to.0, Class::Urgent, KIND_NOTE, &[bytes])) {
             self.peers.disconnect(to.0, "a note could not be sent");
@@ -46,8 +47,7 @@ impl PeerOutput {
     }
 }
 
-/// Entries and their acknowledgements are bulk; whatever keeps a leader in office must never wait behind
-/// them.
+/// Entries and their acknowledgements are bulk traffic. The messages that maintain leadership must never queue after them.
 fn class(message: &Message) -> Class {
     match message.body {
         Body::Append(_) | Body::AppendReply(_) => Class::Log,
@@ -64,7 +64,7 @@ fn class(message: &Message) -> Class {
     }
 }
 
-/// What version 0.1.0 does not know comes in frames that it ignores.
+/// Messages that version 0.1.0 does not know use a frame kind that it ignores.
 fn kind(message: &Message) -> u8 {
     match message.body {
         Body::Call { .. } | Body::Greeting(_) => KIND_GREETING,
@@ -81,7 +81,7 @@ fn kind(message: &Message) -> u8 {
     }
 }
 
-/// A snapshot's file, read as it leaves.
+/// A snapshot file, read as it is sent.
 struct OutgoingSnapshot(Reader, Arc<Shared>);
 
 impl SnapshotBody for OutgoingSnapshot {
@@ -94,8 +94,7 @@ impl SnapshotBody for OutgoingSnapshot {
     }
 }
 
-/// Starts to send a snapshot; its end goes to the inbox. Reading begins here, so call it where waiting for a
-/// disk is allowed.
+/// Starts to send a snapshot, and reports the result to the inbox. Reads from disk, so call it where blocking is allowed.
 pub fn send_snapshot<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -123,7 +122,7 @@ pub fn send_snapshot<F: Fs>(
         let (fs, dir, ended, unsound) = (fs.clone(), dir.to_owned(), ended.clone(), unsound.clone());
         move |report: SnapshotReport| match report {
             SnapshotReport::Progress { .. } => {}
-            // The receiver alone has looked at the digest.
+            // Only the receiver has checked the digest, so our file may be the corrupt one.
             SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotError::Refused(_))) => {
                 let (fs, dir, ended, unsound) = (fs.clone(), dir.clone(), ended.clone(), unsound.clone());
                 tokio::task::spawn_blocking(move || {
@@ -133,13 +132,13 @@ pub fn send_snapshot<F: Fs>(
             SnapshotReport::Ended(result) => ended(result.map_err(|error| chain(&error))),
         }
     });
-    // Who came in place of that disk has no seat yet: with a log it would be taken for one that had.
+    // Another incarnation of this node id is not a member yet. With a log it would be mistaken for a former member.
     let connected = shared.connected(peer.id).map(|connected| connected.disk);
     let is_there = peer.disk == ANY_DISK || connected == Some(peer.disk);
     let own = if is_there {
         Reader::open_verified(fs, dir, &snapshot).map_err(unsound)
     } else {
-        Err("its disk is not connected".into())
+        Err("the peer is not connected with the expected disk id".into())
     };
     let begun = own.and_then(|reader| {
         let announcement = announcement.encode().map_err(|error| chain(&error))?;
@@ -157,7 +156,7 @@ pub fn send_snapshot<F: Fs>(
     }
 }
 
-/// Damage of this node's own snapshot is worth more than a line on its way to somebody: every further try would fail alike.
+/// Reports a damaged or missing local snapshot to the replica, because every retry would fail alike. Returns the error's text.
 fn tell(shared: &Shared, snapshot: SnapshotId, error: &SnapshotError) -> String {
     let is_damaged = matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. });
     if is_damaged {

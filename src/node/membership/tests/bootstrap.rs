@@ -199,8 +199,8 @@ fn a_refused_init_changes_nothing() {
     check(Plan { joins: true, ..marked(1) }, THREE, "does not wait for init");
     check(Plan::joiner(1).on(7), THREE, "is not the first");
     check(Plan::joiner(2), THREE, "is not the first");
-    check(Plan::joiner(2), &[(2, 2), (1, 1)], "by rising ids");
-    check(Plan::joiner(1), &[(1, 1), (2, 2), (2, 3)], "by rising ids");
+    check(Plan::joiner(2), &[(2, 2), (1, 1)], "ascending order");
+    check(Plan::joiner(1), &[(1, 1), (2, 2), (2, 3)], "ascending order");
     check(Plan::joiner(1), &[], "is not the first");
 }
 

@@ -74,8 +74,8 @@ fn a_cluster_that_began_anew_is_kept_away_from_a_log_that_names_data_directories
     admit(&ours, &Plan::level_1(2)); // it lags
     admit(&ours, &Plan::empty(2).on(4)); // it is to be filled
     admit(&ours, &replaced(A));
-    refuse(&ours, &Plan::level_1(2).on(4), Cause::OtherCluster, &["began another one"]);
-    refuse(&ours, &replaced(B), Cause::OtherCluster, &["began another one"]);
+    refuse(&ours, &Plan::level_1(2).on(4), Cause::OtherCluster, &["bootstrapped another"]);
+    refuse(&ours, &replaced(B), Cause::OtherCluster, &["bootstrapped another"]);
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn an_initial_member_with_a_log_in_another_data_directory_has_begun_anew() {
     let (ours, anew) = (Plan::level_1(1).knowing(3, 3), Plan::level_1(3).on(4));
     admit(&Plan::level_1(1), &anew); // it comes late
     admit(&ours, &old(3).on(4)); // version 0.1.0 begins without asking
-    refuse(&ours, &anew, Cause::Indistinguishable, &["began another one"]);
-    refuse(&ours.of_cluster(A), &anew, Cause::OtherCluster, &["began another one"]);
+    refuse(&ours, &anew, Cause::Indistinguishable, &["bootstrapped another"]);
+    refuse(&ours.of_cluster(A), &anew, Cause::OtherCluster, &["bootstrapped another"]);
 }
 
 #[test]
@@ -106,13 +106,13 @@ fn data_directories_that_came_back_are_told_from_those_that_were_replaced() {
         assert!(logged.iter().zip(words).all(|(logged, words)| logged.contains(words)), "{logged:?}");
     };
     let knowing = |on| old(1).knowing(3, on);
-    let (later, earlier) = (|| old(3).at_boot(5), "started 2 times there, and 4 times before");
+    let (later, earlier) = (|| old(3).at_boot(5), "boot counter is 2, and was 4 before");
     check(old(1), old(3), None);
     check(old(1), later().knowing(1, 8), None);
     check(knowing(3), later().knowing(1, 1), None);
     check(knowing(3), later().knowing(1, 8), None); // this side was replaced, and the other one says so
     check(knowing(3), old(3).at_boot(2).knowing(1, 1), Some(earlier));
-    check(knowing(3), old(3).on(4), Some("began anew with an empty directory"));
+    check(knowing(3), old(3).on(4), Some("restarted with an empty data directory"));
     check(knowing(4), later().knowing(1, 1), Some("went back from disk 04040404"));
     // A configuration says which data directory counts. An older copy is one all the same.
     let voter = |id| Plan::level_2(id, named(A, THREE));
