@@ -1,5 +1,4 @@
-//! Looking at one server, leader or not: its status, its counters, and the digest of its map. And [`init`], which bootstraps a
-//! cluster.
+//! Queries to a single server, leader or not (status, metrics, the digest of its map), and [`init`], which bootstraps a cluster.
 
 mod init;
 #[doc(hidden)]
@@ -23,60 +22,57 @@ use crate::wire::client::{Answer, Ask, Metrics, NodeStatus, Request, Response};
 use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Members, NodeInfo};
 
-/// Handshakes before a server's refusal is believed. A server also breaks off one that takes too long, as it does on
-/// a busy machine.
+/// Handshake attempts before a refusal counts as final. A busy server also aborts a handshake that takes too long.
 const HANDSHAKES_MAX: u32 = 5;
 
 /// The status of the node at `server`.
 ///
 /// # Errors
-/// [`Error::NoAnswer`] if it was silent for `timeout`; others if it refused, or there is no identity to show
-/// it.
+/// [`Error::NoAnswer`] if the node does not respond within `timeout`. Other errors if it refuses, or there is no usable identity.
 pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeStatus> {
     match ask(server, options, timeout, Ask::Status).await? {
         Answer::Status(status) => Ok(*status),
-        other => Err(Error::Protocol(format!("a status was asked for: {other:?}"))),
+        other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
     }
 }
 
-/// What the node at `server` has counted since it started.
+/// The metrics of the node at `server`, counted since it started.
 ///
 /// # Errors
-/// As [`status`]; [`Error::Unsupported`] if the node is of version 0.1.0, which has no answer to this.
+/// As [`status`]; [`Error::Unsupported`] if the node runs version 0.1.0, which does not support this request.
 pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Metrics> {
     match ask(server, options, timeout, Ask::Metrics).await? {
         Answer::Metrics(metrics) => Ok(metrics),
-        other => Err(Error::Protocol(format!("figures were asked for: {other:?}"))),
+        other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
     }
 }
 
-/// The members, as the node at `server` knows them. [`Clerk::members`](crate::Clerk::members) asks their leader,
-/// who knows more.
+/// The members, as the node at `server` knows them. [`Clerk::members`](crate::Clerk::members) asks the leader, which knows more.
 ///
 /// # Errors
 /// As [`metrics`].
 pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Members> {
     match ask(server, options, timeout, Ask::Members).await? {
         Answer::Members(members) => Ok(*members),
-        other => Err(Error::Protocol(format!("the members were asked for: {other:?}"))),
+        other => Err(Error::Protocol(format!("unexpected response to a members request: {other:?}"))),
     }
 }
 
-/// What the node at `server` waits for, why it is filled anew, and whom it refuses.
+/// What the node at `server` is waiting for, why it is being rebuilt, and which peers it refuses.
 ///
 /// # Errors
 /// As [`metrics`].
 pub async fn node_info(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeInfo> {
     match ask(server, options, timeout, Ask::NodeInfo).await? {
         Answer::NodeInfo(node_info) => Ok(*node_info),
-        other => Err(Error::Protocol(format!("the node was asked about itself: {other:?}"))),
+        other => Err(Error::Protocol(format!("unexpected response to a node info request: {other:?}"))),
     }
 }
 
 /// Which cluster the node at `server` belongs to.
 ///
 /// # Errors
-/// As [`status`]; [`Error::Unsupported`] if the node is of version 0.2.0 or earlier.
+/// As [`status`]; [`Error::Unsupported`] if the node runs version 0.2.0 or earlier.
 pub async fn cluster_info(
     server: SocketAddr,
     options: &ConnectOptions,
@@ -84,12 +80,12 @@ pub async fn cluster_info(
 ) -> Result<ClusterInfo> {
     match ask(server, options, timeout, Ask::ClusterInfo).await? {
         Answer::ClusterInfo(info) => Ok(info),
-        other => Err(Error::Protocol(format!("the node was asked for its cluster: {other:?}"))),
+        other => Err(Error::Protocol(format!("unexpected response to a cluster info request: {other:?}"))),
     }
 }
 
-/// The applied index of the node at `server`, and the BLAKE3 of its map and sessions there: equal on all
-/// nodes that have applied the same entries.
+/// The applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The digest is equal on
+/// all nodes that have applied the same entries.
 ///
 /// # Errors
 /// As [`status`].
@@ -100,7 +96,7 @@ pub async fn digest(
 ) -> Result<(u64, [u8; 32])> {
     match ask(server, options, timeout, Ask::Digest).await? {
         Answer::Digest { applied, digest } => Ok((applied.0, digest)),
-        other => Err(Error::Protocol(format!("a digest was asked for: {other:?}"))),
+        other => Err(Error::Protocol(format!("unexpected response to a digest request: {other:?}"))),
     }
 }
 
@@ -108,19 +104,19 @@ async fn ask(server: SocketAddr, options: &ConnectOptions, timeout: Duration, bo
     let endpoint = options.endpoint(&[server.into()])?;
     let conversation = async { Conversation::begin(server, endpoint, timeout).await?.ask(body).await };
     tokio::select! {
-        // A handshake's own time ends at the same moment, and would say something else.
+        // The handshake times out at the same moment, but with a different error.
         biased;
         () = tokio::time::sleep(timeout) => Err(Error::NoAnswer { deadline: timeout }),
         answer = conversation => answer,
     }
 }
 
-/// One question after another to one server, each with so much time.
+/// Sequential requests to one server, each with its own timeout.
 pub(crate) struct Conversation {
     server: SocketAddr,
     timeout: Duration,
     link: Link,
-    /// Connections end with it.
+    /// Dropping the connector closes its connections.
     _connector: Connector,
     answers: mpsc::UnboundedReceiver<Result<Response, WireError>>,
     asked: u64,
@@ -151,13 +147,13 @@ impl Conversation {
         let unreachable = |why: String| Error::Unreachable { server: self.server, why };
         self.asked += 1;
         if self.link.send(Request { id: self.asked, body }) != Handed::Sent {
-            return Err(unreachable("it hung up".into()));
+            return Err(unreachable("connection closed".into()));
         }
         let answer = tokio::time::timeout(self.timeout, self.answers.recv()).await;
         let answer = answer.map_err(|_| Error::NoAnswer { deadline: self.timeout })?;
-        let response = answer.ok_or_else(|| unreachable("it hung up".into()))?;
+        let response = answer.ok_or_else(|| unreachable("connection closed".into()))?;
         match response.map_err(|error| Error::Protocol(error.to_string()))? {
-            // The id of what a server cannot read.
+            // A server responds with id 0 to a request that it cannot decode.
             Response { id: 0, .. } => {
                 Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)))
             }
@@ -166,7 +162,7 @@ impl Conversation {
     }
 }
 
-/// Passes on what comes, until the connection ends and lets go of it.
+/// Forwards responses to a channel, which closes when the connection ends and drops this listener.
 struct Answers(mpsc::UnboundedSender<Result<Response, WireError>>);
 
 impl Listener for Answers {

@@ -1,8 +1,8 @@
-//! A copy of the whole map in one file, taken while the cluster runs.
+//! Backups: a copy of the whole map in one file, taken while the cluster runs.
 //!
-//! The file is a snapshot as members write it, with a checksum for each piece and one for all.
+//! The file has the members' snapshot format, with a checksum for each chunk and one for the whole.
 //!
-//! The image comes from one member over one connection, and only from a member of the cluster whose leader confirmed the read
+//! The snapshot comes from one member over one connection, and only from a member of the cluster whose leader confirmed the read
 //! index: a list of servers may name nodes of two clusters, for instance after a restore.
 
 use std::cmp::Reverse;
@@ -26,53 +26,52 @@ use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::wire::client::{Answer, Ask};
 
-/// Between two questions to a member that is behind, or has too many backups under way.
+/// Between two requests to a member that lags, or has too many backups in progress.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Tries to find a member while the cluster id changes, as it does once when a cluster reaches level 2.
+/// Attempts to find a member while the cluster id changes, which it does once on reaching cluster version 2.
 const TRIES_MAX: usize = 3;
 
-/// What a backup holds.
+/// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backup {
-    /// Everything up to this place in the log is in it, and nothing later.
+    /// The backup reflects the log up to this index, and nothing later.
     pub index: u64,
-    /// Pairs.
+    /// The number of pairs.
     pub pairs: u64,
-    /// Bytes of the file.
+    /// The file's size in bytes.
     pub bytes: u64,
-    /// The cluster id in the file. The backup of a cluster at level 1 has none.
+    /// The cluster id in the file. A backup taken at cluster version 1 has none.
     pub cluster_id: Option<ClusterUuid>,
 }
 
-/// Why there is no backup, or none that can be used.
+/// Why a backup could not be created or read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The servers did not give it. Nothing was written under the file's name.
+    /// The servers did not deliver the backup. Nothing was written under the file's name.
     #[error("the cluster gave no backup")]
     Cluster(#[from] Error),
     /// The file is damaged.
     #[error(transparent)]
     Damaged(SnapshotError),
-    /// The file is not there, or the disk does not take it.
+    /// The file is missing, or cannot be written to disk.
     #[error(transparent)]
     Disk(SnapshotError),
-    /// The file is whole, and what it holds is no map: another version wrote it, or the map was damaged
-    /// before.
-    #[error("{} holds no map of this version", path.display())]
+    /// The file is intact but holds no valid map: another version wrote it, or the map was corrupt before the backup.
+    #[error("{} holds no map that this version can read", path.display())]
     Content {
         /// The file.
         path: PathBuf,
         /// What is wrong.
         source: RestoreError,
     },
-    /// The file cannot be given its name.
+    /// The file cannot be created under its name.
     #[error("cannot write {}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error.
         source: io::Error,
     },
 }
@@ -94,15 +93,14 @@ impl From<SnapshotError> for BackupError {
     }
 }
 
-/// Writes the map into `file`, and replaces what is there once the new one is whole and on the disk. Every
-/// write that was acknowledged before the call is in it. A follower gives it, if one of `servers` is one.
-/// Servers of another cluster than the one that answers first are passed over.
-/// `progress` is told how many bytes have come.
+/// Writes a backup of the map to `file`. An existing file is replaced only once the new one is complete and synced. The backup
+/// contains every write that was acknowledged before the call. It is read from a follower if `servers` names one. Servers of
+/// another cluster than the first to respond are skipped. `progress` is called with the number of bytes received so far.
 ///
 /// Needs the identity of a member, or of a client named `operator` or `operator-…`.
 ///
 /// # Errors
-/// See [`BackupError`]. Each answer may take `timeout`.
+/// See [`BackupError`]. `timeout` applies to each response.
 pub async fn create(
     servers: &[SocketAddr],
     options: &ConnectOptions,
@@ -113,7 +111,7 @@ pub async fn create(
     create_with_id(servers, options, timeout, file, progress).await.map(|(backup, _)| backup)
 }
 
-/// As [`create`], with the id of the cluster that gave the backup: at level 1 the file does not hold it.
+/// As [`create`], and also returns the source cluster's id, which the file lacks at cluster version 1.
 #[doc(hidden)]
 pub async fn create_with_id(
     servers: &[SocketAddr],
@@ -131,7 +129,7 @@ pub async fn create_with_id(
     let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
-        let answer = patiently(&mut member, Ask::Part { image, offset }, timeout).await?;
+        let answer = retrying(&mut member, Ask::Part { image, offset }, timeout).await?;
         let Answer::Part { bytes, last: is_last } = answer else {
             return Err(another(&answer).into());
         };
@@ -150,7 +148,7 @@ pub async fn create_with_id(
 /// The cluster that a client talks to, as its leader describes it.
 #[derive(Default)]
 struct Target {
-    /// `None`: the cluster is at level 1, and its leader runs version 0.2.0 or earlier or knows no id.
+    /// `None`: the cluster version is 1, and the leader runs version 0.2.0 or earlier or knows no id.
     id: Option<ClusterUuid>,
     /// The index of its newest configuration.
     configured_at: u64,
@@ -162,7 +160,7 @@ struct Target {
 impl Target {
     async fn of(clerk: &Clerk) -> Result<Self, Error> {
         let members = match clerk.members().await {
-            // Version 0.1.0 cannot tell.
+            // Version 0.1.0 cannot list the members.
             Err(Error::Unsupported(_)) => return Ok(Self::default()),
             members => members?,
         };
@@ -178,7 +176,7 @@ impl Target {
     /// The servers to ask, in order.
     fn candidates(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if self.id.is_some() {
-            // At level 1 a follower of a released version cannot show the id, and it may be the only server that was named.
+            // At cluster version 1 a follower on 0.2.0 or earlier cannot report the id, and it may be the only listed server.
             let leader = self.leader.filter(|leader| !servers.contains(leader));
             servers.extend(leader);
         } else if servers.iter().any(|server| self.members.contains(server)) {
@@ -188,7 +186,7 @@ impl Target {
         servers
     }
 
-    /// Whether an image with the configuration `configuration` is of this cluster, where its node has reported the id `reported`.
+    /// Whether a snapshot with `configuration`, from a node that reported the cluster id `reported`, belongs to this cluster.
     fn owns(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
         match id_in(configuration) {
             Some(id) => self.id == Some(id),
@@ -197,12 +195,11 @@ impl Target {
     }
 }
 
-/// The cluster id in a snapshot's configuration.
 fn id_in(configuration: &[u8]) -> Option<ClusterUuid> {
     Configuration::decode(configuration).ok()?.cluster_id()
 }
 
-/// A map that a member holds still for us.
+/// A point-in-time image of the map that a member keeps for this backup.
 struct Held {
     member: Conversation,
     /// The image's number on that member.
@@ -211,7 +208,7 @@ struct Held {
     configuration: Bytes,
 }
 
-/// An image of the cluster that `clerk` talks to, with all that it has acknowledged, and the cluster's id.
+/// Gets an image with all acknowledged writes of the cluster that `clerk` talks to, and that cluster's id.
 async fn hold_in_cluster(
     clerk: &Clerk,
     servers: &[SocketAddr],
@@ -221,7 +218,7 @@ async fn hold_in_cluster(
     for _ in 0..TRIES_MAX {
         let target = Target::of(clerk).await?;
         let at_least = Index(clerk.read_index().await?.max(target.configured_at));
-        // The read index means something only in the cluster that gave it.
+        // A read index is valid only in the cluster that returned it.
         if Target::of(clerk).await?.id != target.id {
             continue;
         }
@@ -233,7 +230,7 @@ async fn hold_in_cluster(
     Err(Error::Protocol("the cluster id keeps changing: name the servers of one cluster".into()))
 }
 
-/// The servers that answer: followers first, and of them the one that has applied most.
+/// The servers that respond: followers first, the one with the highest applied index at the front.
 async fn followers_first(
     servers: &[SocketAddr],
     options: &ConnectOptions,
@@ -253,7 +250,7 @@ async fn followers_first(
     }
 }
 
-/// The image of the first member of `target` that gives one.
+/// Gets an image from the first member of `target` that provides one.
 async fn hold(
     target: &Target,
     servers: &[SocketAddr],
@@ -264,13 +261,13 @@ async fn hold(
     let mut failed = Error::NoAnswer { deadline: timeout };
     for server in target.candidates(followers_first(servers, options, timeout).await?) {
         let begin = async || Conversation::begin(server, options.endpoint(&[server.into()])?, timeout).await;
-        let foreign = || Error::Protocol(format!("{server} does not show the id of this cluster"));
+        let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
             let mut member = begin().await?;
             let reported = match member.ask(Ask::ClusterInfo).await {
                 Ok(Answer::ClusterInfo(info)) => info.cluster_id,
                 Ok(other) => return Err(another(&other)),
-                // A released version may hang up after a request that it cannot read.
+                // Versions up to 0.2.0 may close the connection after a request that they cannot decode.
                 Err(Error::Unsupported(_)) => {
                     member = begin().await?;
                     None
@@ -281,7 +278,7 @@ async fn hold(
             if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
                 return Err(foreign());
             }
-            match patiently(&mut member, Ask::Image { at_least }, timeout).await? {
+            match retrying(&mut member, Ask::Image { at_least }, timeout).await? {
                 Answer::Image { configuration, .. } if !target.owns(&configuration, reported) => {
                     Err(foreign())
                 }
@@ -296,22 +293,22 @@ async fn hold(
         };
         match held.await {
             Ok(held) => return Ok(held),
-            // It may be of an older version, or behind: another one may not.
+            // This member may run an old version, or lag: try the next one.
             Err(error) => failed = error,
         }
     }
     Err(failed)
 }
 
-/// Asks again where a member is busy or behind.
-async fn patiently(member: &mut Conversation, ask: Ask, timeout: Duration) -> Result<Answer, Error> {
+/// Retries the request while the member is busy or lags.
+async fn retrying(member: &mut Conversation, ask: Ask, timeout: Duration) -> Result<Answer, Error> {
     let end = Instant::now() + timeout;
     loop {
         match member.ask(ask.clone()).await {
             Err(Error::Busy(_)) if Instant::now() < end => tokio::time::sleep(PAUSE).await,
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
-                    "the member is behind the others, or gives out four backups already",
+                    "the member lags behind the others, or is already serving four backups",
                 ));
             }
             answer => return answer,
@@ -320,20 +317,19 @@ async fn patiently(member: &mut Conversation, ask: Ask, timeout: Duration) -> Re
 }
 
 fn another(answer: &Answer) -> Error {
-    Error::Protocol(format!("a backup was asked for: {answer:?}"))
+    Error::Protocol(format!("unexpected response to a backup request: {answer:?}"))
 }
 
-/// Disks take their time; the runtime's threads have others to serve.
+/// Runs blocking disk I/O off the runtime's worker threads.
 async fn off_the_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     tokio::task::spawn_blocking(work).await.map_err(|_| Error::RuntimeEnded)
 }
 
-/// The file while it has no name yet, in a new folder beside it: `FILE.part-` and a random number.
+/// The backup while it is written, in a new folder beside the target file: `FILE.part-` and a random number.
 struct Output {
     file: PathBuf,
     folder: PathBuf,
-    /// Tells the folder from one whose backup was killed. Some file systems have no locks: nothing is removed
-    /// there.
+    /// Distinguishes this folder from that of a killed backup. On a file system without locks, leftovers are never removed.
     _lock: Option<<OsFs as Fs>::Lock>,
 }
 
@@ -342,7 +338,7 @@ impl Output {
         let failed = |path: &Path, source| BackupError::Io { path: path.to_path_buf(), source };
         let name = file.file_name().filter(|_| !file.is_dir());
         let mut name = name.ok_or_else(|| failed(&file, io::ErrorKind::IsADirectory.into()))?.to_os_string();
-        // The rename would put a file in the place of a device or a pipe, and of the link that leads to one.
+        // The final rename would replace a device, a pipe or a link to one with a plain file.
         if file == Path::new("-") || file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
             return Err(failed(
                 &file,
@@ -359,7 +355,7 @@ impl Output {
         Ok(Self { file, folder, _lock: lock })
     }
 
-    /// What was published in the folder becomes the file.
+    /// Renames the finished snapshot to the target file, and syncs the directory.
     fn name(&self, published: &Path) -> Result<(), BackupError> {
         let renamed = std::fs::rename(published, &self.file);
         let synced = renamed.and_then(|()| std::fs::File::open(parent(&self.file))?.sync_all());
@@ -377,7 +373,7 @@ fn parent(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Removes what killed backups to the same file have left: folders with a lock that nobody holds.
+/// Removes the leftovers of killed backups to the same file: folders whose lock is not held.
 fn clear_dead(parent: &Path, prefix: &OsStr) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let folder = entry.path();
@@ -390,7 +386,7 @@ fn clear_dead(parent: &Path, prefix: &OsStr) {
     }
 }
 
-/// Removes a folder with what backups leave in it. One that holds anything else stays as it is.
+/// Removes a folder that holds only a backup's temporary files. A folder with any other content is left alone.
 fn clear(folder: &Path) {
     let is_ours = |name: &str| name == LOCK || name.starts_with("tmp-") || parse_file_name(name).is_some();
     let Ok(entries) = std::fs::read_dir(folder) else { return };
@@ -401,7 +397,7 @@ fn clear(folder: &Path) {
     }
 }
 
-/// Checks a backup from end to end, and says what it holds.
+/// Verifies a whole backup, and returns its summary.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -409,7 +405,7 @@ pub fn check(file: &Path) -> Result<Backup, BackupError> {
     Contents::open(file).map(|contents| contents.backup)
 }
 
-/// A backup's pairs. All of them are in memory.
+/// A backup's pairs, loaded into memory.
 #[derive(Debug)]
 pub struct Contents {
     backup: Backup,
@@ -434,17 +430,17 @@ impl Contents {
         Ok(Self { backup: Backup { index, pairs, bytes, cluster_id }, map })
     }
 
-    /// What it holds, in numbers.
+    /// The backup's summary.
     pub fn backup(&self) -> Backup {
         self.backup
     }
 
-    /// A page of pairs, as [`Clerk::scan`] gives it.
+    /// A page of pairs, as [`Clerk::scan`] returns it.
     pub fn scan(&self, scan: &Scan) -> Page {
         self.map.scan(scan)
     }
 
-    /// What was left of this key's TTL when the backup was taken. `None`: it has none, or is absent.
+    /// The key's remaining TTL when the backup was taken. `None`: the key has no TTL, or is absent.
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
         self.map.ttl(key)
     }

@@ -1,4 +1,4 @@
-//! What a node is told when it starts, checked once at the door.
+//! A node's settings, validated once at startup.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,9 +10,8 @@ use raftmap_storage::types::NodeId;
 pub use crate::kv::Limits;
 use crate::raft::entry::VOTERS_MAX;
 
-/// A node's settings. Only [`limits`](Self::limits) and the ids of [`peers`](Self::peers) must be equal on
-/// all members; they are written into the log when the cluster is made. Limits never change, and members by
-/// [`NodeOptions`](crate::NodeOptions).
+/// A node's settings. Only [`limits`](Self::limits) and the ids of [`peers`](Self::peers) must be equal on all members; they are
+/// written to the log at bootstrap. The limits never change. For membership changes see [`NodeOptions`](crate::NodeOptions).
 ///
 /// ```
 /// let config = raftmap::NodeConfig::new(1, "data/1", "127.0.0.1:7001".parse()?);
@@ -21,42 +20,41 @@ use crate::raft::entry::VOTERS_MAX;
 /// ```
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// This member's id, at least 1. Never use it with an old copy of its directory, nor, while a member speaks
-    /// protocol 1 alone, with an emptied one.
+    /// This member's id, at least 1. Never start it with a stale copy of its data directory, nor with an emptied one while any
+    /// member supports only protocol version 1.
     pub id: u64,
-    /// Where its log and snapshots live: a local disk, one directory a node. A relative path depends on where
-    /// the process is started; the log says which directory it came to.
+    /// The data directory, for the write-ahead log and snapshots: on a local disk, one directory per node. A relative path
+    /// depends on the working directory; the node logs the resolved path.
     pub dir: PathBuf,
-    /// Where it listens (UDP), for members and clients.
+    /// The UDP address to listen on, for members and clients.
     pub listen: SocketAddr,
-    /// All members, itself included, with the addresses at which the others call them, of one family. Empty:
-    /// this node alone, an embedded map with a log.
+    /// All members including this one, with the addresses at which the others reach them, all of one address family. If empty,
+    /// this node runs alone, as an embedded map with a log.
     pub peers: BTreeMap<u64, SocketAddr>,
-    /// Bound of the log in bytes, at least 1,000; at three quarters of it the map is snapshotted, and the log
-    /// stays below twice the bound plus one largest entry. Members may have different ones: after an election
-    /// one may have to hold as much as another's allowed. `None` keeps the whole log for ever. Default 64
-    /// MiB. Where the map is larger than that,
-    /// [`NodeOptions::let_log_follow_map`](crate::NodeOptions::let_log_follow_map) makes writes faster.
+    /// The size limit of the Raft log in bytes, at least 1,000. Default 64 MiB; `None` disables compaction. The map is
+    /// snapshotted at three quarters of the limit, and the log stays below twice the limit plus one entry of the largest size.
+    /// Members may have different limits: after an election a member may have to hold as much as another's limit allowed. If the
+    /// map is larger than the limit, [`NodeOptions::let_log_follow_map`](crate::NodeOptions::let_log_follow_map) makes writes
+    /// faster.
     pub max_raft_state: Option<u64>,
-    /// Directory with `ca.pem`, `cert.pem`, `key.pem`; `None` uses the development identity, on loopback
-    /// addresses only, with which any log opens.
+    /// Directory with `ca.pem`, `cert.pem`, `key.pem`. `None` uses the development identity, which works on loopback addresses
+    /// only and can open any cluster's log.
     pub identity: Option<PathBuf>,
     /// The replicated limits of keys, values and sessions.
     pub limits: Limits,
-    /// How fast it notices that a leader is gone, and what that costs.
+    /// The heartbeat interval and the election timeouts.
     pub timing: Timing,
 }
 
-/// The protocol's times. A shorter election timeout means faster failover and more elections on a slow disk
-/// or network.
+/// Raft's timing. A shorter election timeout means faster failover, but more elections on a slow disk or network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Time between two heartbeats of a leader. Default 50 ms.
     pub heartbeat: Duration,
-    /// The shortest time without a heartbeat after which a follower starts an election; at least four
+    /// The shortest election timeout: the time without a heartbeat after which a follower starts an election. At least four
     /// heartbeats. Default 250 ms.
     pub election_min: Duration,
-    /// The longest such time: each follower draws one in between, anew each time. Default 500 ms.
+    /// The longest election timeout. Each follower draws a new random timeout from the range each time. Default 500 ms.
     pub election_max: Duration,
 }
 
@@ -70,15 +68,15 @@ impl Default for Timing {
     }
 }
 
-/// The clock's step: the times above are counted in these.
+/// The unit in which the Raft core counts the times in `Timing`.
 pub(crate) const TICK: Duration = Duration::from_millis(10);
-/// The least bound of the log: one small entry, a hard state and a no-op must fit.
+/// The lowest size limit of the log: one small entry, a hard state and a no-op must fit.
 pub const MAX_RAFT_STATE_MIN: u64 = 1_000;
-/// The default bound of the log.
+/// The default size limit of the log.
 pub const MAX_RAFT_STATE_DEFAULT: u64 = 64 << 20;
 
 impl NodeConfig {
-    /// A node alone, with everything else at its default.
+    /// The settings of a single node without peers, with defaults for everything else.
     pub fn new(id: u64, dir: impl Into<PathBuf>, listen: SocketAddr) -> Self {
         Self {
             id,
@@ -100,10 +98,10 @@ impl NodeConfig {
         members
     }
 
-    /// Checks every setting against its range and its neighbours.
+    /// Checks every setting against its range and against related settings.
     ///
     /// # Errors
-    /// The first setting that does not fit, with the numbers.
+    /// The first invalid setting, with its value and limit.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.id == 0 || self.peers.contains_key(&0) {
             return Err(ConfigError::ZeroId);
@@ -145,80 +143,80 @@ impl Timing {
         Ok(())
     }
 
-    /// Heartbeat, least and longest election timeout, in ticks.
+    /// The heartbeat interval and the shortest and longest election timeout, in ticks.
     pub(crate) fn ticks(&self) -> (u32, u32, u32) {
         (ticks(self.heartbeat).max(1), ticks(self.election_min), ticks(self.election_max))
     }
 }
 
-/// The whole ticks in a time.
+/// Converts a duration to ticks, rounding down.
 pub(crate) fn ticks(time: Duration) -> u32 {
     u32::try_from(time.as_millis() / TICK.as_millis()).unwrap_or(u32::MAX)
 }
 
-/// A setting that does not fit.
+/// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Ids begin at 1.
-    #[error("node ids begin at 1, 0 stands for nobody")]
+    /// A node id is 0. Ids begin at 1.
+    #[error("node ids begin at 1, 0 means no node")]
     ZeroId,
-    /// The node is not in its own list.
+    /// The node is not in its own list of peers.
     #[error("node {id} is not among its own peers {peers:?}: list all members, this one too")]
     NotAMember {
-        /// The node.
+        /// The node's id.
         id: u64,
-        /// The list.
+        /// The ids of the listed peers.
         peers: Vec<u64>,
     },
-    /// More members than a log can name.
+    /// More members than the log can record.
     #[error("{count} members: {VOTERS_MAX} are the most")]
     TooManyMembers {
-        /// Members listed.
+        /// The number of listed members.
         count: usize,
     },
-    /// Two members, one address.
+    /// Two members have the same address.
     #[error("nodes {} and {} have the same address {address}", ids.0, ids.1)]
     SameAddress {
         /// The address.
         address: SocketAddr,
-        /// The two.
+        /// The ids of the two members.
         ids: (u64, u64),
     },
-    /// The log's bound is below what works.
-    #[error("max_raft_state of {bound} bytes is below the least, {least}")]
+    /// The log's size limit is below the minimum.
+    #[error("max_raft_state of {bound} bytes is below the minimum, {least}")]
     LogTooSmall {
-        /// What was asked for.
+        /// The configured limit.
         bound: u64,
-        /// The least.
+        /// The minimum.
         least: u64,
     },
     /// A replicated limit is out of its range; [`Limits::validate`] has the numbers.
     #[error("{0}")]
     Limits(String),
-    /// Heartbeats below the clock's step.
-    #[error("a heartbeat of {heartbeat:?} is below the least, {least:?}")]
+    /// The heartbeat interval is shorter than one tick.
+    #[error("a heartbeat of {heartbeat:?} is below the minimum, {least:?}")]
     HeartbeatTooShort {
-        /// What was asked for.
+        /// The configured interval.
         heartbeat: Duration,
-        /// The least.
+        /// The minimum.
         least: Duration,
     },
-    /// Followers would lose patience with a healthy leader.
+    /// The election timeout is so short that followers would time out on a healthy leader.
     #[error("an election timeout of {election:?} is below four heartbeats, {least:?}")]
     ElectionTooShort {
-        /// What was asked for.
+        /// The configured timeout.
         election: Duration,
-        /// The least.
+        /// The minimum.
         least: Duration,
     },
-    /// Without a range elections collide.
+    /// The election timeouts leave no range to randomize in, so elections would collide.
     #[error(
-        "election timeouts from {min:?} to {max:?}: the longest must be at least {TICK:?} above the least"
+        "election timeouts from {min:?} to {max:?}: the longest must be at least {TICK:?} above the shortest"
     )]
     ElectionRange {
-        /// The least.
+        /// The shortest timeout.
         min: Duration,
-        /// The longest.
+        /// The longest timeout.
         max: Duration,
     },
 }
@@ -250,7 +248,7 @@ mod tests {
         );
         let members = (1..=65).map(|id| (id, ([10, 0, 0, 1], id as u16).into()));
         refuse(|config| config.peers = members.collect(), "65 members: 64 are the most");
-        refuse(|config| config.max_raft_state = Some(999), "999 bytes is below the least, 1000");
+        refuse(|config| config.max_raft_state = Some(999), "999 bytes is below the minimum, 1000");
         refuse(|config| config.limits.key_bytes = 0, "key_bytes");
         refuse(|config| config.timing.heartbeat = Duration::ZERO, "heartbeat");
         refuse(|config| config.timing.election_min = Duration::from_millis(199), "four heartbeats, 200ms");

@@ -1,6 +1,6 @@
-//! A replicated in-memory map to embed in an application. Every member holds all the data. A write is
-//! acknowledged once a majority of the members has synced it to disk, and it is applied exactly once, even if
-//! it had to be retried.
+//! A replicated in-memory map, built on Raft, to embed in an application. Every member holds all the data. A write is
+//! acknowledged once a quorum (a majority of the voters) has synced it to disk, and it is applied exactly once, even if it had to
+//! be retried.
 //!
 //! # Three members
 //!
@@ -10,7 +10,7 @@
 //! use raftmap::{Address, ConnectOptions, Node, NodeConfig, NodeOptions, admin};
 //! use std::{collections::BTreeMap, net::SocketAddr, path::Path, time::Duration};
 //!
-//! /// What each process does at every start, with an id of its own. The list of members is the same for all.
+//! Run by each process at every start, with its own node id. The list of members is the same for all.
 //! async fn member(id: u64, members: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Result<Node, raftmap::StartError> {
 //!     let config = NodeConfig::new(id, dir.join(id.to_string()), members[&id]);
 //!     Node::start(NodeOptions::of(config).join(members.values().copied().map(Address::from))).await
@@ -24,7 +24,7 @@
 //!     let second = member(2, &members, dir.path()).await?;
 //!     let third = member(3, &members, dir.path()).await?;
 //!
-//!     // Once in the cluster's life.
+//!     // Bootstrap the cluster. This is needed only once.
 //!     let initial: Vec<_> = members.iter().map(|(id, address)| (*id, Address::from(*address))).collect();
 //!     admin::init(&initial, &ConnectOptions::default(), Duration::from_secs(60)).await?;
 //!
@@ -39,75 +39,74 @@
 //! }
 //! ```
 //!
-//! On loopback addresses members need no certificates. Anywhere else each has an
-//! [identity](NodeConfig::identity), which the command `raftmap cert` makes. A node alone, without
-//! [`join`](NodeOptions::join), is an embedded map with a log. [`local_cluster`] starts a whole cluster in
-//! one process, for tests.
+//! On loopback addresses members need no certificates. Anywhere else each needs an mTLS [identity](NodeConfig::identity), which
+//! the command `raftmap cert` creates. A single node without [`join`](NodeOptions::join) is an embedded map with a write-ahead
+//! log. [`local_cluster`] starts a whole cluster in one process, for tests.
 //!
 //! # Calls
 //!
-//! A [`Node`] has them, and so has a [`Clerk`], which connects from outside.
+//! These calls are available on a [`Node`], and on a [`Clerk`], the client that connects to a cluster from outside.
 //!
-//! | call                                        | when it returns                                      | cost                 |
-//! |---------------------------------------------|------------------------------------------------------|----------------------|
-//! | [`put`](Clerk::put)                         | a majority has the value on disk                     | a write              |
-//! | [`append`](Clerk::append)                   | the same, behind what was stored                     | a write              |
-//! | [`delete`](Clerk::delete)                   | a majority has the removal on disk                   | a write              |
-//! | [`compare_and_put`](Clerk::compare_and_put) | the same as `put`, if the key still had that version | a write              |
-//! | [`add`](Clerk::add)                         | the same for a sum, added to once                    | a write              |
-//! | [`commit`](Clerk::commit)                   | several changes are done together, or none           | a write              |
-//! | [`transact`](Clerk::transact)               | the same for what was read, worked out and written   | reads and a write    |
-//! | [`put_for`](Clerk::put_for)                 | the same as `put`, and the key goes by itself        | a write              |
-//! | [`lock`](Lease::lock)                       | nobody else holds the lock                           | writes and reads     |
-//! | [`get`](Clerk::get)                         | every write acknowledged before the call is in it    | a read               |
-//! | [`get_many`](Clerk::get_many)               | the same, for many keys at one point in time         | a read               |
-//! | [`scan`](Clerk::scan)                       | the same, for a page of up to 1 MiB                  | a read               |
-//! | [`len`](Clerk::len)                         | the same, for the number of pairs                    | a read               |
-//! | [`get_stale`](Clerk::get_stale)             | this clerk's own writes, perhaps not others' latest  | no disk, no majority |
-//! | [`mirror`](Clerk::mirror)                   | a copy of the keys is whole, and stays up to date    | a read for each page |
-//! | [`watch`](Clerk::watch)                     | each later change will be told, in order             | a read               |
-//! | [`register`](Clerk::register)               | the key is there for as long as this process         | writes now and then  |
+//! | call                                        | result                                                       | cost               |
+//! |---------------------------------------------|--------------------------------------------------------------|--------------------|
+//! | [`put`](Clerk::put)                         | a quorum has the value on disk                               | a write            |
+//! | [`append`](Clerk::append)                   | as `put`, appending to the stored value                      | a write            |
+//! | [`delete`](Clerk::delete)                   | a quorum has the deletion on disk                            | a write            |
+//! | [`compare_and_put`](Clerk::compare_and_put) | as `put`, if the key still has the given version             | a write            |
+//! | [`add`](Clerk::add)                         | as `put`, adding to a counter exactly once                   | a write            |
+//! | [`commit`](Clerk::commit)                   | several changes are applied atomically                       | a write            |
+//! | [`transact`](Clerk::transact)               | an optimistic read-modify-write transaction is committed     | reads and a write  |
+//! | [`put_for`](Clerk::put_for)                 | as `put`, and the key expires after a TTL                    | a write            |
+//! | [`lock`](Lease::lock)                       | the caller holds a distributed lock                          | writes and reads   |
+//! | [`get`](Clerk::get)                         | linearizable: sees every write acknowledged before the call  | a read             |
+//! | [`get_many`](Clerk::get_many)               | as `get`, for many keys at one point in time                 | a read             |
+//! | [`scan`](Clerk::scan)                       | as `get`, for a page of up to 1 MiB                          | a read             |
+//! | [`len`](Clerk::len)                         | as `get`, for the number of pairs                            | a read             |
+//! | [`get_stale`](Clerk::get_stale)             | sees this client's writes, but may miss other clients'       | no disk, no quorum |
+//! | [`mirror`](Clerk::mirror)                   | a complete local copy of the keys, which stays up to date    | a read per page    |
+//! | [`watch`](Clerk::watch)                     | a stream of all later changes, in order                      | a read             |
+//! | [`register`](Clerk::register)               | the key exists for as long as this process runs              | periodic writes    |
 //!
-//! - **A write** takes a message to the leader, one from there to each other member, and an `fdatasync` on a majority.
-//!   Writes that come together share messages and syncs. Each is applied exactly once, also if it had to be retried.
-//! - **A read** takes a message to the leader and a round of heartbeats, which reads share. It touches no disk.
-//! - **A stale read** finds this clerk's own writes, except while no server that it is connected to has them.
-//! - On the node that leads, the message to the leader is a function call.
-//! - [`with_reads`](Clerk::with_reads) lets any member answer, [`within`](Clerk::within) keeps a clerk to a prefix, and
-//!   `typed` (feature `json`) gives keys and values types.
+//! - **A write** costs a message to the leader, one from the leader to each other member, and an `fdatasync` on a quorum.
+//!   Concurrent writes share messages and syncs. Each is applied exactly once, even if it had to be retried.
+//! - **A read** costs a message to the leader and a round of heartbeats, which concurrent reads share. It touches no disk.
+//! - **A stale read** sees this client's own writes, unless none of the servers that it is connected to has applied them.
+//! - On the leader's own node, the message to the leader is a function call.
+//! - [`with_reads`](Clerk::with_reads) lets any member serve reads, [`within`](Clerk::within) scopes a client to a key prefix,
+//!   and `typed` (feature `json`) provides typed keys and values.
 //!
-//! Each call ends by its [deadline](Clerk::with_deadline), five seconds unless you choose another one. After
-//! an [`Error`] the call was definitely not done, with two exceptions: [`Error::Unknown`] has a [`Pending`],
-//! which finds out without doing the write twice, and after [`Error::SessionExpired`] only the data can tell.
+//! Each call returns by its [deadline](Clerk::with_deadline), five seconds by default. An [`Error`] means that the call had no
+//! effect, with two exceptions. [`Error::Unknown`] carries a [`Pending`], which finds out the outcome without applying the write
+//! twice. After [`Error::SessionExpired`], only reading the data shows whether the write was applied.
 //!
-//! # Members
+//! # Membership
 //!
-//! Members come and go while the cluster works. Each of these is done on one machine; a node with a new
-//! data directory catches up from the others, and then votes.
+//! The membership can change while the cluster serves. Each change below is made on one machine. A node with a new data directory
+//! catches up from the other members, and then becomes a voter.
 //!
-//! | to                                        | do                                                                     |
-//! |-------------------------------------------|------------------------------------------------------------------------|
-//! | replace a dead machine, or a dead disk    | start a [`Node`] as before, with a new data directory                  |
-//! | add a member                              | start one that is told whom to [join](NodeOptions::join)               |
-//! | exchange a living one                     | the same, [instead of](NodeOptions::replacing) the old one            |
-//! | remove one                                | [`Clerk::remove_member`]                                               |
-//! | move one to another address               | start it there with its directory, or with an empty one                |
-//! | see how they do, and how many more may fail | [`Clerk::members`]                                                   |
+//! | to                                         | do                                                                    |
+//! |--------------------------------------------|-----------------------------------------------------------------------|
+//! | replace a dead machine or disk             | start a [`Node`] with the same settings and a new data directory      |
+//! | add a member                               | start a node with the addresses to [join](NodeOptions::join)          |
+//! | replace a running member                   | add a member, [replacing](NodeOptions::replacing) the old one         |
+//! | remove a member                            | call [`Clerk::remove_member`]                                         |
+//! | move a member to another address           | start it there with its data directory, or with an empty one          |
+//! | see the members' state and fault tolerance | call [`Clerk::members`]                                               |
 //!
-//! All of it needs members that speak protocol 2: see [`NodeOptions::max_protocol`]. Where one speaks 1 alone, members
-//! stay who they are, and none may be started with an emptied directory: acknowledged writes could be lost.
+//! All of this needs protocol version 2 on every member: see [`NodeOptions::max_protocol`]. While any member supports only
+//! version 1, the membership is fixed, and no member may be started with an emptied data directory: acknowledged writes could be
+//! lost.
 //!
 //! # Limits
 //!
-//! Everything is in memory, on every member. Keys have 1 byte to 4 KiB, values up to 1 MiB (see [`Limits`]).
-//! A [`Transaction`] has up to 1,024 parts. A watch that falls behind the members' short history is told of
-//! [a gap](Event::Gap).
+//! Every member holds all data in memory. Keys have 1 byte to 4 KiB, values up to 1 MiB (see [`Limits`]). A [`Transaction`] has
+//! up to 1,024 parts. Members keep only a short history of changes: a watch that falls further behind gets [a gap](Event::Gap).
 //!
-//! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] bootstraps a
-//! cluster, and asks a single server for its status. [`restore`] begins a new cluster from backups, or from its members' data
-//! directories. Each cluster has an id, [`ClusterUuid`], and a client never mixes two of them silently.
+//! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] bootstraps a cluster, and
+//! queries a single server for its status. [`restore`] creates a new cluster from backups, or from the members' data directories.
+//! Each cluster has an id, [`ClusterUuid`], and a client never silently mixes two clusters.
 //!
-//! The manual, in `docs/` of the repository, has every guarantee in full, and how to operate a cluster.
+//! The manual, in `docs/` of the repository, states every guarantee in full and explains how to operate a cluster.
 
 // Re-exported here, for its macros.
 #[macro_use(sometimes)]
@@ -126,7 +125,7 @@ pub mod restore;
 #[cfg(feature = "json")]
 mod typed;
 
-// The parts, for this project's own tests and fuzz targets; no promise is made about anything in them.
+// Internals, public only for this project's tests and fuzz targets. They have no stability guarantee.
 #[doc(hidden)]
 pub mod check;
 #[doc(hidden)]

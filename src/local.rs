@@ -1,5 +1,4 @@
-//! A whole cluster in one process: real QUIC on loopback, real logs, one directory each. For a first look,
-//! and for the tests of what uses the map.
+//! A whole cluster in one process, for experiments and tests: real QUIC on loopback, real logs, one data directory per node.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -18,11 +17,10 @@ use crate::node::{Node, StartError};
 /// How long [`local_cluster`] waits for each node.
 const READY: Duration = Duration::from_secs(10);
 
-/// Starts `nodes` members on free loopback ports, in directories `1`, `2`, … below `dir`, and waits until all
-/// serve.
+/// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
 ///
 /// # Errors
-/// A node did not start, or they found no leader within ten seconds.
+/// A node failed to start, or no leader was elected within ten seconds.
 pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node>, StartError> {
     let dir = dir.as_ref();
     let peers = free_addresses(nodes).map_err(|source| StartError::Io { path: dir.into(), source })?;
@@ -38,22 +36,21 @@ pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node
     Ok(cluster)
 }
 
-/// Ids from 1 with loopback addresses that were free a moment ago. No two calls of a process give the same
-/// one, and the system gives none of them to a socket that asks for any port: they stay free until somebody
-/// wants just them.
+/// Node ids from 1, each with a loopback address that was free a moment ago. No two calls in a process return the same address.
+/// The ports lie outside the ephemeral range, so they stay free until a socket binds them explicitly.
 ///
 /// # Errors
-/// The system gives no more ports.
+/// The system has no free port left.
 pub fn free_addresses(nodes: u64) -> io::Result<BTreeMap<u64, SocketAddr>> {
     (1..=nodes).map(|id| Ok((id, free_address()?))).collect()
 }
 
-/// Above the ports of most services, below those that systems give out by themselves.
+/// Above the ports of most services, and below the ephemeral range.
 const PORTS: Range<u16> = 16_384..32_768;
 
 fn free_address() -> io::Result<SocketAddr> {
     static NEXT: OnceLock<AtomicU16> = OnceLock::new();
-    // Processes that run side by side begin at different places.
+    // Concurrent processes start at different ports.
     let next = NEXT.get_or_init(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
     for _ in PORTS {
         let port = PORTS.start + next.fetch_add(1, Ordering::Relaxed) % (PORTS.end - PORTS.start);

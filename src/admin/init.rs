@@ -13,53 +13,52 @@ use crate::wire::client::{Answer, Ask};
 use crate::wire::cluster::{ClusterUuid, Init};
 use crate::wire::members::{Address, MEMBERS_MAX};
 
-/// How long one node may take to answer one request.
+/// How long a node may take to respond to one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for the request to bootstrap. It is longer: only the answer tells that this call has made the cluster.
+/// Longer than `REQUEST_TIMEOUT`, because only the response to the bootstrap request shows that this call created the cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two looks at the nodes.
+/// Between two polls of the nodes.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A cluster that serves, as [`init`] has left it.
+/// The result of [`init`]: a cluster that serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Initialized {
     /// The cluster id.
     pub cluster_id: ClusterUuid,
-    /// A node has confirmed that this call bootstrapped the cluster. False where the cluster existed.
+    /// True if a node confirmed that this call bootstrapped the cluster. False if the cluster already existed.
     pub created: bool,
 }
 
-/// Why [`init`] has not left a cluster that serves.
+/// Why [`init`] failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitError {
-    /// The list of members is wrong in itself. Nothing was sent.
+    /// The list of members is invalid. Nothing was sent.
     #[error("{0}")]
     Members(String),
     /// There is no identity, or it cannot be used. Nothing was sent.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The nodes can never become one cluster as they are: mend what the message says.
+    /// The nodes cannot form one cluster in their present state. Fix what the message names.
     #[error("init is refused: {0}")]
     Refused(String),
-    /// Not every node was ready in time, and this call has changed nothing. Call again.
+    /// Not every node was ready in time, and this call changed nothing. Call again.
     #[error("no cluster was bootstrapped: {0}")]
     NotReady(String),
-    /// A cluster has begun, or may have, and did not serve in time. It goes on by itself; call again to see the end.
-    #[error("the cluster does not serve yet: {waits_for}; run init again to see the end")]
+    /// A cluster was or may have been bootstrapped, and did not serve in time. The nodes continue; call again to wait for them.
+    #[error("the cluster does not serve yet: {waits_for}; run init again to keep waiting")]
     Unfinished {
-        /// What stands in the way, in words.
+        /// A description of what is still missing.
         waits_for: String,
     },
 }
 
-/// Bootstraps a cluster of these members, and returns once it serves. Each of them runs with
-/// [`NodeOptions::join`](crate::NodeOptions::join), and so never bootstraps by itself. The identity must be a member's or an
-/// operator's.
+/// Bootstraps a cluster with these initial members, and returns once it serves. Each member must run with
+/// [`NodeOptions::join`](crate::NodeOptions::join), so that it never bootstraps by itself. Needs a member or operator identity.
 ///
-/// A cluster begins only if every listed node answers under its id, is empty, and has heard of no cluster. Where one exists,
-/// nothing is changed. So the call may be repeated, made twice at once, or cancelled.
+/// A cluster is bootstrapped only if every listed node responds with its listed id, is empty, and has heard of no cluster. An
+/// existing cluster is left unchanged. The call is therefore idempotent: it may be repeated, run concurrently, or cancelled.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -90,7 +89,7 @@ pub async fn init(
     init_with_progress(members, options, timeout, |_| {}).await
 }
 
-/// [`init`], which tells `progress` in words what it waits for, after each look at the nodes.
+/// As [`init`], and calls `progress` after each poll of the nodes with a description of what it is waiting for.
 ///
 /// # Errors
 /// See [`InitError`].
@@ -144,7 +143,7 @@ fn check(members: &[(u64, Address)]) -> Result<(), InitError> {
     Ok(())
 }
 
-/// One call of [`init`].
+/// The state of one call of [`init`].
 struct Run<'a> {
     options: &'a ConnectOptions,
     created: bool,
@@ -154,7 +153,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Looks at all nodes and does what follows. Returns the id of a cluster that serves.
+    /// Polls all nodes and takes the next step. Returns the cluster id once the cluster serves.
     async fn step(&mut self, members: &[(u64, Address)]) -> Result<Option<ClusterUuid>, InitError> {
         match init_plan::next(&inspect_all(members, self.options).await?)? {
             Step::Bootstrap(init) => self.bootstrap(init).await?,
@@ -180,7 +179,7 @@ impl Run<'_> {
         match ask(&first.address, self.options, BOOTSTRAP_TIMEOUT, Ask::Init(init)).await {
             Some(Ok(_granted)) => self.created = true,
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
-            // Another call may have been first: the next look shows it.
+            // A concurrent call may have bootstrapped first: the next poll shows that.
             Some(Err(error)) => self.waits_for = format!("{} ({})", self.waits_for, chain(&error)),
             None => {}
         }
@@ -203,10 +202,10 @@ async fn inspect_all(
     let inspected = |(id, answer, address)| match answer {
         Some(Ok(Answer::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
         Some(Ok(_) | Err(Error::Unsupported(_))) => Err(InitError::Refused(format!(
-            "node {id} at {address} is of a version before 0.3.0: upgrade it"
+            "node {id} at {address} runs a version before 0.3.0: upgrade it"
         ))),
         Some(Err(Error::Unreachable { why, .. })) => Ok((id, (address, Err(why)))),
-        // Its own words would ask for a quorum.
+        // This error's own message asks about a quorum, which would mislead here.
         Some(Err(Error::NoAnswer { .. })) => Ok((id, (address, Err("is it up, and does UDP pass?".into())))),
         Some(Err(error)) => Ok((id, (address, Err(chain(&error))))),
         None => Ok((id, (address, Err("the name is not resolved".into())))),
@@ -214,14 +213,14 @@ async fn inspect_all(
     asking.join_all().await.into_iter().map(inspected).collect()
 }
 
-/// Asks the node at an address. `None`: its name is not resolved, which may change while `init` runs.
+/// Sends a request to the node at `address`. `None`: the name does not resolve, which may change while `init` runs.
 async fn ask(
     address: &Address,
     options: &ConnectOptions,
     timeout: Duration,
     body: Ask,
 ) -> Option<Result<Answer, Error>> {
-    // Few nodes listen on the IPv6 address of `localhost`, which comes first.
+    // Prefers IPv4: `localhost` resolves to its IPv6 address first, on which few nodes listen.
     let server = tokio::net::lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
     Some(super::ask(server, options, timeout, body).await)
 }

@@ -1,4 +1,4 @@
-//! What `init` does next, by what the listed nodes say of themselves. No I/O: the simulator runs this too.
+//! Decides the next step of `init` from the states that the listed nodes report. No I/O, so the simulator runs it too.
 
 use std::collections::BTreeMap;
 
@@ -8,26 +8,26 @@ use super::InitError;
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid, Init, InitialMember};
 use crate::wire::members::{Address, Incarnation};
 
-/// One listed node's address, and its answer or why there is none.
+/// A listed node's address, and its response or the reason why there is none.
 pub type Inspected = (Address, Result<ClusterInfo, String>);
 
 /// The next step of `init`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Send this request to its first member, then look again.
+    /// Send this request to its first member, then poll again.
     Bootstrap(Init),
-    /// A cluster exists on the nodes at these addresses: `init` is done once that answers a read.
+    /// A cluster exists on the nodes at these addresses: `init` is done once it serves a read.
     AwaitRead(ClusterUuid, Vec<Address>),
-    /// A cluster is on its way, and this is missing. Look again.
+    /// A bootstrap is in progress and waits for this. Poll again.
     AwaitCluster(String),
-    /// Nothing may be bootstrapped, for this reason. Look again.
+    /// Bootstrapping is not allowed yet, for this reason. Poll again.
     AwaitNodes(String),
 }
 
-/// The next step, where every listed node was just asked.
+/// The next step, given a fresh poll of every listed node.
 ///
 /// # Errors
-/// The nodes can never become one cluster as they are.
+/// The nodes cannot form one cluster in their present state.
 pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
     let answered =
         || nodes.iter().filter_map(|(id, (address, info))| Some((*id, address, info.as_ref().ok()?)));
@@ -43,14 +43,14 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
         first.zip(with_id().find(|(.., id)| first.is_some_and(|(.., first)| first != *id)))
     {
         return Err(InitError::Refused(format!(
-            "node {one} is of cluster {ours}, and node {other} of cluster {theirs}: one of the two has the wrong data directory, or \
+            "node {one} belongs to cluster {ours}, and node {other} to cluster {theirs}: one of them has the wrong data directory, or \
              init was run with two different lists"
         )));
     }
     let in_state = |state| answered().find(move |(.., info)| info.state == state).map(|(id, ..)| id);
     if let Some(id) = in_state(BootstrapState::Initializing) {
         return Ok(Step::AwaitCluster(format!(
-            "all nodes that were listed when node {id} began the cluster to join it, with the data directories that they had then"
+            "all initial members to join the cluster that node {id} bootstrapped, with their original data directories"
         )));
     }
     if let Some((.., id)) = first {
@@ -73,11 +73,11 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
     }
     if let Some(id) = in_state(BootstrapState::AwaitsLeader) {
         return Ok(Step::AwaitNodes(format!(
-            "node {id} is empty, and has heard of a cluster: start that cluster's members; to begin a new one instead, stop all \
+            "node {id} is empty, and has heard of a cluster: start that cluster's members; to bootstrap a new one instead, stop all \
              nodes and give each a new data directory"
         )));
     }
-    // Every one of them: the node that is silent may hold the only log that is left.
+    // Every node must respond: an unreachable node may hold the only remaining log.
     let member = |(id, (address, info)): (&u64, &Inspected)| match info {
         Ok(info) => Ok(InitialMember {
             incarnation: Incarnation { id: NodeId(*id), disk: info.disk },

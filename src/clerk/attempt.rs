@@ -1,5 +1,4 @@
-//! Reading and writing in one transaction: the reads become its conditions, and where they are not met, because others
-//! came first, all begins anew.
+//! Optimistic transactions: the reads become the commit's conditions, and a conflict with another writer causes a retry.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,25 +14,24 @@ use crate::kv::{
     Wanted, WantedKey,
 };
 
-/// The longest pause between two attempts. The first ones are shorter.
+/// The limit of the exponential backoff between attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(64);
 
-/// A commit is sent only while a fifth of the deadline is left, or this much.
+/// A commit is sent only while at least a fifth of the deadline, or this much, is left.
 const COMMIT_MARGIN_MAX: Duration = Duration::from_secs(1);
 
-/// One run of what [`Clerk::transact`] was given: reads the map, and collects what is to be written.
+/// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
-/// All reads of an attempt belong to one state of the map, and see what the attempt itself has put and deleted. Clones
-/// are the same attempt.
+/// All reads of an attempt see one state of the map, plus the attempt's own puts and deletes. Clones refer to the same attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// Without a prefix, as the notes are: handles within several prefixes may share them.
+    /// Has no prefix, and `notes` holds full keys: handles with different prefixes may share both.
     clerk: Clerk,
-    /// What the keys of this handle begin with.
+    /// The prefix of this handle's keys.
     prefix: Bytes,
     budget: Budget,
     notes: Arc<Mutex<Notes>>,
-    /// Held by whoever reads: each read names what all before it have found.
+    /// Serializes reads: each read carries the results of all earlier ones as conditions.
     reads: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -42,14 +40,14 @@ pub struct Attempt {
 struct Budget {
     begun: Instant,
     deadline: Duration,
-    /// The longest that a commit of this call has taken.
+    /// The duration of this call's slowest commit.
     slowest: Duration,
-    /// An earlier attempt came too late.
+    /// An earlier attempt had a conflict.
     was_contended: bool,
 }
 
 impl Budget {
-    /// The deadline of the next request, unless that is too short for a commit: it would end as unknown for no other reason.
+    /// The deadline for the next request. Fails if too little time is left for a commit, whose outcome would then be unknown.
     fn left(&self) -> Result<Duration> {
         let least = (self.deadline / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
         match self.deadline.saturating_sub(self.begun.elapsed()) {
@@ -60,14 +58,13 @@ impl Budget {
     }
 }
 
-/// What an attempt has read and wants to write.
+/// An attempt's read set and write set.
 #[derive(Debug, Default)]
 struct Notes {
-    /// By key.
     read: BTreeMap<Bytes, Option<Versioned>>,
-    /// What whole stretches must still hold.
+    /// The conditions on scanned ranges.
     stretches: Vec<Condition>,
-    /// New values by key; `None`: to be removed.
+    /// New values by key; `None` deletes the key.
     written: BTreeMap<Bytes, Option<Bytes>>,
     /// Something that was read has changed since.
     is_stale: bool,
@@ -81,7 +78,7 @@ impl Notes {
         keys.chain(self.stretches.iter().cloned()).collect()
     }
 
-    /// What is to be committed; `None`: it is too late already.
+    /// The transaction to commit. `None`: a conflict is already known.
     fn succeeds_by(&self) -> Option<Transaction> {
         let conditions = self.conditions().into_iter().fold(Transaction::new(), Transaction::when);
         let whole = self.written.iter().fold(conditions, |transaction, (key, value)| match value {
@@ -93,10 +90,10 @@ impl Notes {
 }
 
 impl Attempt {
-    /// The value of `key` and its version; `None` where it is absent. What this attempt has put there has version 0.
+    /// The value of `key` and its version, or `None` if it is absent. A value that this attempt has put has version 0.
     ///
     /// # Errors
-    /// As [`Clerk::get`]. [`Error::Contended`]: what was read before has changed. Return it; the next attempt follows.
+    /// As [`Clerk::get`]. [`Error::Contended`]: an earlier read is out of date. Return that error, and the next attempt starts.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
         Ok(self.read_keys(vec![self.key(key)]).await?.pop().flatten())
     }
@@ -126,10 +123,10 @@ impl Attempt {
         Ok(keys.iter().map(|key| notes.known(key).flatten()).collect())
     }
 
-    /// All pairs of a stretch of the map, keys rising: up to 1,024 of them, with up to 1 MiB.
+    /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
     ///
     /// # Errors
-    /// As [`get`](Self::get). [`Error::TooLarge`]: there are more.
+    /// As [`get`](Self::get). [`Error::TooLarge`]: the range holds more than that.
     pub async fn scan(&self, mut keys: Keys) -> Result<Vec<Pair>> {
         keys.put_behind(&self.prefix);
         let _in_turn = self.reads.lock().await;
@@ -162,17 +159,17 @@ impl Attempt {
         Ok(pairs.into_values().map(strip).collect())
     }
 
-    /// Stores `value` under `key` if the attempt succeeds: for ever, also where the key would have gone by itself.
+    /// Stores `value` under `key` if the attempt commits. This clears any TTL of the key.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.notes().written.insert(self.key(key), Some(copy(value)));
     }
 
-    /// Removes `key` if the attempt succeeds.
+    /// Removes `key` if the attempt commits.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         self.notes().written.insert(self.key(key), None);
     }
 
-    /// The same attempt, with keys behind the prefix of `clerk`.
+    /// The same attempt, with its keys under the prefix of `clerk`.
     #[cfg(feature = "json")]
     pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
         Self { prefix: clerk.prefix.clone(), ..self.clone() }
@@ -182,7 +179,7 @@ impl Attempt {
         [&self.prefix, key.as_ref()].concat().into()
     }
 
-    /// Reads the state that all earlier reads belong to, as far as they can tell.
+    /// Reads on the condition that all earlier reads are still current.
     async fn select(&self, wanted: Wanted) -> Result<(u64, Selected)> {
         let conditions = self.notes().conditions();
         let (index, selected) =
@@ -200,7 +197,7 @@ impl Attempt {
 }
 
 impl Notes {
-    /// What this attempt has written or read there.
+    /// The value that this attempt has already written or read at `key`.
     fn known(&self, key: &Bytes) -> Option<Option<Versioned>> {
         let own =
             self.written.get(key).map(|value| value.clone().map(|value| Versioned { value, version: 0 }));
@@ -209,9 +206,8 @@ impl Notes {
 }
 
 impl Clerk {
-    /// Runs `body`, which reads and says what to write, and writes that if everything it has read is still so;
-    /// otherwise runs it again. So it is done at one point in time, exactly once. All that `body` does besides may be
-    /// done several times.
+    /// Runs `body` as an optimistic transaction. Its writes are committed if nothing that it read has changed; otherwise `body`
+    /// runs again. The transaction takes effect atomically and exactly once. Other side effects of `body` may repeat.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -234,12 +230,12 @@ impl Clerk {
     /// # Ok(()) }
     /// ```
     ///
-    /// A body that returns an error writes nothing, and is not run again unless what it has read had changed.
+    /// A body that returns an error writes nothing, and is retried only if one of its reads found a conflict.
     ///
     /// # Errors
-    /// What `body` returns, and what [`commit`](Self::commit) does. After [`Error::Unknown`] it is not run again, for
-    /// its writes may have been done. [`Error::Contended`]: others came first each time until the deadline.
-    /// The deadline is that of the whole call, `body` included: [`Error::DeadlineExceeded`].
+    /// The errors of `body` and of [`commit`](Self::commit). After [`Error::Unknown`] `body` is not retried, because its writes
+    /// may have been applied. [`Error::Contended`]: every attempt until the deadline had a conflict. [`Error::DeadlineExceeded`]:
+    /// the deadline, which covers the whole call including `body`, left no time for the commit.
     pub async fn transact<T, E, F>(&self, mut body: impl FnMut(Attempt) -> F) -> Result<T, E>
     where
         E: From<Error>,
@@ -270,7 +266,7 @@ impl Clerk {
                 budget.slowest = budget.slowest.max(sent.elapsed());
             }
             budget.was_contended = true;
-            // Not all of those who came too late come again at once.
+            // Jitter, so that conflicting clients do not all retry at once.
             let wait = pause.mul_f64((random() % 1_000) as f64 / 1_000.0);
             tokio::time::sleep(wait.min(budget.left()?)).await;
             budget.left()?;
@@ -280,5 +276,5 @@ impl Clerk {
 }
 
 fn unexpected(selected: &Selected) -> Error {
-    Error::Protocol(format!("the server answered another question: {selected:?}"))
+    Error::Protocol(format!("unexpected response from the server: {selected:?}"))
 }

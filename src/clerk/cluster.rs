@@ -5,13 +5,13 @@ use super::error::Error;
 use crate::wire::cluster::ClusterUuid;
 
 impl Clerk {
-    /// The id of the cluster that this client is with. `None` before the first call, and in a cluster whose servers
-    /// have no id or are of version 0.2.0 or earlier.
+    /// The id of this client's current cluster. `None` before the first call, and if the servers have no id or run version 0.2.0
+    /// or earlier.
     ///
-    /// A client stays with its cluster while any server of it answers, unless it meets a later restore. At a change,
-    /// calls that were sent to the old cluster fail, locks are lost, watches get a gap and followers reload. New calls
-    /// go to the new cluster: [`connect_pinned`](Self::connect_pinned) and
-    /// [`with_one_cluster`](Self::with_one_cluster) rule that out.
+    /// A client stays with its cluster while any server of that cluster responds, unless it finds a server of a later restore.
+    /// When it changes cluster, calls sent to the old cluster fail, locks are lost, watches get a gap and mirrors reload. New
+    /// calls go to the new cluster: [`connect_pinned`](Self::connect_pinned) and [`with_one_cluster`](Self::with_one_cluster)
+    /// prevent that.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -29,16 +29,16 @@ impl Clerk {
         })
     }
 
-    /// The same client, for work that must not span two clusters. Once the client has changed its cluster, every call
-    /// of the returned handle fails with [`Error::ClusterChanged`], and its watches and followers end with that
-    /// error. Before the client's first answer, the cluster is whichever gives that answer.
+    /// A handle to the same client, for work that must not span two clusters. Once the client has changed cluster, every call on
+    /// the handle fails with [`Error::ClusterChanged`], and its watches and mirrors end with that error. If the client has had no
+    /// response yet, the handle belongs to the first cluster that responds.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// let batch = map.with_one_cluster();
     /// let version = batch.put("color", "green").await?;
-    /// assert!(batch.put("shape", "round").await? > version); // versions of one cluster compare
+    /// assert!(batch.put("shape", "round").await? > version); // versions within one cluster are comparable
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -51,12 +51,12 @@ impl Clerk {
         self.bound.unwrap_or_else(|| self.shared.cluster_changes())
     }
 
-    /// A handle for the cluster that the client was with after so many changes.
+    /// A handle for the cluster that the client used after `changes` cluster changes.
     pub(super) fn bound_to(&self, changes: u64) -> Self {
         Self { bound: Some(changes), ..self.clone() }
     }
 
-    /// Whether `error` is a change of cluster after which this handle goes on.
+    /// Whether `error` is a cluster change that this handle survives.
     pub(super) fn outlives(&self, error: &Error) -> bool {
         matches!(error, Error::ClusterChanged) && self.bound.is_none()
     }

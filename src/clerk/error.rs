@@ -1,4 +1,4 @@
-//! What a call can end with, apart from its result.
+//! The errors of client calls.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,80 +11,77 @@ use crate::wire::members::AdminError;
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a call failed. Each variant calls for a different reaction. After every one but
-/// [`Unknown`](Error::Unknown) and [`SessionExpired`](Error::SessionExpired) the call was definitely not
-/// done.
+/// Why a call failed. Each variant needs a different reaction. After any variant except [`Unknown`](Error::Unknown) and
+/// [`SessionExpired`](Error::SessionExpired), the call definitely had no effect.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The write may have happened or may still happen. Ask again with [`Pending::resolve`].
+    /// The write may have been applied, or may be applied later. Find out with [`Pending::resolve`].
     #[error("the outcome is unknown: {}", .0.why())]
     Unknown(Pending),
-    /// The cluster has forgotten this clerk's session while a write was unresolved: whether it happened, only
-    /// the data can tell. Later writes open a new session.
+    /// This client's session expired while a write was unresolved. Only reading the data shows whether the write was applied.
+    /// Later writes open a new session.
     #[error("the session expired while the write was unresolved: read the data to see whether it happened")]
     SessionExpired,
-    /// No server answered in time. Try again later, or look at the servers.
+    /// No server responded in time. Retry later, or check the servers.
     #[error("no server answered within {:?}: is a majority of the nodes up and reachable?", rounded(*deadline))]
     NoAnswer {
         /// The call's deadline.
         deadline: Duration,
     },
-    /// No server could be connected to in time, or, told at once, none takes this clerk's identity. Look at
-    /// the addresses, the identity and the servers.
+    /// No connection was established in time, or every server refuses this client's identity (reported at once). Check the
+    /// addresses, the identity and the servers.
     #[error("no server could be reached: {why}")]
     NotConnected {
         /// The call's deadline.
         deadline: Duration,
-        /// What the latest attempt ended with.
+        /// Why the latest connection attempt failed.
         why: String,
     },
-    /// The cluster has servers but no leader that this clerk could find in time. Try again later.
+    /// Servers responded, but this client found no leader in time. Retry later.
     #[error("no leader was found in time: is a majority of the nodes up?")]
     NoLeader,
-    /// The cluster has a leader, but this clerk cannot connect to it. Look at the address that the members
-    /// have for it: clients need to reach it, too.
+    /// This client cannot connect to the leader. Check the leader's advertised address: clients must reach it too.
     #[error(
-        "node {leader} leads, but {address}, where the others see it, cannot be reached from here: {why}"
+        "node {leader} is the leader, but its advertised address {address} cannot be reached from here: {why}"
     )]
     LeaderUnreached {
-        /// The node that leads.
+        /// The leader's node id.
         leader: u64,
-        /// Its address in the members' configuration.
+        /// The leader's address in the cluster configuration.
         address: SocketAddr,
-        /// What the latest attempt ended with.
+        /// Why the latest connection attempt failed.
         why: String,
     },
-    /// The tokio runtime that the clerk was made on has ended, and took its connections along. Make a clerk
-    /// on another one.
-    #[error("the tokio runtime of this clerk has ended: make another clerk on one that runs")]
+    /// The client's tokio runtime has shut down, which closed its connections. Create a new client on a running runtime.
+    #[error("the tokio runtime of this client has ended: create a new client on a running one")]
     RuntimeEnded,
-    /// A limit is reached; [`limit`](Self::limit) says which. Try again a little later, with less at once.
+    /// Backpressure: a limit is reached, and [`limit`](Self::limit) says which. Retry shortly, with less concurrency.
     #[error("busy: {0}")]
     Busy(&'static str),
-    /// The leader's disk is full. Make room; reads and elections go on meanwhile.
+    /// The leader's disk is full. Free some space; reads and elections continue meanwhile.
     #[error("no space left for the log on the leader's disk: make room, reads go on meanwhile")]
     NoSpace,
     /// A key or value is over its limit, or a key is empty; [`limit`](Self::limit) says which.
     #[error("outside the limits: {0}")]
     TooLarge(String),
-    /// Nothing was sent: there are no servers, or no identity to show them. Name them.
+    /// Nothing was sent: the list of servers is empty, or there is no usable identity.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The server refused the request as it stands: a bug, or a server of another version.
+    /// The server rejected the request as invalid: a bug, or a server of another version.
     #[error("refused: {0}")]
     Protocol(String),
-    /// Some members do not know of transactions yet. Upgrade them, or wait until the upgrade is final.
+    /// Some members do not support the request, a transaction for example. Upgrade them, or wait until the upgrade is final.
     #[error("this cluster cannot do that yet: {0}")]
     Unsupported(String),
-    /// A transaction's conditions were met, and a step could not be done. Nothing has changed.
+    /// The transaction was aborted: its conditions were met, but a step failed. Nothing has changed.
     #[doc(alias("Aborted"))]
-    #[error("the transaction was not done: {0}")]
+    #[error("the transaction was aborted: {0}")]
     Undone(Aborted),
-    /// Others changed what [`Clerk::transact`](crate::Clerk::transact) had read, again and again until its deadline.
-    /// Try again, or read less.
+    /// Every attempt of [`Clerk::transact`](crate::Clerk::transact) until the deadline conflicted with other writes. Retry, or
+    /// read fewer keys.
     #[error(
-        "others changed what the transaction had read, each time until its deadline: try again, or read less"
+        "the transaction conflicted with other writes until its deadline: try again, or read fewer keys"
     )]
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
@@ -98,21 +95,21 @@ pub enum Error {
     /// [`Lease::release_all`](crate::Lease::release_all) was called while this call waited for a lock.
     #[error("the lease has released its locks while this call waited for one")]
     Released,
-    /// One server could not be asked.
+    /// A request to one specific server could not be made.
     #[error("{server}: {why}")]
     Unreachable {
         /// The server.
         server: SocketAddr,
-        /// Why not.
+        /// The reason.
         why: String,
     },
-    /// This clerk's identity does not have the right. Use a member's, or that of a client named `operator` or
+    /// This client's identity lacks the permission. Use a member's identity, or that of a client named `operator` or
     /// `operator-…`.
     #[error(
-        "not allowed: it takes a member's identity, or that of a client named `operator` or `operator-...`"
+        "not allowed: this needs a member's identity, or that of a client named `operator` or `operator-...`"
     )]
     NotAllowed,
-    /// The node in this process has stopped, or the last one that was asked is stopping. Start it again.
+    /// The in-process node has stopped, or the last server that was tried is stopping. Restart it.
     #[error("the node is stopping or has stopped")]
     Stopped,
     /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
@@ -121,7 +118,7 @@ pub enum Error {
         "the cluster id has changed: the servers were restored or bootstrapped again, and earlier writes may be missing"
     )]
     ClusterChanged,
-    /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, deletes and writes that grow nothing go on.
+    /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, deletes and non-growing writes still work.
     #[error(
         "the write would grow the map beyond its quota, {used} of {quota} bytes are used: delete keys, give the members more \
          memory, or set a larger quota with `raftmap quota`"
@@ -135,47 +132,46 @@ pub enum Error {
     },
 }
 
-/// Which limit a call met, for whoever reacts to each in a way of its own.
+/// Which limit a call reached, for callers that handle each limit differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Limit {
-    /// Calls of this clerk that have not ended, 65,536: begin fewer at once.
+    /// This client has 65,536 calls in flight. Start fewer at once.
     Calls,
-    /// Writes of this clerk without an answer, 1,024: begin fewer at once.
+    /// This client has 1,024 writes awaiting a response. Start fewer at once.
     Writes,
-    /// The same, but a write whose outcome is unknown holds the others up: resolve its [`Pending`], or drop
-    /// it.
+    /// As `Writes`, but a write with an unknown outcome blocks the others. Resolve or drop its [`Pending`].
     Unresolved,
-    /// Bytes on their way to the server: send less at once.
+    /// The send queue to the server is full. Send less at once.
     Sending,
-    /// The leader's log or queue: try again a little later.
+    /// The leader's log or queue is full. Retry shortly.
     Leader,
-    /// The cluster's sessions: close those that are done, or wait until one expires.
+    /// The cluster's session table is full. Close unused sessions, or wait until one expires.
     Sessions,
-    /// A key has at least one byte.
+    /// The key is empty.
     KeyEmpty,
-    /// Bytes of a key.
+    /// The key is too long.
     KeyLength,
-    /// Bytes of a value, or of what an append would have made of it.
+    /// The value, or the result of an append, is too long.
     ValueLength,
 }
 
-/// The limits that have passed again a little later, as [`Error::Busy`] says them.
+/// The transient limits, with their messages in [`Error::Busy`].
 const PASSING: [(Limit, &str); 6] = [
-    (Limit::Calls, "this clerk has 65,536 calls under way: begin fewer at once"),
-    (Limit::Writes, "this clerk has 1,024 writes without an answer: begin fewer at once"),
+    (Limit::Calls, "this client has 65,536 calls in flight: start fewer at once"),
+    (Limit::Writes, "this client has 1,024 writes without a response: start fewer at once"),
     (
         Limit::Unresolved,
-        "a write of unknown outcome holds up the 1,024th behind it: resolve its Pending, or drop it",
+        "a write of unknown outcome blocks the window of 1,024 writes: resolve its Pending, or drop it",
     ),
-    (Limit::Sending, "what was to be sent still waits for the network: send less at once"),
-    (Limit::Leader, "the leader's log or queue is at its bound"),
+    (Limit::Sending, "the send queue to the server is full: send less at once"),
+    (Limit::Leader, "the leader's log or queue is full"),
     (Limit::Sessions, "the session table is full: close sessions that are done, or wait until one expires"),
 ];
 
 impl Error {
-    /// Which limit it is, of [`Busy`](Self::Busy) and [`TooLarge`](Self::TooLarge). `None` for every other
-    /// error, and where a server of another version has words of its own.
+    /// The limit that caused [`Busy`](Self::Busy) or [`TooLarge`](Self::TooLarge). `None` for every other error, and for an
+    /// unrecognized message from a server of another version.
     pub fn limit(&self) -> Option<Limit> {
         match self {
             Self::Busy(said) => PASSING.iter().find(|(_, words)| words == said).map(|(limit, _)| *limit),
@@ -184,7 +180,7 @@ impl Error {
         }
     }
 
-    /// One of the limits that pass.
+    /// The error for a transient limit.
     pub(crate) fn busy(limit: Limit) -> Self {
         let words = PASSING.iter().find(|(passing, _)| *passing == limit).map(|(_, words)| *words);
         Self::Busy(words.unwrap_or("a limit is reached"))
@@ -197,7 +193,7 @@ fn limit_of(text: &str) -> Option<Limit> {
         (LimitError::KEY_TOO_LONG, Limit::KeyLength),
         (LimitError::VALUE_TOO_LONG, Limit::ValueLength),
     ];
-    // Released servers put an article before the refusal of a read.
+    // Servers up to 0.2.0 start the refusal of a read with an article.
     let text = text.strip_prefix("a ").unwrap_or(text);
     prefixes.into_iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, limit)| limit)
 }
@@ -218,11 +214,11 @@ impl From<Refusal> for Error {
                 Self::Unsupported(format!("waiting for {waits_for}"))
             }
             Refusal::AdminRequest(AdminError::Older { ids }) if ids.is_empty() => {
-                Self::Unsupported("the member that leads is too old, upgrade all of them".into())
+                Self::Unsupported("the leader is too old, upgrade all members".into())
             }
             Refusal::AdminRequest(AdminError::Older { ids }) => {
                 let ids = ids.iter().map(|id| id.0).collect::<Vec<_>>();
-                Self::Unsupported(format!("nodes {ids:?} speak protocol 1 alone, upgrade them"))
+                Self::Unsupported(format!("nodes {ids:?} support only protocol version 1, upgrade them"))
             }
             Refusal::AdminRequest(error) => Self::Protocol(error.to_string()),
             Refusal::NotAllowed => Self::NotAllowed,
@@ -231,14 +227,14 @@ impl From<Refusal> for Error {
     }
 }
 
-/// An error with all its causes, in one line. No message holds its cause, so that each is said once.
+/// Formats an error with all its causes on one line. No message includes its own cause, so each appears once.
 #[doc(hidden)]
 pub fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-/// Up to a whole millisecond: a later step of a call has what is left of its deadline.
+/// Rounds up to a whole millisecond, because a later step of a call gets only the remainder of the deadline.
 fn rounded(time: Duration) -> Duration {
     Duration::from_millis(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
 }

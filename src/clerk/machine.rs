@@ -1,19 +1,19 @@
-//! The clerk's thinking, without sockets and clocks: numbering, retries under the same number, redirects, and
-//! what a call may be told. Calls and network events go in with the time; [`Output`]s come out.
+//! The client's state machine, without sockets or clocks: sequence numbers, retries, redirects, and each call's outcome. Calls
+//! and network events go in with the current time; [`Output`]s come out.
 //!
-//! A write keeps its (session, sequence) over all attempts, so the map executes it once however many of them
-//! arrive (thesis 6.3). An attempt that was sent and got no definite answer leaves a call *doubtful*: from
-//! then on only a reply under the same number, never a timeout, can say that it was not done.
+//! A write keeps its (session, sequence) over all attempts, so the map executes it once however many of them arrive (Raft thesis
+//! 6.3). An attempt that was sent and got no definite response leaves a call *doubtful*: from then on only a response for the
+//! same sequence number, never a timeout, can show that the write was not applied.
 //!
-//! | part       | its job                                                              |
+//! | module     | its job                                                                |
 //! |------------|----------------------------------------------------------------------|
-//! | `calls`    | the calls under way, each in one state, and when each is due           |
-//! | `links`    | connections that come and go, and which server a call is asked at      |
-//! | `writes`   | their numbers, as many at once as the window has room for              |
-//! | `reads`    | how new a read must be, and who may answer it                          |
-//! | `sessions` | opening a session and giving it back                                   |
-//! | `answers`  | what an answer or a refusal means for its call, and how calls end      |
-//! | `cluster`  | which cluster the client is with, and what a change of cluster ends    |
+//! | `calls`    | the calls in flight, each in one state, and their timers               |
+//! | `links`    | connection events, and which server a call is sent to                  |
+//! | `writes`   | assigns sequence numbers, as many at once as the window allows         |
+//! | `reads`    | how fresh a read must be, and which servers may serve it               |
+//! | `sessions` | opening and closing the session                                        |
+//! | `answers`  | what a response or a refusal means for its call, and how calls end     |
+//! | `cluster`  | the client's current cluster, and which calls a cluster change ends    |
 //! | `members`  | keeps the list of servers up to date                                   |
 
 mod answers;
@@ -47,24 +47,23 @@ use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Answer, Ask, NodeCluster, Refusal, Request};
 use crate::wire::members::{Address, AdminError};
 
-/// Pauses before asking again where the leader is at a limit: doubled from the first to the last.
+/// The first and the longest pause of the exponential backoff while the leader is at a limit.
 const BUSY_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
-/// Calls under way in one clerk, those with an unknown outcome included. One more is refused, without being
-/// sent.
+/// The most calls in flight per client, including those with an unknown outcome. Further calls are refused without being sent.
 pub(crate) const CALLS_MAX: usize = 65_536;
 
-/// A call under way.
+/// The id of a call in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// What to do for the clerk.
+/// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Connect to it and report by `identify` or `connect_failed`.
+    /// Connect to the server, and report the result with `identify` or `connect_failed`.
     Connect(ServerId),
-    /// End its connection, and report nothing more of it.
+    /// Close the server's connection, and report no further events of it.
     Disconnect(ServerId),
-    /// Send on its connection.
+    /// Send the request on the server's connection.
     Send(ServerId, Request),
     /// The call has ended.
     Finish(CallId, Ending),
@@ -73,67 +72,67 @@ pub enum Output {
 /// Why a request did not leave this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsent {
-    /// Too much waits to be sent on its connection, which stands.
+    /// The connection is up, but its send queue is full.
     NoRoom,
-    /// Its connection is gone; `link_down` says so next.
+    /// The connection is gone; a call of `link_down` follows.
     NoLink,
 }
 
 /// How a call ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// With its answer.
+    /// Done, with this response.
     Done(Answer),
     /// Definitely not done.
     NotDone(Refusal),
     /// Definitely not done: no server answered before the deadline.
     NoAnswer,
-    /// Definitely not done: no server could be connected to, for this reason at last.
+    /// Definitely not done: no server could be connected to. Holds the latest reason.
     Unreached(String),
-    /// Definitely not done: others say who leads, and that one could not be connected to.
+    /// Definitely not done: other servers named the leader, but it could not be connected to.
     LeaderUnreached {
-        /// The id of the node that leads.
+        /// The leader's node id.
         leader: u64,
-        /// Where, as the others say.
+        /// The leader's address, as the other servers report it.
         address: SocketAddr,
-        /// Why not.
+        /// Why the connection failed.
         why: String,
     },
-    /// Definitely not done: this clerk is at a limit of its own.
+    /// Definitely not done: this client is at one of its own limits.
     Full(Limit),
     /// Definitely not done: the call belongs to a cluster that this client has left.
     ClusterChanged,
     /// It may have been done. The call stays known until it is resumed or forgotten.
     Unknown,
-    /// Its session has expired while it was doubtful: no server can say any more whether it was done.
+    /// The session expired while the call was doubtful, so no server can tell any more whether it was done.
     Expired,
 }
 
-/// See the module's description.
+/// The client's state machine.
 #[derive(Debug)]
 pub struct Machine {
     servers: Servers,
     cluster: Cluster,
     numbers: Numbers,
-    /// Why there is no session, after the latest attempt to open one.
+    /// Why the latest attempt to open a session was refused.
     unopened: Option<Refusal>,
-    /// While one is under way.
+    /// The request to open a session, while one is in flight.
     opening: Option<Opening>,
     open_not_before: Duration,
     calls: Calls,
     lessons: Lessons,
     requests: BTreeMap<u64, CallId>,
-    /// The newest state that an answer told of.
+    /// The highest log index known to this client, from its own responses or through `saw`.
     seen: Index,
-    /// The same, without what others were told.
+    /// The highest log index in this client's own responses.
     told: Index,
-    /// The first call that began after `seen` was last raised by what others were told.
+    /// The first call that began after `saw` last reported an index above `told`.
     first_since_saw: CallId,
-    /// When the latest read began that a majority has confirmed: `seen` has all that was acknowledged before.
+    /// When the latest quorum-confirmed read began: `seen` covers all writes that were acknowledged before then.
     confirmed: Option<Duration>,
-    /// A stale read found nobody who has applied that, and no answer since was up to date.
+    /// A stale read found no server that had applied `seen`, and no response since was up to date.
     looked_in_vain: bool,
-    /// Every server has refused this clerk for good, and none has answered since.
+    /// Every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
     next_call: u64,
     next_request: u64,
@@ -143,14 +142,13 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Knows these servers, at least one. At most `window` writes have a number and no answer. Numbers begin
-    /// at 1.
+    /// Needs at least one server. At most `window` writes may have a sequence number and no response. Numbers start at 1.
     pub fn new(servers: Vec<ServerAddress>, window: u64) -> Self {
         Self::with_random(servers, window, || 0)
     }
 
-    /// As [`new`](Self::new), but the numbers of each session begin where `random` says: what a clerk needs
-    /// whose cluster may be begun anew, or whose process may be copied.
+    /// As [`new`](Self::new), but each session's sequence numbers start at a value drawn from `random`. A client needs that if
+    /// its cluster may be bootstrapped again, or its process may be cloned.
     pub fn with_random(
         servers: Vec<ServerAddress>,
         window: u64,
@@ -179,7 +177,7 @@ impl Machine {
         }
     }
 
-    /// What is to be done now. Call after every input.
+    /// Takes the pending outputs. Call after every input.
     pub fn outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
@@ -192,76 +190,76 @@ impl Machine {
         [call, link, self.opening_due_at(), self.lessons.due_at()].into_iter().flatten().min()
     }
 
-    /// The address of a server; `None` for the node in this process.
+    /// The address of a server; `None` for the in-process node.
     pub fn address(&self, server: ServerId) -> Option<&Address> {
         self.servers.address(server)
     }
 
-    /// Its name led there.
+    /// Records the address that the server's name resolved to.
     pub fn found_at(&mut self, server: ServerId, address: SocketAddr) {
         self.servers.found_at(server, address);
     }
 
-    /// How long a server is given to greet this clerk.
+    /// The current handshake timeout for a server.
     pub fn handshake(&self, server: ServerId) -> Duration {
         self.servers.handshake(server)
     }
 
-    /// Whether no server is left to ask, now or later.
+    /// Whether all servers are permanently gone.
     pub fn has_nobody(&self) -> bool {
         self.servers.all_gone()
     }
 
-    /// Whether no server takes this clerk, for its identity or for the cluster id that it is pinned to.
+    /// Whether every server is ruled out by this client's identity or by its pinned cluster id.
     pub fn is_refused_by_all(&self) -> bool {
         self.is_refused_by_all
     }
 
-    /// The session that writes go into now.
+    /// The session that new writes use.
     pub fn session(&self) -> Option<SessionId> {
         self.numbers.id()
     }
 
-    /// Calls that have not ended.
+    /// The number of calls that have not ended.
     pub fn calls_under_way(&self) -> usize {
         self.calls.iter().filter(|(_, call)| !call.is_parked()).count()
     }
 
     // ---- Calls ----
 
-    /// A write, until `deadline`.
+    /// Starts a write.
     pub fn write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
         self.begin(now, deadline, What::Write { number: None, change: Change::Command(command) })
     }
 
-    /// A transaction, until `deadline`.
+    /// Starts a transaction.
     pub fn transact(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
         self.begin(now, deadline, What::Write { number: None, change: Change::Transaction(transaction) })
     }
 
-    /// A transaction that renews TTLs. It gets the next number that is free, ahead of all writes that wait for one, and is not
-    /// refused for their count: they must not cost their own client its locks.
+    /// Starts a transaction that renews TTLs. It gets the next free sequence number ahead of all waiting writes, and is exempt
+    /// from the limit on calls: a backlog of writes must not cost the client its locks.
     pub fn renew(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
         let what = What::Write { number: None, change: Change::Transaction(transaction) };
         self.insert(now, Call::new(what, deadline).urgent())
     }
 
-    /// A question about the cluster, or a wish about its members.
+    /// Starts a query about the cluster, or an admin request.
     pub fn ask(&mut self, now: Duration, deadline: Duration, ask: Ask) -> CallId {
         self.begin(now, deadline, What::NodeInfo(ask))
     }
 
-    /// Gives the session back. Done at once where there is none.
+    /// Closes the session. Done at once if there is none.
     pub fn close_session(&mut self, now: Duration, deadline: Duration) -> CallId {
         let session = self.numbers.id();
         self.begin(now, deadline, What::Close(session))
     }
 
-    /// Asks again about a call that ended as `Unknown`, under the same number.
+    /// Retries a call that ended as `Unknown`, with the same sequence number.
     pub fn resume(&mut self, now: Duration, call: CallId, deadline: Duration) {
         self.pass_to(now);
         let Some(parked) = self.calls.get(call).filter(|call| call.is_parked()) else { return };
-        // A change of cluster took its number.
+        // A cluster change has removed its sequence number.
         if !parked.is_numbered_write() {
             return self.finish(call, Ending::Expired);
         }
@@ -270,7 +268,7 @@ impl Machine {
         self.pump();
     }
 
-    /// The caller has dropped the call. A write's number is given up: executed once or never.
+    /// The caller has dropped the call. A write's sequence number is abandoned: the write is executed at most once.
     pub fn forget(&mut self, now: Duration, call: CallId) {
         self.pass_to(now);
         self.stop_waiting(call);
@@ -312,12 +310,12 @@ impl Machine {
 
     // ---- Time ----
 
-    /// Each input begins with it: nothing else tells the time.
+    /// Advances the time. Every input calls this first, as there is no other clock.
     fn pass_to(&mut self, now: Duration) {
         self.now = self.now.max(now);
     }
 
-    /// Time has passed.
+    /// Fires the timers that are due.
     pub fn tick(&mut self, now: Duration) {
         self.pass_to(now);
         while let Some(id) = self.calls.take_due(self.now) {
@@ -337,12 +335,12 @@ impl Machine {
         match *call.state() {
             State::Pausing(_) => self.calls.set_state(id, State::Ready),
             State::Sent { server, at, .. } => self.check_attempt(id, server, at),
-            // Their timer is their deadline.
+            // In these states the only timer is the deadline.
             State::Ready | State::Blocked | State::Parked => {}
         }
     }
 
-    /// The call ends without an answer: that may speak against the server that owes one.
+    /// The call ends without a response, which may make its server suspect.
     fn stop_waiting(&mut self, id: CallId) {
         if let Some(&State::Sent { server, .. }) = self.calls.get(id).map(Call::state) {
             self.servers.gave_up(self.now, server);
@@ -363,14 +361,14 @@ impl Machine {
         self.calls.set_state(id, State::Ready);
     }
 
-    /// Questions that may wait at a server would learn of its silence only when their time is over.
+    /// Resends the long polls that wait at a silent server. They would otherwise notice the silence only when their wait is over.
     fn recall_waiting(&mut self, silent: ServerId) {
         let waits = |call: &Call| matches!(*call.state(), State::Sent { server, at, .. } if server == silent && at > self.now);
         let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|id| self.calls.set_state(id, State::Ready));
     }
 
-    /// Each time longer, up to a bound.
+    /// Pauses the call with exponential backoff.
     fn pause_longer(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let pause = BUSY_PAUSES.0 * 2u32.saturating_pow(call.pauses.min(5));
@@ -408,7 +406,7 @@ impl Machine {
     fn send(&mut self, id: CallId) {
         let Some(body) = self.question(id) else { return };
         let (server, request) = (self.server_for(id), self.draw_request());
-        // Its refusal would not say which request it means, and so cast doubt on others.
+        // An old server's refusal would not name the request that it means, and would put other calls in doubt.
         if body.is_since_0_3() && self.servers.cluster(server) == NodeCluster::Untold {
             return self
                 .finish(id, Ending::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })));
@@ -419,7 +417,7 @@ impl Machine {
         call.is_bound |= !is_unidentified;
         call.attempts.push(request);
         self.requests.insert(request, id);
-        // A server that was allowed to wait owes nothing before then.
+        // A long poll's response is not due before its wait is over.
         let at = self.now + call.what.wait();
         self.calls.set_state(id, State::Sent { server, at, check: at + SILENCE });
         if at == self.now {
@@ -428,7 +426,7 @@ impl Machine {
         self.outputs.push(Output::Send(server, Request { id: request, body }));
     }
 
-    /// What a server is asked for this call. `None`: nothing now; the call waits for a number, or has ended.
+    /// The request for this call. `None`: the call waits for a sequence number, or has ended.
     fn question(&mut self, id: CallId) -> Option<Ask> {
         match &self.calls.get(id)?.what {
             What::Write { .. } => self.numbered_write(id),
@@ -451,7 +449,7 @@ impl Machine {
         self.next_request - 1
     }
 
-    /// The request with this id did not leave: nothing can have come of it, so it casts no doubt on its call.
+    /// Reports that a request was not sent. It cannot have had an effect, so it does not make its call doubtful.
     pub fn unsent(&mut self, now: Duration, request: u64, why: Unsent) {
         self.pass_to(now);
         self.opening_unsent(request);

@@ -1,7 +1,7 @@
-//! Calls about the members of the cluster: who they are, and who shall be.
+//! Membership calls: listing the members, and changing them.
 //!
-//! Each change is a wish: a state that somebody wants. It is asked for until it is true and final, of whoever
-//! leads by then, and what is true already changes nothing.
+//! Each change is an idempotent admin request that names a desired state. The client repeats it to the current leader until that
+//! state is reached and final.
 
 use std::time::Duration;
 
@@ -16,42 +16,41 @@ use crate::wire::client::{Answer, Ask, Refusal};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Members};
 
-/// Between two questions whether a change is final.
+/// Between two polls for whether a change is final.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Why the members are not as they were wished to be.
+/// Why a membership change or another admin request failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
-    /// It was not final before the deadline. What has begun goes on by itself. Ask again, as often as you like.
+    /// The change was not final before the deadline. A change that has begun continues. Repeating the call is safe.
     #[error(
-        "not final in time: waiting for {waits_for}; what has begun goes on by itself, ask again to see the end"
+        "not final in time: waiting for {waits_for}; a change that has begun continues, ask again to keep waiting"
     )]
     Unfinished {
-        /// What has to happen first, in words.
+        /// A description of what the change is waiting for.
         waits_for: String,
     },
-    /// Too few voters answer: the change could be neither ended nor taken back. Start others, or replace those
-    /// that are lost.
+    /// Too few voters respond: the change could be neither completed nor rolled back. Start voters, or replace lost ones.
     #[error("nothing was changed: {0}")]
     NoMajority(String),
-    /// Nobody would be left. Add another voter first.
+    /// The change would remove the last voter. Add another voter first.
     #[error("nothing was changed: the last voter cannot leave, add another one first")]
     LastVoter,
-    /// Some members run a version that cannot do this. Upgrade them.
+    /// Some members run a version that does not support the request. Upgrade them.
     #[error(
-        "nothing was changed: too old for a change of members: upgrade node {} first, or take --max-protocol 1 away",
+        "nothing was changed: too old for a change of members: upgrade node {} first, or remove --max-protocol 1",
         ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
     )]
     Older {
-        /// Their ids.
+        /// The ids of those members.
         ids: Vec<u64>,
     },
-    /// It is not possible as it was asked.
+    /// The request is not possible as given.
     #[error("nothing was changed: {0}")]
     Refused(String),
-    /// The cluster could not be asked. [`Error::NotAllowed`]: it takes the identity of a member, or of a client
-    /// named `operator` or `operator-…`.
+    /// The request to the cluster failed. [`Error::NotAllowed`]: it needs the identity of a member, or of a client named
+    /// `operator` or `operator-…`.
     #[error(transparent)]
     Call(#[from] Error),
 }
@@ -74,7 +73,7 @@ impl From<AdminError> for MemberError {
 }
 
 impl Clerk {
-    /// The members of the cluster and how they do, as their leader knows it.
+    /// The members of the cluster and their state, as the leader knows them.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -89,11 +88,11 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). A member of version 0.1.0 that leads cannot tell: [`Error::Unsupported`].
+    /// As [`get`](Self::get). [`Error::Unsupported`]: the leader runs version 0.1.0.
     pub async fn members(&self) -> Result<Members> {
         let end = Instant::now() + self.deadline;
         loop {
-            // Only a leader answers this: from then on the clerk asks that one.
+            // Only the leader serves a read index, so this directs the next request to the leader.
             let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
             left.read_index().await?;
             match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Members)).await? {
@@ -104,7 +103,7 @@ impl Clerk {
         }
     }
 
-    /// The limits that the cluster was made with.
+    /// The limits that the cluster was bootstrapped with.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -119,7 +118,7 @@ impl Clerk {
         let end = Instant::now() + self.deadline;
         let left = || self.with_deadline(end.saturating_duration_since(Instant::now()));
         loop {
-            // Leads the clerk to a member with a log: an empty one does not know them.
+            // Directs the client to a member with a log: an empty node does not know the limits.
             left().read_index().await?;
             match left().call(|machine, now, deadline| machine.ask(now, deadline, Ask::NodeInfo)).await? {
                 Answer::NodeInfo(about) => match about.limits {
@@ -131,8 +130,8 @@ impl Clerk {
         }
     }
 
-    /// Takes the member `id` out of the cluster, and returns once that is final. Its node stops by itself, and
-    /// cannot come back before [`allow_member`](Self::allow_member).
+    /// Removes the member `id` from the cluster, and returns once that is final. The removed node stops by itself, and cannot
+    /// rejoin before [`allow_member`](Self::allow_member).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -149,14 +148,14 @@ impl Clerk {
         self.members_after(AdminRequest::Remove(NodeId(id))).await
     }
 
-    /// Lets a node come back that was removed. It joins when it is started with an empty directory.
+    /// Allows a removed node to rejoin. It joins when it is started with an empty data directory.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let nodes = raftmap::local_cluster(3, dir.path()).await?;
     /// let map = nodes[0].with_deadline(std::time::Duration::from_secs(60));
     /// map.remove_member(3).await?;
-    /// map.allow_member(3).await?; // now it may join again, on another disk
+    /// map.allow_member(3).await?; // now it may join again, with a new data directory
     /// # Ok(()) }
     /// ```
     ///
@@ -168,14 +167,14 @@ impl Clerk {
 
     async fn members_after(&self, admin_request: AdminRequest) -> Result<Members, MemberError> {
         self.admin_request(admin_request).await?;
-        // The call's own error would say that nothing was done.
+        // The change is done, but a plain call error would imply that nothing was.
         let unlisted =
             |error| MemberError::Unfinished { waits_for: format!("the new list of members ({error})") };
         self.members().await.map_err(unlisted)
     }
 
-    /// Lets the member `to` lead, or whichever other one is furthest, and returns who does. Calls wait for as
-    /// long as that takes, usually some milliseconds.
+    /// Transfers leadership to the member `to`, or with `None` to the most up-to-date other voter. Returns the new leader's id.
+    /// Calls wait during the transfer, usually for a few milliseconds.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -192,7 +191,7 @@ impl Clerk {
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, MemberError> {
         let to = match to {
             Some(to) => to,
-            // Named once, so that the next leader is not asked to hand over as well.
+            // The target is chosen once, so that a retry does not make the new leader transfer leadership too.
             None => successor(&self.members().await?)
                 .ok_or_else(|| MemberError::Refused("no other voter answers".into()))?,
         };
@@ -200,8 +199,8 @@ impl Clerk {
         Ok(to)
     }
 
-    /// Takes a key out of use, and returns once that is final: members let nobody in by it, and end connections
-    /// that were made by it. `key` is the certificate's fingerprint, as `raftmap cert show` prints it.
+    /// Revokes a key, and returns once that is final: members refuse new connections with it, and close existing ones. `key` is
+    /// the certificate's fingerprint, as `raftmap cert show` prints it.
     ///
     /// ```no_run
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -212,13 +211,13 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`MemberError`]. Refused are the key by which this is asked, that of the member that leads, and one
-    /// without which no majority would be connected.
+    /// See [`MemberError`]. The cluster refuses to revoke the caller's own key, the leader's key, and a key without which no
+    /// quorum would be connected.
     pub async fn revoke_key(&self, key: [u8; 32]) -> Result<(), MemberError> {
         self.admin_request(AdminRequest::Revoke(key)).await
     }
 
-    /// Asks until it is true and final.
+    /// Repeats an admin request until its result is final.
     #[doc(hidden)]
     pub async fn admin_request(&self, admin_request: AdminRequest) -> Result<(), MemberError> {
         let end = Instant::now() + self.deadline;
@@ -231,10 +230,10 @@ impl Clerk {
                     unfinished = Some(error);
                     tokio::time::sleep(PAUSE).await;
                 }
-                // A member of 0.1.0 cannot even say who leads.
+                // A member of 0.1.0 cannot even name the leader.
                 Ok(Some(AdminError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
                 Ok(Some(error)) => return Err(error.into()),
-                // That it is under way says more than that the time is over.
+                // An earlier "in progress" response is more informative than the timeout.
                 Err(error) => return Err(unfinished.map_or_else(|| error.into(), MemberError::from)),
             }
         }
@@ -250,12 +249,12 @@ impl Clerk {
         }
     }
 
-    /// Asks the member at this address, too, from now on.
+    /// Adds a member's address to the client's list of servers.
     pub(crate) fn meet(&self, member: &Address) {
         self.shared.act(|state, _| state.machine.meet(member));
     }
 
-    /// Asks whoever leads, once; returns what it lacks to be true.
+    /// Sends an admin request to the leader once. Returns why it is not fulfilled yet; `None`: it is.
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
         let (id, ending) =
             self.begin(|machine, now, deadline| machine.ask(now, deadline, Ask::AdminRequest(admin_request)));
@@ -268,7 +267,7 @@ impl Clerk {
     }
 }
 
-/// Who would be the best leader but the one that leads.
+/// The best candidate for a leadership transfer: the most up-to-date other voter that responds.
 fn successor(members: &Members) -> Option<u64> {
     let others = members.members.iter().filter(|member| Some(member.id) != members.leader);
     let heard = others.filter(|member| member.role == MemberRole::Voter && member.heard_ms.is_some());

@@ -1,9 +1,7 @@
-//! The client: the same calls for an application that embeds a node and for one that talks to a cluster from
-//! outside.
+//! The client. It offers the same calls to an application that embeds a node and to one that connects from outside.
 //!
-//! [`Clerk`] is cheap to clone; all clones share one session and one connection to each server, and up to eight
-//! clerks of a process share their connections. Its thinking is in `machine.rs`; `driver.rs` lends it a clock,
-//! connections and callers. Here is what a caller sees.
+//! [`Clerk`] is cheap to clone. All clones share one session and one connection to each server, and up to eight clients in a
+//! process share a connection. The logic is in `machine.rs`, the I/O in `connection/driver.rs`, and the public API here.
 
 mod attempt;
 mod cluster;
@@ -53,40 +51,39 @@ pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};
 use crate::wire::client::Answer;
 
-/// How long a call may take where nothing else is said.
+/// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Writes of one clerk that may be unresolved at once; more wait for their turn. The map's own window is at
-/// least as large.
+/// The most unresolved writes per client; further writes wait. The map's own window is at least as large.
 const WINDOW: u64 = WINDOW_MIN as u64;
 
-/// Stands for a call that was refused before it began. The machine counts its calls from 1.
+/// The id of a call that was refused before it began. The state machine's ids start at 1.
 const NO_CALL: CallId = CallId(0);
 
-/// Calls on the replicated map.
+/// A client of the replicated map.
 ///
-/// Every call has a deadline and ends in one of three ways: with its result; with an error that means it was
-/// definitely not done and never will be; or, writes only, with [`Error::Unknown`], whose [`Pending`] asks
-/// again under the same number and so counts once. Calling the method again instead is a new request. Rarely,
-/// a write that was unresolved for as long as a session lives ends as [`Error::SessionExpired`], and only the
-/// data can tell; so does one that was unresolved when its cluster was begun anew or put back from a copy.
+/// Every call has a deadline and ends in one of three ways: with its result; with an error that means it had no effect and never
+/// will; or, for writes only, with [`Error::Unknown`]. That error's [`Pending`] retries with the same sequence number, so the
+/// write is applied once. Calling the method again instead would be a new write. Rarely, a write ends as
+/// [`Error::SessionExpired`], and only reading the data shows its outcome. That happens if it stays unresolved until its session
+/// expires, or while its cluster is bootstrapped again or restored from a copy.
 ///
-/// A `tokio::time::timeout` around a write throws its `Pending` away: whether the write happened is then
-/// lost. Give the clerk a [deadline](Self::with_deadline) instead.
+/// A `tokio::time::timeout` around a write discards its `Pending`, and with it the way to learn the write's outcome. Give the
+/// client a [deadline](Self::with_deadline) instead.
 #[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {
     shared: Arc<Shared>,
     deadline: Duration,
     reads: Reads,
-    /// What all of its keys begin with.
+    /// The prefix of all keys of this handle.
     prefix: Bytes,
-    /// Its calls fail unless the client has changed its cluster exactly so often.
+    /// If set, calls fail unless the client's count of cluster changes equals this.
     bound: Option<u64>,
 }
 
 impl Clerk {
-    /// A clerk of these servers. The first call connects; `connector` says with whose certificate.
+    /// A client of these servers. The first call connects, with the certificate of `connector`.
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
         let mut machine = Machine::with_random(servers, WINDOW, random);
         machine.keep_up();
@@ -94,12 +91,12 @@ impl Clerk {
         Self { shared, deadline: DEFAULT_DEADLINE, reads: Reads::Newest, prefix: Bytes::new(), bound: None }
     }
 
-    /// Lends the clerk a node in this process, as its first server.
+    /// Attaches the in-process node as the client's first server.
     pub(crate) fn attach(&self, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
         self.shared.attach(local);
     }
 
-    /// The same clerk with another deadline for its calls.
+    /// A handle to the same client, with another deadline for its calls.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -113,9 +110,8 @@ impl Clerk {
         Self { deadline, ..self.clone() }
     }
 
-    /// Gives this clerk's session back to the cluster, if it has one. Later writes open a new one; a
-    /// [`Pending`] of this one can then no longer be resolved. The last clone of a clerk does the same when
-    /// it is dropped, but nobody learns whether that arrived.
+    /// Closes this client's session, if it has one. Later writes open a new session, and a [`Pending`] of the closed one can no
+    /// longer be resolved. Dropping the last clone of a client also closes its session, but without confirmation.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -126,8 +122,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// No server answered before the deadline, though one may have done it: if not, the session goes when it
-    /// expires.
+    /// No server responded before the deadline. The session may have been closed anyway; if not, it expires.
     pub async fn close_session(&self) -> Result<()> {
         self.call(|machine, now, deadline| machine.close_session(now, deadline)).await.map(drop)
     }
@@ -163,7 +158,7 @@ impl Clerk {
 }
 
 impl Ending {
-    /// The answer, or why there is none; `deadline` is what the call was given.
+    /// Converts to the call's result. `deadline` is the call's deadline, for error messages.
     fn into_result(self, deadline: Duration) -> Result<Answer> {
         Err(match self {
             Self::Done(answer) => return Ok(answer),
@@ -189,11 +184,10 @@ fn too_large(error: &LimitError) -> Error {
 }
 
 fn unexpected(answer: &Answer) -> Error {
-    Error::Protocol(format!("the server answered another question: {answer:?}"))
+    Error::Protocol(format!("unexpected response from the server: {answer:?}"))
 }
 
-/// From the operating system, each time: a generator in this process would draw the same numbers in a copy of
-/// the process.
+/// Asks the operating system each time: an in-process generator would repeat its numbers in a clone of the process.
 fn random() -> u64 {
     getrandom::u64().unwrap_or_else(|_| RandomState::new().build_hasher().finish())
 }

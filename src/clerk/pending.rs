@@ -1,4 +1,4 @@
-//! Writes whose outcome is unknown, and how they are asked again under the same number.
+//! Writes whose outcome is unknown, and their retry with the same sequence number.
 
 use std::time::Duration;
 
@@ -10,12 +10,11 @@ use super::writes::{Written, written};
 use super::{Clerk, Forget};
 use crate::wire::client::Answer;
 
-/// A write whose outcome is unknown. It keeps its number: asking again can never execute it twice. Dropping
-/// it gives the number up: the write may still be executed later, but once at most.
+/// A write whose outcome is unknown. It keeps its sequence number, so resolving it can never execute it twice. Dropping it
+/// abandons the number: the write may still be executed later, but at most once.
 ///
-/// A session has room for 1,024 numbers from its lowest unresolved one on. A `Pending` that is held while
-/// that many later writes go through makes further ones wait for it; at their deadline they end as
-/// [`Error::Busy`].
+/// A session has a window of 1,024 sequence numbers, starting at its lowest unresolved one. If a `Pending` is held while that
+/// many later writes complete, further writes wait for it, and fail with [`Error::Busy`] at their deadline.
 #[derive(Debug)]
 pub struct Pending {
     clerk: Clerk,
@@ -23,11 +22,11 @@ pub struct Pending {
     doubt: Doubt,
 }
 
-/// Why it is unknown what became of a write.
+/// Why a write's outcome is unknown.
 #[derive(Clone, Copy, Debug)]
 enum Doubt {
     Deadline,
-    /// The node in this process has stopped, and the clerk knows no other.
+    /// The in-process node has stopped, and the client knows no other server.
     Stopped,
     RuntimeEnded,
 }
@@ -37,16 +36,17 @@ impl Pending {
     pub(crate) fn why(&self) -> &'static str {
         match self.doubt {
             Doubt::Deadline => {
-                "the deadline passed after the write had been sent; resolve it under the same number"
+                "the deadline passed after the write had been sent; resolve its Pending to learn the outcome"
             }
             Doubt::Stopped => "the node stopped before it answered; start it again and read the data",
             Doubt::RuntimeEnded => {
-                "the tokio runtime of this clerk has ended; read the data with a clerk on one that runs"
+                "the tokio runtime of this client has ended; read the data with a client on a running one"
             }
         }
     }
 
-    /// Asks again under the same number, for at most `deadline`; executes the write if it had not been.
+    /// Retries the write with the same sequence number, for at most `deadline`. This executes the write only if it was not
+    /// executed yet.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -54,7 +54,7 @@ impl Pending {
     /// use raftmap::Error;
     ///
     /// let version = match map.append("journal", "one line\n").await {
-    ///     // Sent, but not answered in time. To append again could add the line twice; this cannot.
+    ///     // Sent, but no response in time. A second `append` could add the line twice; `resolve` cannot.
     ///     Err(Error::Unknown(pending)) => pending.resolve(std::time::Duration::from_secs(60)).await?.append()?,
     ///     result => result?,
     /// };
@@ -63,12 +63,11 @@ impl Pending {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Unknown`] again when that deadline passes too; [`Error::SessionExpired`] when the cluster has
-    /// forgotten the session, so that nobody can say any more.
+    /// [`Error::Unknown`] again if this deadline passes too. [`Error::SessionExpired`] if the session has expired, so that the
+    /// cluster no longer knows the outcome.
     ///
-    /// Of a transaction it says [`Reply::Put`](crate::Reply::Put) where it was done, and
-    /// [`Reply::Mismatch`](crate::Reply::Mismatch) where a condition was not met;
-    /// [`transacted`](Self::transacted) says more.
+    /// For a transaction the reply is [`Reply::Put`](crate::Reply::Put) if it was applied, and
+    /// [`Reply::Mismatch`](crate::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) tells more.
     pub async fn resolve(self, deadline: Duration) -> Result<Written> {
         self.ask_again(deadline).await.and_then(written)
     }
@@ -93,7 +92,7 @@ impl Drop for Pending {
 }
 
 impl Clerk {
-    /// The answer to what has a number.
+    /// Waits for a write's response, and turns an unknown outcome into a `Pending`.
     pub(super) async fn finish_write(
         &self,
         (id, ending): (CallId, oneshot::Receiver<Ending>),
@@ -103,7 +102,7 @@ impl Clerk {
             Ok(Ending::Unknown) if self.shared.has_nobody() => Doubt::Stopped,
             Ok(Ending::Unknown) => Doubt::Deadline,
             Ok(ending) => return ending.into_result(self.deadline),
-            // Without its runtime the clerk has no connection on which an answer could come.
+            // Without its runtime the client has no connection on which a response could arrive.
             Err(_) => Doubt::RuntimeEnded,
         };
         guard.keep();

@@ -1,4 +1,4 @@
-//! Several maps in one: a clerk whose keys all lie behind a prefix. Servers know nothing of it.
+//! Namespaces: a client whose keys all lie under a prefix. Servers know nothing of the prefix.
 
 use bytes::{Buf, Bytes};
 
@@ -8,9 +8,9 @@ use crate::kv::{Page, Scan, Selected};
 use crate::wire::client::Answer;
 
 impl Clerk {
-    /// The same clerk, all of whose keys lie behind `prefix`: those of transactions, followers and locks too. Keys
-    /// that it returns are without the prefix. Commit [`Lock::held`](crate::Lock::held) within the prefix of its
-    /// lease; elsewhere it is not met.
+    /// A handle to the same client that prepends `prefix` to all keys, including those of transactions, mirrors and locks. Keys
+    /// are returned without the prefix. Commit [`Lock::held`](crate::Lock::held) under the same prefix as its lease: under any
+    /// other, the condition is not met.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -36,7 +36,7 @@ impl Clerk {
         }
     }
 
-    /// The pairs behind the prefix.
+    /// Counts the pairs under the prefix.
     pub(super) async fn count(&self) -> Result<u64> {
         let (clerk, mut next, mut pairs) = (self.with_one_cluster(), Some(Scan::prefix("")), 0);
         while let Some(scan) = next {

@@ -16,7 +16,7 @@ impl Clerk {
     /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota: [`Error::Unsupported`](crate::Error::Unsupported).
     pub async fn quota(&self) -> Result<Quota> {
         let end = Instant::now() + self.deadline;
-        // Only a leader answers this: from then on the clerk asks that one.
+        // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
         let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
         match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Quota)).await? {
@@ -25,7 +25,7 @@ impl Clerk {
         }
     }
 
-    /// Sets the quota in bytes, and returns once that is committed. `None` lets it follow the voters' memory again.
+    /// Sets the quota in bytes, and returns once that is committed. `None` restores the default, derived from the voters' memory.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -38,10 +38,10 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`MemberError`]. It takes a member's or an operator's identity, and no member may run version 0.2.0 or earlier.
+    /// See [`MemberError`]. Needs a member's or an operator's identity, and no member may run version 0.2.0 or earlier.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
         let end = Instant::now() + self.deadline;
-        // An older leader would not understand the wish, and not say so.
+        // Checks the leader's version first: an old leader would not understand the admin request, and would not report that.
         self.quota().await?;
         self.with_deadline(end.saturating_duration_since(Instant::now()))
             .admin_request(AdminRequest::Quota(bytes))

@@ -1,4 +1,4 @@
-//! Calls that read, and how new the state must be that they find.
+//! Read calls and their consistency levels.
 
 use raftmap_storage::types::Index;
 
@@ -8,8 +8,8 @@ use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, Versioned};
 use crate::wire::client::{Answer, Query};
 
 impl Clerk {
-    /// The same clerk, whose `get`, `get_many`, `scan`, `len`, `watch` and `watch` any member may answer.
-    /// [`transact`](Self::transact) and locks read the newest state all the same.
+    /// A handle to the same client whose `get`, `get_many`, `scan`, `len`, `watch` and `mirror` use the consistency level
+    /// `reads`, so that any member may serve them. [`transact`](Self::transact) and locks always read the newest state.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -24,8 +24,8 @@ impl Clerk {
         Self { reads, ..self.clone() }
     }
 
-    /// The highest index of any answer to this clerk and its clones. Pass it on, say in a cookie: a clerk elsewhere
-    /// that [`saw`](Self::saw) it reads nothing older.
+    /// The highest log index in any response to this client and its clones. Pass it to another client's [`saw`](Self::saw), in a
+    /// cookie for example, and that client reads nothing older.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -40,13 +40,13 @@ impl Clerk {
         self.shared.act(|state, _| state.machine.seen().0)
     }
 
-    /// From now on [`Reads::Own`] finds nothing older than `index`, which another clerk has [`seen`](Self::seen).
+    /// From now on [`Reads::Own`] reads no state older than `index`, which another client has [`seen`](Self::seen).
     pub fn saw(&self, index: u64) {
         self.shared.act(|state, _| state.machine.saw(Index(index)));
     }
 
-    /// The value of `key` and its version, `None` where it is absent. Linearizable: a majority has confirmed
-    /// the leader after this call began. [`with_reads`](Self::with_reads) chooses less.
+    /// The value of `key` and its version, or `None` if it is absent. Linearizable: a quorum confirms the leader after this call
+    /// began. [`with_reads`](Self::with_reads) selects a weaker consistency level.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -58,13 +58,13 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// No server answered before the deadline, or all of them refused.
+    /// No server responded before the deadline, or all of them refused.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
         Ok(self.get_with_index(key).await?.1)
     }
 
-    /// As [`get`](Self::get), with the log index of the state that was read: everything up to there is in it.
-    /// A key that is found has a version at or below it.
+    /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every entry up to
+    /// the index, so a key that is found has a version at or below it.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -84,13 +84,12 @@ impl Clerk {
         }
     }
 
-    /// As [`get`](Self::get), but the value may be out of date: it comes from the node in this process, or
-    /// from the one that this clerk is connected to, as that has applied it.
+    /// As [`get`](Self::get), but the value may be stale: it comes from the applied state of the in-process node, or of the
+    /// server that this client is connected to.
     ///
-    /// It is no older than what this clerk and its clones have written and read: a node that has not applied
-    /// all of that yet is passed over for another one. Where none is found that has, within half of the
-    /// deadline and at most a second, the older value is returned, so that a node which has lost its majority
-    /// for good stays readable.
+    /// The value is no older than what this client and its clones have written and read: a node that has not applied all of that
+    /// is skipped. If no such up-to-date node is found within half the deadline, and at most a second, the stale value is
+    /// returned, so that a node stays readable after a permanent loss of quorum.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -102,13 +101,12 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// No server answered before the deadline.
+    /// No server responded before the deadline.
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
         self.read(Query::Get { key: copy(key) }, Reads::Any).await.and_then(got)
     }
 
-    /// A page of pairs in key order. Each page is linearizable by itself; [`Scan::next`] is for the one
-    /// behind it.
+    /// A page of pairs in key order. Each page is linearizable by itself. [`Scan::next`] returns the scan for the next page.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -134,7 +132,7 @@ impl Clerk {
         }
     }
 
-    /// The number of pairs. [`within`](Self::within) a prefix they are read and counted, page by page.
+    /// The number of pairs. For a handle from [`within`](Self::within), its pairs are read and counted page by page.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -156,12 +154,12 @@ impl Clerk {
         }
     }
 
-    /// An index up to which everything that was acknowledged before this call has been committed.
+    /// The read index: a commit index that covers every write acknowledged before this call.
     pub(crate) async fn read_index(&self) -> Result<u64> {
         self.index(Reads::Newest).await
     }
 
-    /// The index of a state that is as new as `reads` says.
+    /// The index of a state that is as fresh as `reads` requires.
     pub(super) async fn index(&self, reads: Reads) -> Result<u64> {
         match self.read(Query::Len, reads).await? {
             Answer::Len { index, .. } => Ok(index.0),

@@ -14,8 +14,7 @@ use crate::kv::{
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
 impl Clerk {
-    /// Does all steps of a transaction, or none, at one place in the log and exactly once. It returns once a majority
-    /// has it on disk.
+    /// Applies all steps of a transaction or none, in one log entry and exactly once. Returns once a quorum has it on disk.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -24,7 +23,7 @@ impl Clerk {
     ///
     /// let version = map.put("draft", "a text").await?;
     /// let publish = Transaction::new()
-    ///     .when(Condition::at("draft", version)) // unless somebody has changed it since
+    ///     .when(Condition::at("draft", version)) // unless it has changed since
     ///     .put("paper", "a text")
     ///     .delete("draft");
     /// assert!(matches!(map.commit(publish.clone()).await?, Transacted::Done { .. }));
@@ -34,14 +33,15 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`put`](Self::put); a condition that is not met is none. [`Error::Undone`]: a step could not be done.
-    /// [`Error::Unsupported`]: some members are too old.
+    /// As [`put`](Self::put). An unmet condition is not an error. [`Error::Undone`]: a step failed, and the transaction was
+    /// aborted. [`Error::Unsupported`]: some members are too old.
     pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
         self.commit_by(Machine::transact, transaction).await
     }
 
-    /// Removes all of `keys`, however many, and returns how many there were. They go in transactions of up to 1,024, keys rising,
-    /// each with the clerk's deadline: others may see a part gone, and a key that is stored meanwhile may stay.
+    /// Removes all of `keys`, however many, and returns their number. Not atomic: the keys are removed in ascending order, in
+    /// transactions of up to 1,024 that each have the client's deadline. Other clients may see a partial result, and a key that
+    /// is stored meanwhile may remain.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -52,7 +52,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`commit`](Self::commit), of one transaction. Those before it are done; calling again removes the rest.
+    /// As [`commit`](Self::commit), for the transaction that failed. Earlier ones are applied; a retry removes the rest.
     pub async fn delete_all(&self, keys: Keys) -> Result<u64> {
         let (clerk, mut removed) = (self.with_one_cluster().with_reads(Reads::Newest), 0);
         let mut scan = Scan { keys, after: None, limit: COUNTED_MAX };
@@ -65,7 +65,7 @@ impl Clerk {
                 Ok((_, count)) => {
                     (removed, scan.after) = (removed + count.unsigned_abs(), Some(last.key.clone()))
                 }
-                // Keys have come between those of the page.
+                // Keys were inserted into the page's range since the scan.
                 Err(Error::Undone(Aborted { why: AbortReason::TooMany, .. })) if scan.limit > 1 => {
                     scan.limit /= 2
                 }
@@ -91,8 +91,8 @@ impl Clerk {
         self.finish_write(begun).await.and_then(transacted)
     }
 
-    /// Adds to the decimal number that `key` holds, and returns the sum. An absent key counts as 0. However often it
-    /// has to be retried, it counts once.
+    /// Adds `by` to the decimal number that `key` holds, and returns the sum. An absent key counts as 0. The addition is applied
+    /// exactly once, however often it is retried.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -104,13 +104,13 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`commit`](Self::commit). [`Error::Undone`]: the value is no number, or the sum has more than 64 bits.
+    /// As [`commit`](Self::commit). [`Error::Undone`]: the value is not a number, or the sum overflows 64 bits.
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
         Ok(self.done(Transaction::new().add(key, by)).await?.1)
     }
 
-    /// The values of up to 1,024 keys at one point in time, in the order in which they are asked for, and the log index
-    /// of the state that was read. Linearizable, as [`get`](Self::get).
+    /// Reads up to 1,024 keys at one point in time. Returns the log index of the state that was read, and the values in the order
+    /// of `keys`. Linearizable, as [`get`](Self::get).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -123,7 +123,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). [`Error::TooLarge`]: more keys, or values of more than 2 MiB together.
+    /// As [`get`](Self::get). [`Error::TooLarge`]: too many keys, or values of more than 2 MiB in total.
     pub async fn get_many(
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
@@ -132,11 +132,11 @@ impl Clerk {
         let select = Select { conditions: Vec::new(), wanted: Wanted::Keys(keys.collect()) };
         match self.select(select).await? {
             (index, Selected::Values(values)) => Ok((index, values)),
-            (_, other) => Err(Error::Protocol(format!("the server answered another question: {other:?}"))),
+            (_, other) => Err(Error::Protocol(format!("unexpected response from the server: {other:?}"))),
         }
     }
 
-    /// Reads under conditions, and says in which state.
+    /// A conditional read. Also returns the log index of the state that was read.
     pub(super) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
         let keys = select.wanted.keys().len();
         let bytes = select.memory() + (keys + 2 * select.conditions.len()) * self.prefix.len();
@@ -172,7 +172,7 @@ impl Pending {
     /// ```
     ///
     /// # Errors
-    /// As [`resolve`](Self::resolve). [`Error::Protocol`]: it was no transaction.
+    /// As [`resolve`](Self::resolve). [`Error::Protocol`]: the write was not a transaction.
     pub async fn transacted(self, deadline: Duration) -> Result<Transacted> {
         self.ask_again(deadline).await.and_then(transacted)
     }

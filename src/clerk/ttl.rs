@@ -1,4 +1,4 @@
-//! Keys that go by themselves: caches, sessions, limits on rates.
+//! Keys with a TTL, for caches, sessions and rate limits.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use super::{Clerk, copy};
 use crate::kv::{PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey, WithTtl};
 
 impl Clerk {
-    /// As [`lives`](Self::get_with_ttl) for the keys of a whole page, in as many reads as that takes.
+    /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, in as many reads as that takes.
     #[doc(hidden)]
     pub async fn ttls_of(&self, pairs: &[Pair]) -> Result<Vec<Option<WithTtl>>> {
         let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), PARTS_MAX);
         while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
             match self.get_with_ttl(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
-                Ok(lives) if lives.len() == part.len() => found.extend(lives),
+                Ok(ttls) if ttls.len() == part.len() => found.extend(ttls),
                 Ok(_) => {
                     return Err(Error::Protocol(
                         "the server answered for other keys than were asked for".into(),
@@ -27,8 +27,8 @@ impl Clerk {
         Ok(found)
     }
 
-    /// As [`put`](Self::put), for a time: then `key` goes by itself. Not before, and while the cluster has a leader
-    /// some 0.2 s after. Time in which it has none does not count.
+    /// As [`put`](Self::put), and the key expires after `ttl`: never earlier, and about 0.2 s later while the cluster has a
+    /// leader. Time without a leader does not count toward the TTL.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -40,8 +40,7 @@ impl Clerk {
     /// # Ok(()) }
     /// ```
     ///
-    /// A later `put` lets the key live for ever again; [`append`](Self::append) and [`add`](Self::add) leave its life
-    /// as it is.
+    /// A later `put` clears the TTL; [`append`](Self::append) and [`add`](Self::add) keep it.
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -55,7 +54,7 @@ impl Clerk {
         Ok(self.done(Transaction::new().put_for(key, value, ttl)).await?.0)
     }
 
-    /// Lets `key` live for another `ttl` from now on, and returns whether it was there. Its value and its version stay.
+    /// Sets `key` to expire `ttl` from now, and returns whether the key exists. Its value and version do not change.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -75,8 +74,8 @@ impl Clerk {
         Ok(self.done(Transaction::new().touch(key, ttl)).await?.1 == 1)
     }
 
-    /// As [`add`](Self::add). A key that this creates goes by itself after `ttl`, however often it is added to
-    /// meanwhile: so the sum is how often something happened within a window of time.
+    /// As [`add`](Self::add). If this creates the key, it expires after `ttl`, and later additions do not extend that. So the sum
+    /// counts events in a fixed time window, as a rate limit needs.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -92,7 +91,7 @@ impl Clerk {
         Ok(self.done(Transaction::new().add_for(key, by, ttl)).await?.1)
     }
 
-    /// As [`get_many`](Self::get_many), with what is left of each key's life.
+    /// As [`get_many`](Self::get_many), with each key's remaining TTL.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -111,16 +110,16 @@ impl Clerk {
     ) -> Result<Vec<Option<WithTtl>>> {
         let wanted = Wanted::Ttls(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
         match self.select(Select { conditions: Vec::new(), wanted }).await? {
-            (_, Selected::Ttls(lives)) => Ok(lives),
-            (_, other) => Err(Error::Protocol(format!("the server answered another question: {other:?}"))),
+            (_, Selected::Ttls(ttls)) => Ok(ttls),
+            (_, other) => Err(Error::Protocol(format!("unexpected response from the server: {other:?}"))),
         }
     }
 
-    /// The version and the number of a transaction without conditions.
+    /// Commits a transaction without conditions, and returns the `version` and `number` of its result.
     pub(super) async fn done(&self, transaction: Transaction) -> Result<(u64, i64)> {
         match self.commit(transaction).await? {
             Transacted::Done { version, number } => Ok((version, number)),
-            Transacted::Unmet { .. } => Err(Error::Protocol("there was no condition to meet".into())),
+            Transacted::Unmet { .. } => Err(Error::Protocol("unmet condition, but none was set".into())),
         }
     }
 }

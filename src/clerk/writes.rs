@@ -1,4 +1,4 @@
-//! Calls that write one key, and what comes of them.
+//! Single-key writes and their results.
 
 use super::error::{Error, Result};
 use super::{Clerk, copy, too_large, unexpected};
@@ -6,26 +6,26 @@ use crate::kv::{Command, Limits, Prefixed, Reply, Transacted};
 use crate::wire::client::Answer;
 
 impl Clerk {
-    /// Stores `value` under `key` and returns its version once a majority of the cluster has it on disk.
+    /// Stores `value` under `key`, and returns its version once a quorum has it on disk.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// let first = map.put("color", "red").await?;
     /// let second = map.put("color", "green").await?;
-    /// assert!(first < second); // versions rise
+    /// assert!(first < second); // versions increase
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// [`Error::Unknown`] when the deadline passed first: the write may still happen. Its
-    /// [`Pending`](super::Pending) asks again under the same number and so counts once; a second `put` would be a
-    /// new request. [`Error::SessionExpired`]: see there. Any other error: not done.
+    /// [`Error::Unknown`] if the deadline passed first: the write may still be applied. Its [`Pending`](super::Pending) retries
+    /// with the same sequence number, so it is applied once; a second `put` would be a new write. After [`Error::SessionExpired`]
+    /// the outcome is unknown too. After any other error the write was not applied.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
         self.write(Command::Put { key: copy(key), value: copy(value) }).await?.put()
     }
 
-    /// Appends `value` to what `key` holds, creating it where it is absent; returns the new version.
+    /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -37,12 +37,12 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`put`](Self::put); [`Error::TooLarge`] also where the result would be over the limit of a value.
+    /// As [`put`](Self::put); also [`Error::TooLarge`] if the result would exceed the limit on value size.
     pub async fn append(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
         self.write(Command::Append { key: copy(key), value: copy(value) }).await?.append()
     }
 
-    /// Removes `key`; returns whether it was there.
+    /// Removes `key`, and returns whether it existed.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -59,9 +59,9 @@ impl Clerk {
         self.write(Command::Delete { key: copy(key) }).await?.delete()
     }
 
-    /// Stores `value` if `key` is at `version`; 0 means absent. Versions are log indices: they rise, with
-    /// gaps. They belong to one log. Where a cluster was begun anew or put back from a copy, a version that
-    /// was read before may be another value's: restart whatever holds versions.
+    /// Compare-and-swap: stores `value` if `key` is at `version`, where 0 means absent. Versions are log indexes, so they
+    /// increase with gaps and are valid in one log only. After a cluster is bootstrapped again or restored from a copy, a version
+    /// that was read before may belong to another value: restart every process that holds versions.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -70,13 +70,13 @@ impl Clerk {
     ///
     /// let version = map.put("count", "1").await?;
     /// assert!(matches!(map.compare_and_put("count", version, "2").await?, Compared::Swapped { .. }));
-    /// // Whoever read the first version comes too late.
+    /// // A second writer that read the first version fails.
     /// assert!(matches!(map.compare_and_put("count", version, "2").await?, Compared::Mismatch { .. }));
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// As [`put`](Self::put). A version that does not match is no error but [`Compared::Mismatch`].
+    /// As [`put`](Self::put). A version mismatch is not an error: it returns [`Compared::Mismatch`].
     pub async fn compare_and_put(
         &self,
         key: impl AsRef<[u8]>,
@@ -86,7 +86,7 @@ impl Clerk {
         self.write(Command::CompareAndPut { key: copy(key), version, value: copy(value) }).await?.compared()
     }
 
-    /// A write in its general form.
+    /// Executes any single-key write, given as a [`Command`].
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -105,14 +105,14 @@ impl Clerk {
         if !command.key().is_empty() {
             command.put_behind(&self.prefix);
         }
-        // What fits into no frame would be tried until the deadline.
+        // Checked here, because a request that fits into no frame would be retried until the deadline.
         command.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
         let id = self.begin(|machine, now, deadline| machine.write(now, deadline, command));
         self.finish_write(id).await.and_then(written)
     }
 }
 
-/// What came of [`Clerk::compare_and_put`].
+/// The result of [`Clerk::compare_and_put`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compared {
     /// The version matched; the value is stored.
@@ -122,7 +122,7 @@ pub enum Compared {
     },
     /// The version did not match; nothing changed.
     Mismatch {
-        /// The key's version; 0 where it is absent.
+        /// The key's current version; 0 if it is absent.
         current: u64,
     },
 }
@@ -130,15 +130,14 @@ pub enum Compared {
 /// A write that was executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// Its place in the log.
+    /// The write's log index.
     pub index: u64,
-    /// What came of it.
+    /// The write's result.
     pub reply: Reply,
 }
 
 impl Written {
-    /// The version that the key has by this write: of a put, an append, and a compare-and-put that matched.
-    /// `None` where nothing was stored: a version that did not match, a removal.
+    /// The key's new version after a put, an append, or a compare-and-put that matched. `None` after a mismatch or a delete.
     pub fn version(&self) -> Option<u64> {
         match self.reply {
             Reply::Put { version } | Reply::Append { version, .. } | Reply::Swapped { version } => {
@@ -148,10 +147,10 @@ impl Written {
         }
     }
 
-    /// The new version, of a put.
+    /// The new version after a put.
     ///
     /// # Errors
-    /// [`Error::Protocol`]: it was another kind of write. So with the next three.
+    /// [`Error::Protocol`]: the write was of another kind.
     pub fn put(self) -> Result<u64> {
         match self.reply {
             Reply::Put { version } => Ok(version),
@@ -159,7 +158,7 @@ impl Written {
         }
     }
 
-    /// The new version, of an append.
+    /// The new version after an append.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -170,7 +169,7 @@ impl Written {
         }
     }
 
-    /// Whether the key was there, of a delete.
+    /// Whether the key existed before a delete.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -181,7 +180,7 @@ impl Written {
         }
     }
 
-    /// Whether the version matched, of a compare-and-put.
+    /// Whether the version of a compare-and-put matched.
     ///
     /// # Errors
     /// As [`put`](Self::put).
@@ -208,5 +207,5 @@ pub(super) fn written(answer: Answer) -> Result<Written> {
 }
 
 fn another(reply: &Reply) -> Error {
-    Error::Protocol(format!("the server answered another question: {reply:?}"))
+    Error::Protocol(format!("unexpected response from the server: {reply:?}"))
 }

@@ -1,4 +1,4 @@
-//! Finds a NaN or an infinity in a value. JSON has neither, and `serde_json` writes `null` for them without a word.
+//! Finds a NaN or an infinity in a value. JSON has neither, and `serde_json` silently writes `null` for them.
 
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};
@@ -59,7 +59,7 @@ impl Serializer for Finite {
     type SerializeStructVariant = Self;
 
     fn serialize_f64(self, number: f64) -> Checked {
-        if number.is_finite() { Ok(()) } else { Err(Error::custom(format!("JSON has no number {number}"))) }
+        if number.is_finite() { Ok(()) } else { Err(Error::custom(format!("JSON cannot represent {number}"))) }
     }
 
     fn serialize_f32(self, number: f32) -> Checked {

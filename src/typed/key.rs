@@ -1,25 +1,25 @@
-//! Keys with types, in bytes that keep their order.
+//! Typed keys, with an order-preserving byte encoding.
 //!
 //! | type                | bytes                                                                                   |
 //! |---------------------|-----------------------------------------------------------------------------------------|
-//! | integers            | big-endian, the sign bit turned                                                         |
-//! | `String`, `Vec<u8>` | as they are at the key's end; elsewhere a zero is `00 FF`, and `00 00` stands behind them |
-//! | tuples              | their parts, one behind the other                                                       |
+//! | integers            | big-endian, with the sign bit flipped                                                   |
+//! | `String`, `Vec<u8>` | unchanged at the end of a key; elsewhere a zero becomes `00 FF`, and `00 00` ends them  |
+//! | tuples              | their parts, concatenated                                                               |
 
-/// What can be the key of a [`TypedMap`](super::TypedMap). Bytes compare as the keys do.
+/// A type that can be the key of a [`TypedMap`](super::TypedMap). The encoded bytes sort in the same order as the keys.
 pub trait MapKey: Sized {
-    /// Appends its bytes, such that more may follow.
+    /// Appends a self-delimiting encoding, which further key parts may follow.
     fn write(&self, out: &mut Vec<u8>);
 
-    /// Takes what [`write`](Self::write) made from the beginning of `bytes`.
+    /// Decodes the output of [`write`](Self::write) from the start of `bytes`, and advances `bytes` past it.
     fn read(bytes: &mut &[u8]) -> Option<Self>;
 
-    /// Appends its bytes where nothing follows.
+    /// Appends the encoding for the last part of a key, which needs no delimiter.
     fn write_last(&self, out: &mut Vec<u8>) {
         self.write(out);
     }
 
-    /// The key of which [`write_last`](Self::write_last) made all of `bytes`.
+    /// Decodes all of `bytes` as the output of [`write_last`](Self::write_last).
     fn read_last(mut bytes: &[u8]) -> Option<Self> {
         Self::read(&mut bytes).filter(|_| bytes.is_empty())
     }

@@ -1,4 +1,4 @@
-//! Maps whose keys and values have types: a prefix of the one map, keys in their order, values as JSON.
+//! Typed maps: each is a key prefix in the replicated map, with order-preserving keys and JSON values.
 
 mod finite;
 mod key;
@@ -22,27 +22,27 @@ type Result<T, E = TypedError> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TypedError {
-    /// As the call on bytes would have.
+    /// The underlying untyped call failed.
     #[error(transparent)]
     Call(#[from] Error),
-    /// What is stored there is no such value, or a value has no JSON. Nothing was written.
+    /// A stored value does not deserialize to the map's type, or a new value cannot be stored as JSON. Nothing was written.
     #[error("the value of `{}` does not fit this map's type as JSON", key.escape_ascii())]
     Value {
-        /// The key in bytes, with the map's name.
+        /// The encoded key, including the map's name.
         key: Bytes,
-        /// What does not fit.
+        /// The JSON error.
         source: serde_json::Error,
     },
-    /// Somebody stores other keys under this map's name.
-    #[error("`{}` is no key of this map's type: give each map a name of its own", key.escape_ascii())]
+    /// A key under this map's name does not decode as the map's key type.
+    #[error("`{}` is not a key of this map's type: give each map its own name", key.escape_ascii())]
     Key {
-        /// The key in bytes, with the map's name.
+        /// The encoded key, including the map's name.
         key: Bytes,
     },
 }
 
-/// Pairs of `K` and `V` under one name: [`Clerk::typed`]. Cheap to clone. Each call is that of [`Clerk`], and fails as
-/// that does or with a [`TypedError`] that names the key which does not fit.
+/// A named map from `K` to `V`: see [`Clerk::typed`]. Cheap to clone. Each call works and fails like the same call of [`Clerk`],
+/// or fails with a [`TypedError`] that names the key whose data does not match the types.
 #[derive(Debug)]
 pub struct TypedMap<K, V> {
     clerk: Clerk,
@@ -58,7 +58,7 @@ impl<K, V> Clone for TypedMap<K, V> {
 }
 
 impl Clerk {
-    /// The map whose keys lie behind `name` and a slash. Needs the feature `json`.
+    /// The typed map whose keys have `name` and a slash as their prefix. Needs the feature `json`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -86,19 +86,19 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(self.clerk.put(&key, encode(&key, value)?).await?)
     }
 
-    /// Stores `value` for a time.
+    /// Stores `value` with a TTL, and returns its version.
     #[doc(alias("put_with_ttl", "setex"))]
-    pub async fn put_for(&self, key: &K, value: &V, life: Duration) -> Result<u64> {
+    pub async fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<u64> {
         let key = self.key(key);
-        Ok(self.clerk.put_for(&key, encode(&key, value)?, life).await?)
+        Ok(self.clerk.put_for(&key, encode(&key, value)?, ttl).await?)
     }
 
-    /// Removes `key`, and returns whether it was there.
+    /// Removes `key`, and returns whether it existed.
     pub async fn delete(&self, key: &K) -> Result<bool> {
         Ok(self.clerk.delete(self.key(key)).await?)
     }
 
-    /// The first `limit` pairs of a range, keys rising. They are read page by page, as by [`Clerk::scan`].
+    /// The first `limit` pairs of a range, in ascending key order. They are read page by page, as by [`Clerk::scan`].
     pub async fn range(&self, range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>> {
         let (mut next, mut pairs) =
             (Some(Scan { keys: self.keys(range), after: None, limit: 0 }), Vec::new());
@@ -114,14 +114,14 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(pairs)
     }
 
-    /// The bytes of `key`, for calls and transactions of the clerk that made this map.
+    /// The encoded `key`, for untyped calls and transactions on the client that created this map.
     pub fn key(&self, key: &K) -> Bytes {
         let mut bytes = self.prefix.to_vec();
         key.write_last(&mut bytes);
         bytes.into()
     }
 
-    /// The same of a range.
+    /// As [`key`](Self::key), for a range.
     pub fn keys(&self, range: impl RangeBounds<K>) -> Keys {
         let behind = |key| Bytes::from([&self.key(key)[..], &[0]].concat());
         let start = match range.start_bound() {
@@ -148,7 +148,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     }
 }
 
-/// What could not be read back is not stored: JSON writes `null` for a number that is none.
+/// Refuses a value that could not be read back: JSON would store `null` for a NaN or an infinity.
 fn encode<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
     let json = value.serialize(finite::Finite).and_then(|()| serde_json::to_vec(value));
     let json = json.map_err(|source| TypedError::Value { key: key.clone(), source })?;

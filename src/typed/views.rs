@@ -1,4 +1,4 @@
-//! A typed map within a transaction, and followed.
+//! Typed maps in transactions and in mirrors.
 
 use std::ops::RangeBounds;
 use std::pin::Pin;
@@ -18,20 +18,20 @@ pub struct TypedAttempt<K, V> {
     attempt: Attempt,
 }
 
-/// A copy of a [`TypedMap`] that stays up to date.
+/// A local copy of a [`TypedMap`] that stays up to date.
 #[derive(Debug)]
 pub struct TypedMirror<K, V> {
     map: TypedMap<K, V>,
-    follower: Mirror,
+    mirror: Mirror,
 }
 
-/// What has become of one key of a [`TypedMap`].
+/// The change of one key of a [`TypedMap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TypedChange<K, V> {
     /// The key.
     pub key: K,
-    /// What it holds; `None`: it is gone.
+    /// The new value; `None`: the key was removed.
     pub now: Option<V>,
 }
 
@@ -53,14 +53,14 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.clerk.transact(|attempt| body(self.during(&attempt))).await
     }
 
-    /// This map in an attempt of the clerk that made it: for a transaction over several maps.
+    /// This map within `attempt`, for a transaction over several maps. The attempt must come from this map's client.
     pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
         TypedAttempt { map: self.clone(), attempt: attempt.within_prefix_of(&self.clerk) }
     }
 
-    /// As [`Clerk::mirror`](crate::Clerk::mirror), of the whole map.
+    /// As [`Clerk::mirror`](crate::Clerk::mirror), for the whole typed map.
     pub async fn mirror(&self) -> Result<TypedMirror<K, V>> {
-        Ok(TypedMirror { map: self.clone(), follower: self.clerk.mirror(Keys::prefix(&self.prefix)).await? })
+        Ok(TypedMirror { map: self.clone(), mirror: self.clerk.mirror(Keys::prefix(&self.prefix)).await? })
     }
 }
 
@@ -90,24 +90,24 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
-    /// The value of `key` in the copy. Asks nobody.
+    /// The value of `key` in the local copy. Sends no request.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
-        found(&key, self.follower.view().get(&key))
+        found(&key, self.mirror.view().get(&key))
     }
 
-    /// The pairs of a range, all as one entry of the log has left them. Asks nobody.
+    /// The pairs of a range, all at one log index. Sends no request.
     pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
-        self.follower
+        self.mirror
             .view()
             .range(self.map.keys(range))
             .map(|(key, found)| self.map.pair(key, &found.value))
             .collect()
     }
 
-    /// As [`Mirror::changed`]. A pair that does not fit the types is an error of its own, and hides no other.
+    /// As [`Mirror::changed`]. A pair that does not match the types yields its own error, and does not hide the other changes.
     pub async fn changed(&mut self) -> Result<Vec<Result<TypedChange<K, V>>>, Error> {
-        self.follower.changed().await.map(|update| self.typed(update))
+        self.mirror.changed().await.map(|update| self.typed(update))
     }
 
     fn typed(&self, update: Update) -> Vec<Result<TypedChange<K, V>>> {
@@ -117,17 +117,17 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
         update.changes.into_iter().map(typed).collect()
     }
 
-    /// The copy in bytes, which knows its [`age`](Mirror::age) and what it has [`reached`](Mirror::reached).
+    /// The underlying untyped mirror, for [`age`](Mirror::age) and [`reached`](Mirror::reached).
     pub fn bytes(&self) -> &Mirror {
-        &self.follower
+        &self.mirror
     }
 }
 
-/// What [`TypedMirror::changed`] returns. Ends behind its first error.
+/// Yields the results of [`TypedMirror::changed`]. Ends after the first error.
 impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedMirror<K, V> {
     type Item = Result<Vec<Result<TypedChange<K, V>>>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Pin::new(&mut self.follower).poll_next(context).map_ok(|update| self.typed(update))
+        Pin::new(&mut self.mirror).poll_next(context).map_ok(|update| self.typed(update))
     }
 }

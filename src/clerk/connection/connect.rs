@@ -1,4 +1,4 @@
-//! How a clerk of servers on the network is made, and who it says that it is.
+//! Creating a client of remote servers, and choosing its identity.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -12,31 +12,30 @@ use crate::clerk::machine::ServerAddress;
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
-/// How a clerk shows who it is.
+/// How a client authenticates itself.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectOptions {
-    /// Directory with `ca.pem`, `cert.pem`, `key.pem`; `None` uses the development identity, on loopback
-    /// addresses only.
+    /// Directory with `ca.pem`, `cert.pem`, `key.pem`; `None` uses the development identity, on loopback addresses only.
     pub identity: Option<PathBuf>,
 }
 
-/// Why a clerk could not be made.
+/// Why a client could not be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// No servers were named.
+    /// The list of servers is empty.
     #[error("no servers: name at least one address")]
     NoServers,
     /// There is no identity, or it cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The identity's parts do not fit together.
+    /// The identity's certificates and key do not match.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
 impl ConnectOptions {
-    /// Opens connections that nobody else uses.
+    /// An endpoint whose connections are not shared with other clients.
     pub(crate) fn endpoint(&self, servers: &[Address]) -> Result<ClientEndpoint, ConnectError> {
         let identity = self.identity_for(servers)?;
         Ok(ClientEndpoint::new(identity, raftmap_net::Limits::default(), &Handle::current())?)
@@ -46,21 +45,20 @@ impl ConnectOptions {
         if servers.is_empty() {
             return Err(ConnectError::NoServers);
         }
-        // One server beyond this machine is enough to ask for a real identity. Where a name leads beyond it, the
-        // development identity is refused later.
+        // A single non-loopback server requires a real identity. For a name that resolves to one, the development identity is
+        // refused later.
         let beyond = servers.iter().filter_map(Address::socket).find(|server| !is_loopback(*server));
         let address = beyond.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
-        // Where the development identity is used, whoever runs a node may do with it what they like.
+        // With the development identity, every client has an operator's rights.
         let role = Role::Client(format!("operator-{}", std::process::id()));
         Ok(Identity::resolve(self.identity.as_deref(), address, &role)?)
     }
 }
 
 impl Clerk {
-    /// A clerk of the cluster that these servers belong to; one of them is enough, all of them is better. The
-    /// first call connects. The clerk lives on this tokio runtime: when that has ended, its calls end at
-    /// once, reads as [`Error::RuntimeEnded`](crate::Error::RuntimeEnded) and writes as
-    /// [`Error::Unknown`](crate::Error::Unknown).
+    /// Creates a client of the cluster that `servers` belong to. One server is enough, but it is better to list all. The first
+    /// call connects. The client is tied to the current tokio runtime: after that shuts down, calls fail at once, reads with
+    /// [`Error::RuntimeEnded`](crate::Error::RuntimeEnded) and writes with [`Error::Unknown`](crate::Error::Unknown).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -84,8 +82,7 @@ impl Clerk {
         Self::connect_by_name(&servers, options)
     }
 
-    /// As [`connect`](Self::connect), to servers that may have names. A name is looked up before each connection,
-    /// so that a server may move.
+    /// As [`connect`](Self::connect), and accepts host names. A name is resolved before each connection, so a server may move.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -111,9 +108,9 @@ impl Clerk {
         Ok(Self::new(servers, connector))
     }
 
-    /// As [`connect_by_name`](Self::connect_by_name), for a client that sends nothing to a server before that has said
-    /// this cluster id. Servers without an id, and those of version 0.2.0 or earlier, are refused too. Where no server
-    /// is left, calls fail with [`Error::NotConnected`](crate::Error::NotConnected), which says why.
+    /// As [`connect_by_name`](Self::connect_by_name), but the client sends no request to a server until that server has reported
+    /// `cluster_id`. Servers without an id, and those of version 0.2.0 or earlier, are refused too. If every server is refused,
+    /// calls fail with [`Error::NotConnected`](crate::Error::NotConnected), which gives the reason.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -1,5 +1,5 @@
-//! What lends the clerk's machine a clock, connections and callers: inputs go in under one lock, and what
-//! comes of them is carried out without it.
+//! Drives the client's state machine with a clock, connections and callers. Inputs are applied under one lock, and the resulting
+//! I/O is done outside it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -15,21 +15,21 @@ use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
 
-/// How long connections outlive their clerk, so that its last words arrive.
+/// How long a connection outlives its client, so that the request to close the session arrives.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// What all clones of a clerk share.
+/// The state that all clones of a client share.
 pub(in crate::clerk) struct Shared {
     state: Mutex<State>,
     connector: Connector,
-    /// By a clock that runs on in sleep: how old a read may be depends on it.
+    /// Read from a clock that advances during system suspend, because the staleness bound of reads depends on it.
     started: Duration,
     timer: Arc<Notify>,
-    /// Answers of a node in this process arrive on its thread, outside the runtime.
+    /// Needed because responses of the in-process node arrive on that node's thread, outside the runtime.
     runtime: Handle,
 }
 
-/// The machine and whom it serves.
+/// The state machine, with its callers and connections.
 pub(in crate::clerk) struct State {
     pub(in crate::clerk) machine: Machine,
     pub(in crate::clerk) callers: HashMap<CallId, oneshot::Sender<Ending>>,
@@ -37,11 +37,11 @@ pub(in crate::clerk) struct State {
     pub(in crate::clerk) next_generation: u64,
     /// When the timer task wakes.
     pub(in crate::clerk) armed: Option<Duration>,
-    /// The clerk's runtime is gone, and with it its clock and its connections.
+    /// The client's runtime has shut down, and with it the timer and the connections.
     pub(in crate::clerk) over: bool,
 }
 
-/// A connection, and which one it is: what is heard of an older one does not concern it.
+/// A connection with its generation number, by which events of an earlier connection are ignored.
 #[derive(Clone)]
 pub(in crate::clerk) struct Connection {
     pub(in crate::clerk) link: Link,
@@ -49,7 +49,7 @@ pub(in crate::clerk) struct Connection {
 }
 
 impl Shared {
-    /// A machine with its clock running. Needs a tokio runtime.
+    /// Starts the state machine's timer task. Needs a tokio runtime.
     pub(in crate::clerk) fn start(machine: Machine, connector: Connector) -> Arc<Self> {
         let state = State::new(machine);
         let timer = Arc::new(Notify::new());
@@ -60,14 +60,14 @@ impl Shared {
         shared
     }
 
-    /// Lends the clerk a node in this process, as its first server.
+    /// Attaches the in-process node as the client's first server.
     pub(in crate::clerk) fn attach(self: &Arc<Self>, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
         let (shared, server, generation) = (Arc::downgrade(self), ServerId(0), 0);
         let link = Link::Local(local(LinkEvents { shared, server, generation }));
         self.act(|state, now| state.connected(now, server, Connection { link, generation }));
     }
 
-    /// One input to the machine, and everything that comes of it.
+    /// Applies one input to the state machine, and carries out its outputs.
     pub(in crate::clerk) fn act<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration) -> T) -> T {
         let mut state = self.lock();
         let result = input(&mut state, self.now());
@@ -84,7 +84,7 @@ impl Shared {
         for Connecting { server, address, timeout, generation } in work.connects {
             self.connect(server, address, timeout, generation);
         }
-        // Outside the lock: a node in this process may answer on the spot.
+        // Outside the lock: the in-process node may respond synchronously.
         for Sending { server, to, request } in work.sends {
             let id = request.id;
             let (handed, generation) = match to {
@@ -129,17 +129,16 @@ impl Shared {
         });
     }
 
-    /// Whether the clerk has no server any more, now or later.
+    /// Whether all servers are permanently gone.
     pub(in crate::clerk) fn has_nobody(&self) -> bool {
         self.lock().machine.has_nobody()
     }
 
-    /// Whether every server has refused this clerk's identity, or is of another cluster than the pinned one.
+    /// Whether every server has refused this client's identity, or belongs to another cluster than the pinned one.
     pub(in crate::clerk) fn is_refused_by_all(&self) -> bool {
         self.lock().machine.is_refused_by_all()
     }
 
-    /// How often the client has changed its cluster.
     pub(in crate::clerk) fn cluster_changes(&self) -> u64 {
         self.lock().machine.cluster_changes()
     }
@@ -148,13 +147,13 @@ impl Shared {
         clock::now().saturating_sub(self.started)
     }
 
-    /// The machine changes in whole steps, so a panic elsewhere leaves it usable.
+    /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What came of an input, to be done without the lock.
+/// The I/O that results from an input, to be done outside the lock.
 struct Work {
     connects: Vec<Connecting>,
     sends: Vec<Sending>,
@@ -208,14 +207,14 @@ impl State {
                 }
                 Output::Finish(id, ending) => {
                     if let Some(caller) = self.callers.remove(&id) {
-                        // A caller that has gone away forgets the call itself.
+                        // A caller that was dropped removes its call itself.
                         let _gone = caller.send(ending);
                     }
                 }
             }
         }
         if self.over {
-            // Without a clock and connections no caller would ever get an answer.
+            // Without a timer and connections, no caller would ever get a response.
             self.callers.clear();
         }
         let wake = self.machine.wake_at();
@@ -252,7 +251,7 @@ impl State {
         self.machine.identify(now, server, info);
     }
 
-    /// The node in this process sends no notices: the client reads its cluster id.
+    /// The in-process node sends no notices, so the client polls its cluster id.
     pub(in crate::clerk) fn identify_own_node(&mut self, now: Duration) {
         if let Some(Connection { link: Link::Local(node), .. }) = self.connection(ServerId(0)) {
             let info = node.info();
@@ -271,7 +270,7 @@ impl State {
         self.machine.response(now, server, response);
     }
 
-    /// The connection of this generation is gone, or there was none: nothing new if another stands by now.
+    /// Handles the loss of the connection of `generation` (`None`: there was none). No effect if a newer connection is up.
     pub(in crate::clerk) fn link_lost(&mut self, now: Duration, server: ServerId, generation: Option<u64>) {
         let Some(slot) = self.links.get_mut(server.0) else { return };
         if slot.as_ref().map(|connection| connection.generation) == generation {
@@ -281,7 +280,7 @@ impl State {
     }
 }
 
-/// Where a connection reports what happens on it.
+/// Passes a connection's events to the client.
 #[derive(Clone)]
 pub(crate) struct LinkEvents {
     shared: Weak<Shared>,
@@ -290,7 +289,6 @@ pub(crate) struct LinkEvents {
 }
 
 impl LinkEvents {
-    /// A response came.
     pub(crate) fn response(&self, response: Response) {
         if let Some(shared) = self.shared.upgrade() {
             shared.act(|state, now| state.response(now, self.server, self.generation, response));
@@ -302,14 +300,14 @@ impl Listener for LinkEvents {
     fn heard(&self, response: Result<Response, WireError>) {
         match response {
             Ok(response) => self.response(response),
-            Err(error) => tracing::warn!(%error, "an answer was not understood"),
+            Err(error) => tracing::warn!(%error, "cannot decode a response"),
         }
     }
 
     fn identified(&self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.act(|state, now| {
-                // Before the connection is known here, `connected` reads the notice.
+                // If the connection is not registered yet, `connected` reads the notice later.
                 let known = state.connection(self.server).filter(|known| known.generation == self.generation);
                 if let Some(info) = known.map(|known| known.link.info()) {
                     state.machine.identify(now, self.server, info);
@@ -344,8 +342,7 @@ impl Drop for Shared {
     }
 }
 
-/// Belongs to the timer task: where that is dropped, begun or not, and the clerk is not, the runtime has
-/// ended.
+/// A guard owned by the timer task. If the task is dropped, started or not, while the client exists, the runtime has shut down.
 struct Clock(Weak<Shared>);
 
 impl Drop for Clock {
@@ -356,7 +353,7 @@ impl Drop for Clock {
     }
 }
 
-/// Ticks the machine whenever it asks for it, as long as the clerk lives. Asleep it holds no clerk.
+/// Ticks the state machine when it is due, until the client is dropped. Holds only a weak reference while it sleeps.
 async fn run_timer(clock: Clock, timer: Arc<Notify>) {
     loop {
         let Some(strong) = clock.0.upgrade() else { return };
@@ -371,7 +368,7 @@ async fn run_timer(clock: Clock, timer: Arc<Notify>) {
         }
         drop(strong);
         match wait {
-            // One that passed means the same as one that was cut short: look again.
+            // Timeout or notification: either way, check again.
             Some(wait) => drop(tokio::time::timeout(wait, timer.notified()).await),
             None => timer.notified().await,
         }

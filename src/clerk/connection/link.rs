@@ -1,4 +1,4 @@
-//! The connections of a clerk to its servers: over QUIC, or straight into a node of the same process.
+//! A client's connections to its servers: over QUIC, or by direct calls into the in-process node.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -14,45 +14,43 @@ use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
 
-/// Addresses of one name that are tried.
+/// The most addresses that are tried for one host name.
 const ADDRESSES_MAX: usize = 4;
 
-/// How long a name's lookup may take. The resolver waits 5 s for each name server that is down, and tries up to three twice.
+/// How long a DNS lookup may take. The resolver waits 5 s for each name server that is down, and tries up to three, twice each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What became of a request that was handed to a link.
+/// The result of passing a request to a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handed {
-    /// It is on its way, and may be lost with the connection.
+    /// Sent, but it may be lost with the connection.
     Sent,
-    /// It was not sent: too much waits to leave. Later there is room again.
+    /// Not sent: the send queue is full. Retry later.
     Busy,
-    /// It was not sent: the connection, or the node, is gone.
+    /// Not sent: the connection or the node is gone.
     Gone,
 }
 
-/// Whoever hears what comes on a connection.
+/// Receives the events of a connection.
 pub(crate) trait Listener: Send + Sync + 'static {
-    /// An answer came, or bytes that are none.
+    /// A response arrived, or bytes that do not decode as one.
     fn heard(&self, response: Result<Response, WireError>);
     /// The server's cluster id has changed: [`Link::info`] has the new one.
     fn identified(&self) {}
-    /// The connection ended.
     fn ended(&self);
 }
 
-/// A node in this process.
+/// The in-process node.
 pub(crate) trait LocalServer: Send + Sync {
-    /// Hands a request over.
     fn send(&self, request: Request) -> Handed;
 
-    /// The node's cluster at this moment.
+    /// The node's current cluster id and restore epoch.
     fn info(&self) -> ServerInfo {
         ServerInfo::default()
     }
 }
 
-/// A connection that stands.
+/// An established connection.
 #[derive(Clone)]
 pub(crate) enum Link {
     Local(Arc<dyn LocalServer>),
@@ -60,7 +58,6 @@ pub(crate) enum Link {
 }
 
 impl Link {
-    /// Sends a request.
     pub(crate) fn send(&self, request: Request) -> Handed {
         match self {
             Self::Local(door) => door.send(request),
@@ -68,7 +65,7 @@ impl Link {
         }
     }
 
-    /// What the server last said about its cluster.
+    /// What the server last reported about its cluster.
     pub(crate) fn info(&self) -> ServerInfo {
         match self {
             Self::Local(door) => door.info(),
@@ -76,7 +73,7 @@ impl Link {
         }
     }
 
-    /// The next connection to its server is a new one: one that was empty may have been filled since.
+    /// Makes the next connection to this server a new one, with a new welcome: a server that was empty may have caught up since.
     pub(crate) fn shun(&self) {
         if let Self::Remote(place) = self {
             place.shun();
@@ -94,8 +91,7 @@ struct Inner {
     lines: Lines,
 }
 
-/// The connectors of clerks that found their cluster from outside, for those that follow them: by the runtime that
-/// carries their connections, and by what they show.
+/// The connectors of remote clients, by runtime and identity, for reuse by later clients.
 static SHARED: Mutex<Vec<(runtime::Id, Identity, Weak<Inner>)>> = Mutex::new(Vec::new());
 
 impl Connector {
@@ -103,7 +99,7 @@ impl Connector {
         Self(Arc::new(Inner { endpoint, lines: Lines::default() }))
     }
 
-    /// One that shows `identity`, on the runtime around it: the same for all that live at one time.
+    /// The connector for `identity` on the current runtime, shared by all clients that exist at the same time.
     pub(crate) fn shared(identity: Identity) -> Result<Self, TlsError> {
         let runtime = Handle::current();
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -119,8 +115,7 @@ impl Connector {
         Ok(made)
     }
 
-    /// As [`connect`](Self::connect), also to a name, and says where it led to. Each of a name's addresses has its
-    /// part of the time.
+    /// As [`connect`](Self::connect), after resolving `name`; also returns the address. A name's addresses share `timeout`.
     pub(crate) async fn connect_by_name(
         &self,
         name: &Address,
@@ -129,7 +124,7 @@ impl Connector {
     ) -> Result<(Link, SocketAddr), Unreached> {
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
         let unknown =
-            |why: &str| Unreached { why: format!("{name} leads nowhere: {why}"), cause: Cause::Silence };
+            |why: &str| Unreached { why: format!("{name} cannot be resolved: {why}"), cause: Cause::Silence };
         let found = found.map_err(|_| unknown("no answer from the name service"))?;
         let found: Vec<SocketAddr> =
             found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_MAX).collect();
@@ -144,8 +139,8 @@ impl Connector {
         Err(failed)
     }
 
-    /// Connects to `address` within `timeout`, after at most as long for a dial that it can share.
-    /// What comes on the connection goes to `listener`.
+    /// Connects to `address` within `timeout`, after waiting at most as long for another client's dial that it can share. The
+    /// connection's events go to `listener`.
     pub(crate) async fn connect(
         &self,
         address: SocketAddr,

@@ -1,7 +1,7 @@
-//! A connection to a server, and the clerks of this process that share it. What several of them ask at one time
-//! leaves in one packet, and a packet costs both ends as much as several requests.
+//! The connection pool. Clients in one process share a connection (a `Line`), so that their concurrent requests leave in one
+//! packet: a packet costs both ends as much as several requests.
 //!
-//! Sessions stay apart: only the ids of requests are told apart here, by the clerk's place on the line.
+//! Sessions stay separate. Request ids are multiplexed by the number of the client's slot (a `Place`) on the connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,29 +17,27 @@ use crate::clerk::machine::servers::{Cause, Unreached};
 use crate::wire::WireError;
 use crate::wire::client::{ClientHello, Request, Response, Welcome, decode_response, encode_request};
 
-/// Clerks on one line at a time: more would wait long for each other's large values.
+/// Clients per connection. With more, they would wait long for each other's large values.
 const CLERKS_MAX: usize = 8;
-/// Places that a line gives out in its life. None is given twice: a late answer finds nobody, and not somebody
-/// else with a request of the same number.
+/// Slots that one connection ever assigns. No slot is reused, so a late response cannot reach another client.
 const PLACES_MAX: u64 = 1 << 16;
-/// In a request's id, the place stands above the clerk's own number.
+/// A request id holds the slot number in the bits above the client's own id.
 const PLACE_SHIFT: u32 = 48;
 
-/// As many clerks as one line takes, of which one dials at a time: with a handshake for each of thousands, none
-/// would end in time.
+/// A group of up to `CLERKS_MAX` waiting clients, of which one dials at a time. If each of thousands of clients ran its own
+/// handshake, all would time out.
 type Party = tokio::sync::Mutex<()>;
 
-/// The lines that stand, by where they lead.
+/// The open connections, by server address.
 #[derive(Debug, Default)]
 pub(in crate::clerk) struct Lines {
     standing: Mutex<BTreeMap<SocketAddr, Vec<Weak<Line>>>>,
-    /// The latest party that waits for a line there.
+    /// For each address, the latest group that waits for a connection.
     parties: Mutex<BTreeMap<SocketAddr, Weak<Party>>>,
 }
 
 impl Lines {
-    /// A place on a line to `address`: on one that stands and has room, or else on a new one. What comes for it
-    /// goes to `listener`.
+    /// Takes a slot on an open connection to `address` that has room, or on a new one. The slot's events go to `listener`.
     pub(in crate::clerk) async fn connect(
         &self,
         endpoint: &ClientEndpoint,
@@ -58,10 +56,10 @@ impl Lines {
         }
         let _turn = turn.map_err(|_| ConnectError::Timeout { addr: address, timeout })?;
         let line = Arc::new(Line::dial(endpoint, address, timeout).await?);
-        // Before others can take all places.
+        // Join before publishing the connection, or other clients could take all slots.
         let place = line.join(&listener);
         lock(&self.standing).entry(address).or_default().push(Arc::downgrade(&line));
-        place.ok_or_else(|| Unreached { why: format!("{address} hung up"), cause: Cause::Refusal })
+        place.ok_or_else(|| Unreached { why: format!("{address} closed the connection"), cause: Cause::Refusal })
     }
 
     fn party(&self, address: SocketAddr) -> Arc<Party> {
@@ -121,14 +119,14 @@ impl Line {
         Ok(Self { connection, clerks, welcome })
     }
 
-    /// `None` where there is no room, or the connection has ended.
+    /// `None` if the connection is full or closed.
     fn join(self: &Arc<Self>, listener: &Arc<dyn Listener>) -> Option<Place> {
         let number = lock(&self.clerks).add(listener)?;
         Some(Place { line: self.clone(), number })
     }
 }
 
-/// A clerk's place on a line. The line ends with the last of them.
+/// A client's slot on a shared connection. Dropping the last slot closes the connection.
 #[derive(Debug)]
 pub(crate) struct Place {
     line: Arc<Line>,
@@ -136,25 +134,23 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// What the server last said about its cluster.
+    /// What the server last reported about its cluster.
     pub(in crate::clerk) fn info(&self) -> ServerInfo {
         let Welcome { era, cluster, .. } = lock(&self.line.clerks).notice.unwrap_or(self.line.welcome);
         ServerInfo { era: Some(era), cluster }
     }
 
-    /// The line gives out no more places.
+    /// Stops the connection from assigning further slots.
     pub(in crate::clerk) fn shun(&self) {
         lock(&self.line.clerks).next = PLACES_MAX;
     }
 
-    /// Sends a request.
     pub(in crate::clerk) fn send(&self, request: Request) -> Handed {
         let request = Request { id: request.id | self.number << PLACE_SHIFT, ..request };
         let bytes = match encode_request(&request) {
             Ok(bytes) => bytes,
             Err(error) => {
-                // Calls are checked before they are sent. Should one slip through, the connection is not to
-                // blame.
+                // Calls are validated before they are sent. If an invalid one gets here, the connection is not at fault.
                 tracing::warn!(%error, "a request cannot be sent");
                 return Handed::Busy;
             }
@@ -170,18 +166,18 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         let left = lock(&self.line.clerks).here.remove(&self.number);
-        // Not under the lock: it may be the last to hold more than itself.
+        // Dropped outside the lock: the listener may hold the last reference to other state.
         drop(left);
     }
 }
 
-/// Who hears what comes on a line.
+/// The listeners of one connection, by slot.
 #[derive(Default)]
 struct Clerks {
     here: BTreeMap<u64, Arc<dyn Listener>>,
     next: u64,
     over: bool,
-    /// The latest notice, which replaces the line's welcome.
+    /// The latest notice, which supersedes the connection's welcome.
     notice: Option<Welcome>,
 }
 
@@ -203,7 +199,7 @@ impl Clerks {
     }
 }
 
-/// The id under which nodes of 0.1.0 answer what they could not read.
+/// The response id that nodes of 0.1.0 use for a request that they cannot decode.
 const UNREAD: u64 = 0;
 
 struct Replies(Arc<Mutex<Clerks>>);
@@ -222,7 +218,7 @@ impl ReplyHandler for Replies {
     fn reply(&mut self, payload: Bytes) {
         match decode_response(&payload) {
             Ok(response) if response.id != UNREAD => self.pass_on(response),
-            // A notice is for everybody. Of anything else nobody can tell whose it is.
+            // A notice concerns all clients, and any other such message cannot be attributed to one: broadcast both.
             _ => {
                 let notice = Welcome::decode_notice(&payload);
                 let all: Vec<_> = {
@@ -249,7 +245,7 @@ impl ReplyHandler for Replies {
     }
 }
 
-/// Whoever panicked with one of these locks left what it guards whole: each change is one step.
+/// Ignores poisoning: each change under these locks is a single step, so a panic leaves the data consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

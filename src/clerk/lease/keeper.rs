@@ -1,5 +1,5 @@
-//! Keys that are there as long as this process is: one task renews all of a lease's keys in one transaction, and the
-//! cluster removes them when it does not.
+//! Leases: keys that exist as long as this process does. One task renews the TTLs of all of a lease's keys in one transaction,
+//! and the keys expire when the renewals stop.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,23 +17,23 @@ use crate::clerk::watch::stream::{PAUSE, Task, WAIT_MS};
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Condition, Transacted, Transaction};
 
-/// Times that a lease may have.
+/// The shortest and longest TTL of a lease.
 const TTL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
-/// Keys of one lease, at most.
+/// The most keys per lease.
 const KEYS_MAX: usize = 10_000;
-/// Keys that one transaction renews, at most: each takes a condition and a step of it.
+/// The most keys that one transaction renews: each needs a condition and a step.
 const AT_ONCE: usize = 128;
-/// Between two looks whether time has passed while the machine slept, at most.
+/// The longest interval between checks of the clock, which may have jumped during a system suspend.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What keeps locks: it renews them until it and they are dropped. One is enough for a process.
+/// Holds locks, and renews them until the lease and the locks are dropped. One lease per process is enough.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
 /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
 /// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
 /// let lock = lease.lock("jobs/report").await?;
-/// assert!(lease.try_lock("jobs/report").await?.is_none()); // somebody holds it
+/// assert!(lease.try_lock("jobs/report").await?.is_none()); // already held
 /// lock.release().await?;
 /// # Ok(()) }
 /// ```
@@ -42,27 +42,27 @@ pub struct Lease {
     pub(in crate::clerk) keeper: Arc<Keeper>,
 }
 
-/// See the module's description.
+/// Tracks and renews the keys of one lease.
 #[derive(Debug)]
 pub(in crate::clerk) struct Keeper {
     pub(in crate::clerk) clerk: Clerk,
     pub(in crate::clerk) ttl: Duration,
     runtime: Handle,
     kept: Mutex<BTreeMap<Kept, Arc<Sure>>>,
-    /// Shared by inserts and removals on their way: whoever has it alone has seen them end.
+    /// Inserts and removals in flight hold the read lock, so taking the write lock waits for them.
     under_way: Arc<RwLock<()>>,
     /// How often [`Lease::release_all`] was called.
     releases: AtomicU64,
 }
 
-/// A place, after the client's count of cluster changes when it was taken: two clusters may give out the same place.
+/// A lock key, with the client's count of cluster changes when it was inserted: two clusters may assign the same key and version.
 type Kept = (u64, Place);
 
-/// Until when a key is surely there, by [`clock::now`]. `None`: it is gone or released, which is final.
+/// Until when a key is guaranteed to exist, by [`clock::now`]. `None`: it is gone or released, which is final.
 #[derive(Debug)]
 struct Sure(watch::Sender<Option<Duration>>);
 
-/// A key that is kept. Dropping it removes the key.
+/// A key that the lease renews. Dropping this removes the key.
 #[derive(Debug)]
 pub(in crate::clerk) struct Held {
     keeper: Arc<Keeper>,
@@ -75,14 +75,14 @@ pub(in crate::clerk) struct Held {
 }
 
 impl Clerk {
-    /// A lease for locks. What it keeps is gone at most `ttl` after this process has died, and mostly so long: shorter
-    /// times free a lock sooner, and bear shorter outages.
+    /// Creates a lease for locks. Its locks expire at most `ttl` after this process dies, and usually take nearly that long. A
+    /// shorter TTL frees a lock sooner, but survives only shorter outages.
     ///
     /// # Errors
     /// As [`commit`](Self::commit). [`Error::TooLarge`]: `ttl` is shorter than a second or longer than a day.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         check_ttl(ttl)?;
-        // Whoever cannot have locks learns it here.
+        // An empty transaction, to fail early if this client cannot use locks.
         self.done(Transaction::new()).await?;
         let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
         let keeper = Arc::new(Keeper {
@@ -101,11 +101,11 @@ impl Clerk {
 pub(in crate::clerk) fn check_ttl(ttl: Duration) -> Result<()> {
     match (TTL.0..=TTL.1).contains(&ttl) {
         true => Ok(()),
-        false => Err(Error::TooLarge(format!("a lease of {ttl:?} is outside of {:?} to {:?}", TTL.0, TTL.1))),
+        false => Err(Error::TooLarge(format!("a lease TTL of {ttl:?} is not in {:?} to {:?}", TTL.0, TTL.1))),
     }
 }
 
-/// Renews often enough that one attempt may fail.
+/// Renews often enough to tolerate one failed attempt.
 async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
     let mut pause = ttl / 4;
     loop {
@@ -128,12 +128,12 @@ async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
 }
 
 impl Lease {
-    /// Gives back every lock and every place in a line that this lease has, and waits for that. Dropping them does
-    /// the same in the background, which a process that ends cuts short. [`Lock::lost`](crate::Lock::lost) returns before
-    /// anybody else can have a lock, and calls that wait for one end with [`Error::Released`].
+    /// Releases all locks of this lease, leaves all wait queues, and waits until that is done. Dropping the locks does the same
+    /// in the background, but a process exit cuts that short. [`Lock::lost`](crate::Lock::lost) returns before another client can
+    /// acquire the lock, and calls that are waiting for a lock fail with [`Error::Released`].
     ///
     /// # Errors
-    /// As [`Lock::release`](crate::Lock::release); what is left goes after its time.
+    /// As [`Lock::release`](crate::Lock::release). The locks that were not released expire after the TTL.
     pub async fn release_all(&self) -> Result<()> {
         self.keeper.releases.fetch_add(1, Ordering::Relaxed);
         drop(self.keeper.under_way.write().await);
@@ -149,12 +149,11 @@ impl Lease {
 }
 
 impl Keeper {
-    /// How often the lease has released all its locks.
     pub(in crate::clerk) fn releases(&self) -> u64 {
         self.releases.load(Ordering::Relaxed)
     }
 
-    /// Takes the last place in a line, if the condition is met, and keeps it.
+    /// Inserts a key at the end of a lock's queue if `condition` is met, and starts renewing it.
     pub(in crate::clerk) async fn insert(
         self: &Arc<Self>,
         line: &Line,
@@ -167,7 +166,7 @@ impl Keeper {
         let insert = condition.into_iter().fold(line.join(value, self.ttl), Transaction::when);
         let (keeper, line, under_way) =
             (self.clone(), line.clone(), self.under_way.clone().read_owned().await);
-        // A task of its own: where the caller gives up, its key would stand in the line until its time is over.
+        // A separate task: otherwise the key of a cancelled caller would stay in the queue until it expires.
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
             if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(&line, insert).await) {
@@ -183,7 +182,7 @@ impl Keeper {
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
             match clerk.commit(insert.clone()).await {
-                // Where nobody answers at all, the key goes by itself.
+                // If no server responds at all, the key expires.
                 Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
                 Err(error) if self.clerk.outlives(&error) => {}
                 other => break (clerk, other?),
@@ -196,7 +195,7 @@ impl Keeper {
         Ok(Some(Held::new(self.clone(), clerk, place, sure)))
     }
 
-    /// Forgets the keys of earlier clusters. Returns the others, and a handle for their cluster.
+    /// Drops the keys of earlier clusters. Returns a handle for the current cluster, and the keys in it.
     fn in_present_cluster(&self) -> (Clerk, Vec<(Place, Arc<Sure>)>) {
         let (changes, mut kept) = (self.clerk.cluster_changes(), self.kept());
         kept.retain(|(taken, _), _| *taken >= changes);
@@ -225,7 +224,7 @@ impl Keeper {
                     sure.end();
                     self.kept().remove(&(clerk.cluster_changes(), place));
                 }
-                // The cluster may allow short values alone, and so short transactions.
+                // The cluster may have a low limit on value size, which also limits transactions.
                 Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
                 Ok(unmet @ Transacted::Unmet { .. }) => {
                     return Err(Error::Protocol(format!("no such condition: {unmet:?}")));
@@ -242,9 +241,9 @@ impl Keeper {
 }
 
 impl Sure {
-    /// Only one that is still there is renewed; and an answer that comes late takes nothing back.
+    /// Extends the validity of a key that is not gone. A late response never shortens it.
     fn renewed(&self, sent: Duration, ttl: Duration) {
-        // Nobody is woken: whoever waits looks again when the earlier time has come.
+        // No wake-up is needed: waiters check again when the previous validity ends.
         self.0.send_if_modified(|until| {
             *until = until.map(|until| until.max(sure_until(sent, ttl)));
             false
@@ -259,7 +258,7 @@ impl Sure {
         self.0.borrow().unwrap_or_default().saturating_sub(clock::now())
     }
 
-    /// Ends as soon as somebody else removes or replaces the key.
+    /// Marks the key as lost as soon as another client removes or replaces it.
     async fn watch(self: Arc<Self>, clerk: Clerk, place: Place) {
         let is_gone = async || {
             let (after, found) = clerk.get_with_index(&place.key).await?;
@@ -301,12 +300,12 @@ impl Held {
         self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
     }
 
-    /// For how much longer the key is surely there.
+    /// How much longer the key is guaranteed to exist.
     pub(in crate::clerk) fn left(&self) -> Duration {
         if self.is_left_behind() { Duration::ZERO } else { self.sure.left() }
     }
 
-    /// Ends its renewals. False: they had ended.
+    /// Stops renewing the key. Returns false if that had stopped already.
     fn forget(&self) -> bool {
         let kept = (self.clerk.cluster_changes(), self.place.clone());
         self.keeper.kept().remove(&kept).is_some()
@@ -319,7 +318,7 @@ impl Held {
         self.expired().await;
     }
 
-    /// The same, for who watches the key already. Timers stand still while the machine sleeps, so it looks often.
+    /// As `lost`, without starting a watch. Polls often, because timers do not advance during system suspend.
     pub(in crate::clerk) async fn expired(&self) {
         let mut sure = self.sure.0.subscribe();
         loop {
@@ -338,7 +337,7 @@ impl Held {
         self.sure.end();
         let remove = self.place.leave();
         match self.clerk.commit(remove).await {
-            // Not met: it was gone.
+            // Unmet: the key was already gone.
             Ok(Transacted::Done { .. } | Transacted::Unmet { .. }) => Ok(()),
             Err(Error::Unknown(pending)) => pending.transacted(self.keeper.ttl).await.map(drop),
             Err(error) => Err(error),
@@ -347,7 +346,7 @@ impl Held {
 }
 
 impl Drop for Held {
-    /// Where that does not arrive, the key goes by itself.
+    /// Removes the key in the background. If that request is lost, the key expires.
     fn drop(&mut self) {
         if !self.forget() {
             return;

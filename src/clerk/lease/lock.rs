@@ -1,4 +1,4 @@
-//! Locks, permits and elections: waiting in a line, and holding.
+//! Locks, semaphores and leader elections: waiting in a queue, and holding.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::clerk::{Clerk, Reads, unexpected};
 use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Versioned};
 use crate::wire::client::{Answer, Query};
 
-/// Who may hold at the same time, at most.
+/// The most permits of a semaphore.
 const PERMITS_MAX: u32 = 1_000;
 
-/// A lock that is held, until it is released or dropped.
+/// A distributed lock, held until it is released or dropped.
 ///
-/// No lock with a time limit excludes anybody by itself: a process that stood still does not know that its time is over.
-/// What is written into the map under [`held`](Self::held) is exact, whatever clocks do. Whatever is outside gets the
-/// [`token`](Self::token), and must refuse lower ones than it has seen. [`lost`](Self::lost) is for stopping early, not
-/// for safety.
+/// A lease alone gives no mutual exclusion: a paused holder may resume after the lease has expired. Writes to the map under the
+/// condition [`held`](Self::held) are safe, whatever the clocks do. For any other resource, use [`token`](Self::token) as a
+/// fencing token: the resource must refuse tokens lower than the highest it has seen. [`lost`](Self::lost) helps to stop work
+/// early, and is no safety guarantee.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -32,10 +32,10 @@ const PERMITS_MAX: u32 = 1_000;
 /// let work = async { format!("written under token {}", lock.token()) };
 /// tokio::select! {
 ///     report = work => {
-///         // Stored only if the lock is still held at that place in the log.
+///         // Stored only if the lock is still held when this entry is applied.
 ///         let _done = map.commit(Transaction::new().when(lock.held()).put("report", report)).await?;
 ///     }
-///     () = lock.lost() => println!("stopped: somebody else may hold the lock by now"),
+///     () = lock.lost() => println!("stopped: another process may hold the lock by now"),
 /// }
 /// lock.release().await?;
 /// # Ok(()) }
@@ -46,17 +46,17 @@ pub struct Lock {
 }
 
 impl Lease {
-    /// Waits for its turn, first come first served, as long as it takes. Dropping the future gives the place up. Its
-    /// keys begin with `name` and a slash.
+    /// Acquires the lock `name`. Waits without a time limit, first come, first served. Dropping the future leaves the wait queue.
+    /// The lock's keys begin with `name` and a slash.
     ///
     /// # Errors
-    /// As [`Clerk::commit`], where the cluster cannot be asked for a place. While it waits, an outage is no error, and a refusal
-    /// that cannot pass is. [`Error::Released`]: see [`release_all`](Self::release_all).
+    /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent refusal is.
+    /// [`Error::Released`]: see [`release_all`](Self::release_all).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
         self.stand_in_line(name.as_ref(), b"", 1).await
     }
 
-    /// The lock, if nobody has it or waits for it.
+    /// Acquires the lock without waiting. `None` if the lock is held or has waiters.
     ///
     /// # Errors
     /// As [`Clerk::commit`].
@@ -69,7 +69,7 @@ impl Lease {
         if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
             return Ok(None);
         }
-        // Other keys lie under its name.
+        // The keys that failed the condition are not the lock's own: they only share its prefix.
         let Some(held) = self.keeper.insert(&line, b"", None).await? else { return Ok(None) };
         match held.turn(&line, 1).await?.1 {
             Turn::Holds => Ok(Some(Lock { held })),
@@ -77,7 +77,7 @@ impl Lease {
         }
     }
 
-    /// One of `permits` places, 1 to 1,000, that as many may hold at the same time. All have to name the same number.
+    /// Acquires one permit of a semaphore with `permits` permits, 1 to 1,000. All its users must pass the same number.
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
@@ -89,8 +89,8 @@ impl Lease {
         self.stand_in_line(name.as_ref(), b"", permits).await
     }
 
-    /// Waits until it is elected, as [`lock`](Self::lock) does. Everybody finds `value`, an address for example, by
-    /// [`Clerk::holder`].
+    /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the winner's
+    /// `value`, an address for example, with [`Clerk::holder`].
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
@@ -105,14 +105,14 @@ impl Lease {
             if self.keeper.releases() == releases && held.awaits_turn(&line, permits).await? {
                 return Ok(Lock { held });
             }
-            // An outage was longer than the lease: whoever waits stands behind the others now.
+            // An outage outlasted the lease: join the queue again, at its end.
         }
         Err(Error::Released)
     }
 }
 
 impl Held {
-    /// Whether its turn came while its place was surely there.
+    /// Waits for this key's turn. Returns false if the key may have expired first.
     async fn awaits_turn(&self, line: &Line, permits: u32) -> Result<bool> {
         let look = async || match self.turn(line, permits).await? {
             (_, Turn::Holds) => Ok(Some(self.is_sure())),
@@ -132,14 +132,14 @@ impl Held {
                 Err(Error::ClusterChanged) => return Ok(false),
                 Err(error) if self.clerk.is_final(&error) => return Err(error),
                 Err(error) => {
-                    tracing::debug!(%error, "nobody could say whose turn it is");
+                    tracing::debug!(%error, "cannot read a lock's wait queue");
                     tokio::time::sleep(PAUSE).await;
                 }
             }
         }
     }
 
-    /// How it stands, and since which index changes matter. Nobody can come ahead of it between two pages.
+    /// This key's state in the queue, and the index to watch from. Paging is safe: no key can be inserted ahead of this one.
     async fn turn(&self, line: &Line, permits: u32) -> Result<(u64, Turn)> {
         let (mut next, mut since, mut nearest) = (Some(line.look(&self.place)), None, Vec::new());
         while let Some(scan) = next {
@@ -154,44 +154,45 @@ impl Held {
 }
 
 impl Lock {
-    /// Higher than that of everybody who held this lock before: for whatever it protects outside of the map.
+    /// The fencing token, for resources outside the map. It is higher than that of every earlier holder of this lock.
     #[doc(alias("fencing_token"))]
     pub fn token(&self) -> u64 {
         self.held.place.version
     }
 
-    /// For transactions: the lock is held at that place in the log.
+    /// A transaction condition that is met only if the lock is still held when the transaction is applied.
     pub fn held(&self) -> Condition {
-        // The new cluster may have given the same key and version to somebody else. No key has this version.
+        // The new cluster may have given the same key and version to another client. No key has version `u64::MAX`.
         if self.held.is_left_behind() {
             return Condition::at(&self.held.place.key, u64::MAX);
         }
         self.held.place.held()
     }
 
-    /// Returns when the lock can no longer be relied on: before anybody else can hold it, unless this process stood
-    /// still; then as soon as it goes on. Where somebody removes its key, this learns of it as a watch would. A change of [cluster](Clerk::cluster_id) loses every lock.
+    /// Returns when the lock can no longer be relied on. That is before another client can acquire it, or, if this process was
+    /// paused, as soon as it resumes. A removal of the lock's key is noticed as by a watch. A change of
+    /// [cluster](Clerk::cluster_id) loses every lock.
     pub async fn lost(&self) {
         self.held.lost().await;
     }
 
-    /// For how much longer the lock is surely held, unless somebody removes its key. Each renewal sets it back to nine tenths of
-    /// the lease's TTL. Zero once it is [lost](Self::lost).
+    /// How much longer the lock is guaranteed to be held, unless another client removes its key. Each renewal resets this to nine
+    /// tenths of the lease's TTL. Zero once the lock is [lost](Self::lost).
     pub fn valid_for(&self) -> Duration {
         self.held.left()
     }
 
-    /// Gives the lock back, and returns once others can have it. Dropping it does the same in the background.
+    /// Releases the lock, and returns once other clients can acquire it. Dropping the lock does the same in the background.
     ///
     /// # Errors
-    /// As [`Clerk::commit`]: others have it when the lease's time is over.
+    /// As [`Clerk::commit`]. The lock then becomes free when the lease's TTL runs out.
     pub async fn release(self) -> Result<()> {
         self.held.release().await
     }
 }
 
 impl Clerk {
-    /// What the holder of a lock has given as its value, and its token; `None`: nobody holds it.
+    /// The value that the holder of the lock `name` has published, with its fencing token as the version. `None`: no holder.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -218,7 +219,7 @@ impl Clerk {
         Ok(None)
     }
 
-    /// One page of a line without the keys that are not the lock's own, its index, and the scan of the next page.
+    /// Reads one page of a lock's queue. Returns the read index, the lock's own keys in the page, and the scan for the next page.
     async fn places(
         &self,
         line: &Line,
@@ -233,7 +234,7 @@ impl Clerk {
         let (next, mut places) = (scan.next(&page), page.pairs);
         places.retain(|pair| line.may_be_place(pair));
         let own = places.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
-        // A key that has gone since counts as it did in the page.
+        // A key that was removed after the scan still counts, as in the page.
         let mut found = newest.ttls_of(&places).await?.into_iter();
         places.retain(|_| found.next().flatten().is_none_or(|found| found.left.is_some()));
         places.extend(own);

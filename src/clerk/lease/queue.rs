@@ -1,7 +1,7 @@
-//! What a holder may be sure of, and whose turn it is: without sockets and clocks, so that simulated worlds run it too.
+//! The pure logic of locks: how long a lease is valid, and whose turn it is. No sockets or clocks, so the simulator runs it too.
 //!
-//! Locks, permits and elections are one thing, a line. Each who wants in inserts a key behind all others, and the first
-//! so many hold. That cannot change back, for whoever comes later stands behind.
+//! Locks, semaphores and elections are all one wait queue, a `Line`. Each contender inserts a key after all others, and the first
+//! `permits` keys are the holders. A holder is never displaced, because later keys sort after it.
 
 use std::time::Duration;
 
@@ -9,52 +9,52 @@ use bytes::Bytes;
 
 use crate::kv::{Condition, Keys, PAGE_PAIRS, Page, Pair, Scan, Transaction};
 
-/// Until when a key is surely there whose renewal was first sent at `sent`, and answered. The cluster counts from the
-/// entry, which is later; the last tenth is for clocks that run differently.
+/// Until when a key is guaranteed to exist, after an acknowledged renewal that was first sent at `sent`. The cluster counts the
+/// TTL from the log entry, which is later. The last tenth of the TTL is a margin for clock drift.
 pub fn sure_until(sent: Duration, ttl: Duration) -> Duration {
     sent + ttl * 9 / 10
 }
 
-/// The keys of one lock.
+/// The wait queue of one lock: the keys under its prefix.
 #[derive(Clone, Debug)]
 pub struct Line {
     prefix: Vec<u8>,
 }
 
-/// Somebody's key in a line.
+/// One contender's key in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// The key.
     pub key: Bytes,
-    /// Its version, which it has for as long as it is there: the holder's token.
+    /// The key's version, which never changes while the key exists: the holder's fencing token.
     pub version: u64,
 }
 
-/// How somebody stands in a line.
+/// A contender's state in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// It is among the first.
+    /// The contender is a holder.
     Holds,
-    /// It cannot be before one of these keys changes: so a release wakes the next in line, and not all.
+    /// The contender cannot become a holder before one of these keys changes. So a release wakes only the next waiter.
     Waits(Keys),
-    /// Its key is not there any more.
+    /// The contender's key no longer exists.
     Gone,
 }
 
 impl Line {
-    /// That of the lock `name`.
+    /// The queue of the lock `name`.
     pub fn of(name: &[u8]) -> Self {
         let mut prefix = Vec::new();
         for part in name.split(|byte| *byte == b'/') {
-            // Or `orders/000017` would stand in the line of `orders`.
+            // Escaped, or the keys of the lock `orders/000017` would be in the queue of `orders`.
             let looks_like_a_place = part.starts_with(b"0000") || part.starts_with(b"~");
             prefix.extend(looks_like_a_place.then_some(&b'~').into_iter().chain(part).chain(b"/"));
         }
         Self { prefix }
     }
 
-    /// Where its keys lie: each goes on with the 16 hex digits of its version, which begin with zeros, so that
-    /// `jobs/report` does not stand in the line of `jobs`.
+    /// The queue's key range. Each key continues with its version as 16 hex digits, which begin with zeros, so the keys of
+    /// `jobs/report` are not in the queue of `jobs`.
     pub fn keys(&self) -> Keys {
         Keys::Prefix(self.key("0000"))
     }
@@ -63,45 +63,45 @@ impl Line {
         [&self.prefix, digits.as_bytes()].concat().into()
     }
 
-    /// Takes the last place, for `ttl`.
+    /// The transaction that inserts a key with `ttl` at the end of the queue.
     pub fn join(&self, value: &[u8], ttl: Duration) -> Transaction {
         Transaction::new().insert_for(&self.prefix, value, ttl)
     }
 
-    /// The place that [`join`](Self::join) took by the entry at `version`.
+    /// The key that [`join`](Self::join) inserted in the log entry at `version`.
     pub fn place(&self, version: u64) -> Place {
         Place { key: self.key(&format!("{version:016x}000")), version }
     }
 
-    /// Whether this pair has the key that [`join`](Self::join) would have given it. So has an item of a queue under the same name,
-    /// which differs only by having no TTL.
+    /// Whether the pair's key is the one that [`join`](Self::join) would have given it. An item of an application's queue under
+    /// the same name also matches, and differs only by having no TTL.
     pub fn may_be_place(&self, pair: &Pair) -> bool {
         self.place(pair.version).key == pair.key
     }
 
-    /// Reads everybody up to `place`.
+    /// The scan of the queue up to and including `place`.
     pub fn look(&self, place: &Place) -> Scan {
         Scan { keys: place.back_to(self.key("0000")), after: None, limit: PAGE_PAIRS }
     }
 }
 
 impl Place {
-    /// The key is still there.
+    /// The condition that the key still exists.
     pub fn held(&self) -> Condition {
         Condition::at(&self.key, self.version)
     }
 
-    /// Adds its renewal to a transaction.
+    /// Adds this key's renewal to a transaction.
     pub fn renew(&self, transaction: Transaction, ttl: Duration) -> Transaction {
         transaction.when(self.held()).touch(&self.key, ttl)
     }
 
-    /// Removes this key and no other, however late it comes.
+    /// The transaction that removes this key and no other, however late it is applied.
     pub fn leave(&self) -> Transaction {
         Transaction::new().when(self.held()).delete(&self.key)
     }
 
-    /// What [`Line::look`] has found, where `permits` may hold at once.
+    /// Evaluates the result of [`Line::look`] for a lock with `permits` simultaneous holders.
     pub fn turn(&self, found: &Page, permits: u32) -> Turn {
         let is_there = found.pairs.last().is_some_and(|pair| pair.key == self.key);
         let ahead = found.pairs.len() - usize::from(is_there);
@@ -112,7 +112,7 @@ impl Place {
         }
     }
 
-    /// This key and no other.
+    /// The range that contains only this key.
     pub fn alone(&self) -> Keys {
         self.back_to(self.key.clone())
     }

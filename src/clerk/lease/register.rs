@@ -1,4 +1,4 @@
-//! A key that is there while its process lives: service discovery.
+//! Service discovery: a key that exists while its process runs.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, copy};
 use crate::kv::{Condition, Transacted, Transaction};
 
-/// Keeps a key there: [`Clerk::register`]. Dropping it removes the key in the background.
+/// Keeps the key of [`Clerk::register`] alive. Dropping it removes the key in the background.
 #[derive(Debug)]
 #[must_use = "dropping it removes the key"]
 pub struct Registration {
@@ -22,15 +22,15 @@ pub struct Registration {
 
 struct Registered {
     clerk: Clerk,
-    /// The key, with the version that this process has given it.
+    /// The key, with the version that this process wrote.
     place: Place,
     value: Bytes,
     ttl: Duration,
 }
 
 impl Clerk {
-    /// Stores `value` under `key` and keeps it there. It is gone `ttl` after this process has died or was cut off, and
-    /// put there again when the process is back. A value that somebody else stores there stays.
+    /// Stores `value` under `key` and keeps renewing its TTL. The key expires `ttl` after this process dies or is cut off, and is
+    /// stored again when the process reconnects. A value that another client stores under the key is left alone.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -63,7 +63,7 @@ impl Registration {
     /// Removes the key, and returns once it is gone.
     ///
     /// # Errors
-    /// As [`Clerk::commit`]: the key goes when its time is over.
+    /// As [`Clerk::commit`]. The key then expires after its TTL.
     pub async fn end(self) -> Result<()> {
         drop(self.kept);
         self.task.await.unwrap_or(Err(Error::RuntimeEnded))
@@ -77,7 +77,7 @@ impl Registered {
             pause = match self.renew().await {
                 Ok(()) => self.ttl / 4,
                 Err(error) if !self.clerk.outlives(&error) && self.clerk.is_final(&error) => {
-                    tracing::warn!(%error, "a registration cannot be renewed: its key goes when its TTL is over");
+                    tracing::warn!(%error, "a registration cannot be renewed: its key will expire");
                     return Err(error);
                 }
                 Err(error) => {
@@ -89,7 +89,7 @@ impl Registered {
         self.clerk.commit(self.place.leave()).await.map(drop)
     }
 
-    /// Where the answer to a new put is lost, the key passes for another's: it goes by itself, and is put again.
+    /// If the response to a repeated put is lost, the key is taken for another client's: it expires, and is then put again.
     async fn renew(&mut self) -> Result<()> {
         let renewed = self.clerk.renew(self.place.renew(Transaction::new(), self.ttl)).await?;
         if let Transacted::Unmet { current: 0, .. } = renewed {

@@ -1,4 +1,4 @@
-//! What servers answer, and how a call ends that gets no answer.
+//! Handling of responses, and how a call ends that gets none.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
 use crate::wire::client::{Answer, Query, Refusal, Response};
 use crate::wire::members::AdminError;
 
-/// The id under which servers answer what they cannot read.
+/// The response id that servers use for a request that they cannot decode.
 const UNREADABLE: u64 = 0;
 
 impl Machine {
-    /// A server answered.
+    /// Handles a response from a server.
     pub fn response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.pass_to(now);
         if let Ok(answer) = &response.body
@@ -36,7 +36,7 @@ impl Machine {
         } else if let Ok(Answer::Opened { session }) = response.body {
             self.opened_late(server, session);
         } else if let Some(id) = self.requests.remove(&response.id)
-            // Who resumes a parked call asks again under its number: the stored reply is still there.
+            // A parked call ignores the response. Resuming it resends its sequence number, for which the reply is still cached.
             && self.calls.get(id).is_some_and(|call| !call.is_parked())
         {
             match response.body {
@@ -46,13 +46,13 @@ impl Machine {
         } else if let Err(refusal @ Refusal::NotLeader { .. }) = response.body
             && server == self.servers.current()
         {
-            // Too late for its call. The next ones may be as short, and would all end at this server.
+            // Too late for its call, but follow the redirect: later calls with such short deadlines would all fail here.
             self.redirect(server, &refusal);
         }
         self.pump();
     }
 
-    /// Of what this server was asked, it can have misread nothing but what 0.1.0 does not know.
+    /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
     fn not_understood(&mut self, server: ServerId) {
         let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
         let is_new = |call: &Call| call.is_new() || matches!(call.what, What::NodeInfo(_));
@@ -62,7 +62,7 @@ impl Machine {
                 continue;
             };
             match &call.what {
-                // Any member that is upgraded can tell.
+                // Any upgraded member can serve the watch.
                 What::ReadAt { query: Query::WatchRequest(_), .. } => {
                     call.set_back(Ending::NotDone(Refusal::AdminRequest(older)));
                     self.servers.leave(self.now, server);
@@ -81,7 +81,7 @@ impl Machine {
         }
     }
 
-    /// Members that do not know of transactions have done nothing. Whether others have is another question.
+    /// A member that lacks support has done nothing. A doubtful call is retried: another member may have executed it.
     fn not_supported(&mut self, id: CallId, error: AdminError) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let ending = Ending::NotDone(Refusal::AdminRequest(error));
@@ -129,7 +129,7 @@ impl Machine {
                 self.pause(id, BUSY_PAUSES.1)
             }
             Refusal::SessionExpired => self.session_expired(id),
-            // So nodes of 0.1.0 say that the session is another clerk's.
+            // Nodes of 0.1.0 report in this way that the session belongs to another client.
             Refusal::BadRequest { .. } if call.is_in_session() && (call.doubtful || !call.renumbered) => {
                 call.renumbered = true;
                 self.session_expired(id);
@@ -145,7 +145,7 @@ impl Machine {
         }
     }
 
-    /// The call ends now: as unknown if it may have been done, else with what kept it from that.
+    /// Ends the call now: as unknown if it may have been executed, otherwise with the reason why it was not.
     pub(super) fn give_up(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         if call.is_numbered_write() && (call.doubtful || call.is_sent()) {

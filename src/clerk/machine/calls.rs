@@ -1,5 +1,4 @@
-//! The calls that a clerk has under way, each in one state. The queues and timers follow from the states:
-//! nothing else changes them.
+//! A client's calls in flight, each in one state. The queues and timers are derived from the states alone.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +21,7 @@ pub(super) enum What {
         query: Query,
         begun: Duration,
     },
-    /// At any member that has applied so much.
+    /// A read from any member that has applied the log up to `at_least`.
     ReadAt {
         query: Query,
         at_least: Index,
@@ -30,18 +29,17 @@ pub(super) enum What {
     },
     Stale {
         query: Query,
-        /// What this clerk had been told of when the read began: an answer from before it misses the clerk's
-        /// own writes.
+        /// The client's `seen` index when the read began. A response from an earlier state may miss the client's own writes.
         seen: Index,
-        /// Who answered from before it.
+        /// The servers that responded from a state before `seen`.
         behind: Vec<ServerId>,
     },
     Close(Option<SessionId>),
-    /// About the cluster and not the map: it may be asked as often as one likes.
+    /// An idempotent request about the cluster rather than the map.
     NodeInfo(Ask),
 }
 
-/// Who is asked first.
+/// Which server is tried first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum First {
     Leader,
@@ -49,14 +47,14 @@ pub(super) enum First {
 }
 
 impl What {
-    /// How long a server may keep its answer back.
+    /// How long a server may hold back its response: the wait of a long poll.
     pub(super) fn wait(&self) -> Duration {
         let Self::ReadAt { query: Query::WatchRequest(watch), .. } = self else { return Duration::ZERO };
         Duration::from_millis(watch.wait_ms.into())
     }
 }
 
-/// What is done once under one number.
+/// The operation that is executed exactly once under one sequence number.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Command(Command),
@@ -71,7 +69,7 @@ pub(super) enum State {
     Pausing(Duration),
     /// Waits for the session to be opened or its window to move.
     Blocked,
-    /// Asked, waiting for the answer.
+    /// Sent, and waiting for the response.
     Sent { server: ServerId, at: Duration, check: Duration },
     /// Ended as unknown, kept for `resume`.
     Parked,
@@ -84,22 +82,21 @@ pub(super) struct Call {
     state: State,
     /// An attempt may have been executed.
     pub(super) doubtful: bool,
-    /// Every attempt's request id: a late answer counts.
+    /// The request ids of all attempts, because a late response still counts.
     pub(super) attempts: Vec<u64>,
-    /// Pauses that it has made.
+    /// The number of backoff pauses so far.
     pub(super) pauses: u32,
-    /// How it ends if its deadline comes before another attempt has an answer.
+    /// How the call ends if its deadline passes before another attempt gets a response.
     pub(super) setback: Option<Ending>,
-    /// Its number was refused as another client's once. A second time it is not the number.
+    /// The sequence number was already refused once as another client's. A second such refusal has a different cause.
     pub(super) renumbered: bool,
-    /// It ends at a change of cluster: it was sent to the present one, or its caller says so.
+    /// The call ends at a cluster change: it was sent to the current cluster, or its caller bound it.
     pub(super) is_bound: bool,
-    /// It goes ahead of all others that wait.
+    /// The call goes ahead of all other blocked calls.
     is_urgent: bool,
 }
 
 impl Call {
-    /// Ready to be sent.
     pub(super) fn new(what: What, deadline: Duration) -> Self {
         Self {
             what,
@@ -147,7 +144,7 @@ impl Call {
         matches!(self.what, What::Write { number: Some(_), .. })
     }
 
-    /// Whether servers of 0.1.0 cannot read it.
+    /// Whether servers of 0.1.0 cannot decode the request.
     pub(super) fn is_new(&self) -> bool {
         match &self.what {
             What::Write { change: Change::Transaction(_), .. } | What::ReadAt { .. } => true,
@@ -162,19 +159,19 @@ impl Call {
         self.is_numbered_write() || matches!(self.what, What::Close(_))
     }
 
-    /// How it ends if nothing better comes: an older answer is better than none.
+    /// Sets the fallback outcome, but keeps a stale response: that is better than an error.
     pub(super) fn set_back(&mut self, setback: Ending) {
         if self.older_answer().is_none() {
             self.setback = Some(setback);
         }
     }
 
-    /// Of a stale read: what a server said that has not applied enough.
+    /// For a stale read, the response of a server that had not applied enough of the log.
     pub(super) fn older_answer(&self) -> Option<&Answer> {
         if let Some(Ending::Done(older)) = &self.setback { Some(older) } else { None }
     }
 
-    /// When something must happen to it.
+    /// When the call's next timer fires.
     fn timer(&self) -> Option<Duration> {
         match self.state {
             State::Pausing(until) => Some(until.min(self.deadline)),
@@ -185,12 +182,12 @@ impl Call {
     }
 }
 
-/// See the module's description.
+/// All calls, indexed by state and by timer.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     all: BTreeMap<CallId, Call>,
     ready: BTreeSet<CallId>,
-    /// The urgent ones first.
+    /// Urgent calls sort first.
     blocked: BTreeSet<(Reverse<bool>, CallId)>,
     timers: BTreeSet<(Duration, CallId)>,
 }
@@ -265,27 +262,27 @@ impl Calls {
         self.ready.first().copied()
     }
 
-    /// The earliest write that waits for a number.
+    /// The first write that waits for a sequence number.
     pub(super) fn first_blocked(&self) -> Option<CallId> {
         self.blocked.first().map(|(_, id)| *id)
     }
 
-    /// Those that are at no server.
+    /// The calls that are ready or blocked.
     pub(super) fn unsent(&self) -> Vec<CallId> {
         self.ready.iter().chain(self.blocked.iter().map(|(_, id)| id)).copied().collect()
     }
 
-    /// Whether all are at a server, or need none.
+    /// Whether no call is ready or blocked.
     pub(super) fn are_sent(&self) -> bool {
         self.ready.is_empty() && self.blocked.is_empty()
     }
 
-    /// When the next one is due.
+    /// When the next timer fires.
     pub(super) fn due_at(&self) -> Option<Duration> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Takes the timer of one that is due.
+    /// Removes a timer that is due, and returns its call.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<CallId> {
         self.timers.first().filter(|(at, _)| *at <= now)?;
         self.timers.pop_first().map(|(_, id)| id)

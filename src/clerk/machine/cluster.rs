@@ -1,18 +1,19 @@
-//! Which cluster a client is with, which servers it refuses for that, and what a change of cluster ends.
+//! Tracks the client's current cluster: which servers it refuses, when it changes cluster, and which calls a change ends.
 //!
-//! A server says its cluster id in its welcome, and again before the first response after the id has changed.
+//! A server reports its cluster id in its welcome, and again before the first response after the id has changed. "Epoch" is the
+//! restore epoch (`era` in the code).
 //!
 //! | the server has          | an ordinary client                      | a pinned client | a node's own client              |
 //! |-------------------------|-----------------------------------------|-----------------|----------------------------------|
 //! | the client's id         | accepts                                 | accepts         | accepts                          |
-//! | an earlier era          | refuses                                 | refuses         | refuses                          |
-//! | a later era             | changes                                 | refuses         | changes while its node is empty  |
+//! | an earlier epoch        | refuses                                 | refuses         | refuses                          |
+//! | a later epoch           | changes                                 | refuses         | changes while its node is empty  |
 //! | another id              | changes once its own cluster is silent  | refuses         | changes while its node has no id |
 //! | no id yet               | accepts, for confirmed reads and writes | refuses         | as an ordinary client            |
 //! | version 0.2.0 or before | accepts                                 | refuses         | accepts                          |
 //!
-//! A server without an id cannot be refused by everybody: it may lead the client's own cluster during an upgrade.
-//! A write cannot take effect in another cluster through it, because its session is unknown there.
+//! Not every client can refuse a server without an id: it may lead the client's own cluster during a rolling upgrade. A write
+//! cannot take effect in another cluster through such a server, because its session is unknown there.
 
 use std::time::Duration;
 
@@ -25,26 +26,26 @@ use crate::wire::client::{Answer, Ask, NodeCluster};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::Address;
 
-/// What a server says about its cluster.
+/// What a server reports about its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// How often its log was restored. `None`: the node in this process has no log.
+    /// The restore epoch: how often the server's log was restored. `None`: the in-process node has no log.
     pub era: Option<u32>,
-    /// Its cluster id.
+    /// The server's cluster id.
     pub cluster: NodeCluster,
 }
 
-/// The cluster that a client is with.
+/// The client's current cluster.
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
-    /// `None` until a server has said it.
+    /// `None` until a server has reported it.
     id: Option<ClusterUuid>,
     era: u32,
     /// `id` was given by the caller and never changes.
     is_pinned: bool,
-    /// What the node in this process said last.
+    /// What the in-process node reported last.
     own_node: Option<ServerInfo>,
-    /// The cluster has answered with data or a session. Until then a change mixes nothing, and is not counted.
+    /// The cluster has returned data or a session. Until then a cluster change mixes nothing, and is not counted.
     is_used: bool,
     changes: u64,
 }
@@ -56,34 +57,34 @@ enum Verdict {
 }
 
 impl Machine {
-    /// Refuses every server that does not say this id. Call it before any other input.
+    /// Refuses every server that does not report this id. Call it before any other input.
     pub fn pin(&mut self, id: ClusterUuid) {
         (self.cluster.id, self.cluster.is_pinned) = (Some(id), true);
     }
 
-    /// The id of the cluster that this client is with.
+    /// The id of this client's current cluster.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.cluster.id
     }
 
-    /// How often this client has changed its cluster. Indexes and versions compare only while this stays the same.
+    /// How often this client has changed cluster. Indexes and versions are comparable only while this count stays the same.
     pub fn cluster_changes(&self) -> u64 {
         self.cluster.changes
     }
 
-    /// Whether the node in this process has said a cluster id.
+    /// Whether the in-process node has reported a cluster id.
     pub fn own_node_has_id(&self) -> bool {
         self.cluster.own_node.is_some_and(|own| own.cluster.id().is_some())
     }
 
-    /// The call ends at a change of cluster, even if it has not been sent by then.
+    /// Makes the call end at a cluster change, even if it has not been sent by then.
     pub fn bind(&mut self, call: CallId) {
         if let Some(call) = self.calls.get_mut(call) {
             call.is_bound = true;
         }
     }
 
-    /// A connection stands and its server says this: in its welcome, or later. [`Output::Disconnect`] refuses it.
+    /// Handles what a connected server reports, in its welcome or later. A refused server gets [`Output::Disconnect`].
     pub fn identify(&mut self, now: Duration, server: ServerId, info: ServerInfo) {
         self.pass_to(now);
         if self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info) {
@@ -98,7 +99,7 @@ impl Machine {
             Verdict::Refuse(cause, why) => {
                 self.disconnect(server);
                 if cause == Cause::OtherCluster && !self.servers.any_is_up_for_us() {
-                    // The decision to change needs a recent attempt at every server.
+                    // The decision to change cluster needs a recent connection attempt to every server.
                     self.outputs.extend(self.servers.connect_all(self.now).map(Output::Connect));
                 }
                 let address = self.servers.address(server).map_or("", Address::as_str);
@@ -117,7 +118,7 @@ impl Machine {
             let (cause, what) = match info.cluster {
                 NodeCluster::Id(id) => (Cause::Stranger, format!("belongs to cluster {id}")),
                 NodeCluster::NoId => (Cause::Refusal, "has no cluster id yet".into()),
-                NodeCluster::Untold => (Cause::Refusal, "is too old to say its cluster id".into()),
+                NodeCluster::Untold => (Cause::Refusal, "is too old to report its cluster id".into()),
             };
             return Verdict::Refuse(cause, format!("{what}, and this client is pinned to cluster {pinned}"));
         }
@@ -129,10 +130,10 @@ impl Machine {
             return Verdict::Change;
         }
         let refuse = |why| Verdict::Refuse(Cause::OtherCluster, why);
-        // Members from before a restore may live on as a quorum, with another history.
+        // Members from before a restore may still form a quorum, with a different history.
         if era < ours.era {
             return refuse(format!(
-                "is of era {era}, and this client has met a restored cluster of era {}: if that one was given up, \
+                "has restore epoch {era}, and this client has seen a cluster with epoch {}: if that one was abandoned, \
                  restart this client",
                 ours.era
             ));
@@ -144,9 +145,9 @@ impl Machine {
         match conflict {
             _ if !stays => Verdict::Change,
             Some((theirs, ours)) => {
-                refuse(format!("belongs to cluster {theirs}, and this client is with cluster {ours}"))
+                refuse(format!("belongs to cluster {theirs}, and this client uses cluster {ours}"))
             }
-            None => refuse(format!("is of era {era}, and the node of this client is of era {}", ours.era)),
+            None => refuse(format!("has restore epoch {era}, and this client's node has epoch {}", ours.era)),
         }
     }
 
@@ -194,7 +195,7 @@ impl Machine {
         (self.seen, self.told, self.confirmed, self.looked_in_vain) = (Index(0), Index(0), None, false);
     }
 
-    /// Ends a call that belongs to the old cluster, and rids any other of that cluster's numbers.
+    /// Ends a call that belongs to the old cluster, and clears that cluster's sequence numbers and indexes from any other call.
     fn carry_over(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let in_doubt = call.is_numbered_write() && (call.doubtful || call.is_sent());
@@ -206,7 +207,7 @@ impl Machine {
             What::Read { .. } | What::NodeInfo(_) => {}
         }
         if call.is_parked() {
-            // `resume` ends it: a parked write without a number has expired.
+            // `resume` ends it: a parked write without a sequence number counts as expired.
         } else if in_doubt {
             self.finish(id, Ending::Expired);
         } else if call.is_bound || names_versions(call) {
@@ -214,9 +215,9 @@ impl Machine {
         }
     }
 
-    /// Notes what an answer shows about the cluster, before its call sees it.
+    /// Records what a response shows about the cluster, before its call handles it.
     pub(super) fn note_answer(&mut self, server: ServerId, answer: &Answer) {
-        // A server of 0.2.0 that was empty at its welcome tells its era with the members.
+        // A server of 0.2.0 that was empty at its welcome reports its restore epoch in the list of members.
         if let Answer::Members(members) = answer
             && members.era > self.cluster.era
             && self.servers.cluster(server) == NodeCluster::Untold
@@ -236,7 +237,7 @@ impl Machine {
     }
 }
 
-/// The same question as a confirmed read, which no leader answers before it has said its cluster id.
+/// Turns a read into a quorum-confirmed read, which no leader serves before it has reported its cluster id.
 pub(super) fn confirmed(ask: Ask) -> Ask {
     if let Ask::Stale(query) | Ask::ReadAt { query, .. } = ask { Ask::Read(query) } else { ask }
 }

@@ -1,4 +1,4 @@
-//! Connections that come and go, and which server a call is asked at.
+//! Connection events, and which server a call is sent to.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use super::{CallId, Cause, Ending, Machine, ServerId, Unreached};
 use crate::wire::client::{NodeCluster, Refusal};
 
 impl Machine {
-    /// The leader, as far as it is known. A read that any member may answer is asked nearby first, once.
+    /// The presumed leader. For a read that any member may serve, the first attempt goes to the nearest server.
     pub(super) fn server_for(&self, id: CallId) -> ServerId {
         let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.setback.is_none());
         let near = first.and_then(|call| match call.what {
@@ -22,7 +22,7 @@ impl Machine {
         near.unwrap_or(self.servers.current())
     }
 
-    /// Turns to where the refusal points. `None`: ask there at once; otherwise after a pause.
+    /// Follows the redirect in a refusal. Returns the pause before the retry; `None`: retry at once.
     pub(super) fn redirect(&mut self, server: ServerId, refusal: &Refusal) -> Option<Duration> {
         let leader = match refusal {
             Refusal::NotLeader { leader } => leader.map(|(_, address)| address),
@@ -38,7 +38,7 @@ impl Machine {
             | Refusal::AdminRequest(_)
             | Refusal::NotAllowed => None,
         };
-        // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from a change.
+        // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.
         let failure = leader.and_then(|leader| self.servers.unreached_at(leader));
         if failure.is_some_and(|failure| failure.cause == Cause::OtherCluster)
             && self.servers.cluster(server) == NodeCluster::Untold
@@ -49,7 +49,7 @@ impl Machine {
         self.servers.redirect(self.now, server, leader)
     }
 
-    /// A connection stands, and its server is accepted: [`identify`](Self::identify) decides that.
+    /// A connection is up, and [`identify`](Self::identify) has accepted its server.
     pub fn link_up(&mut self, now: Duration, server: ServerId) {
         self.pass_to(now);
         self.servers.link_up(server);
@@ -67,7 +67,7 @@ impl Machine {
         self.pump();
     }
 
-    /// No server takes this clerk for one of its cluster, and none will before the deadline.
+    /// No server accepts this client, and none will before the deadline: fails the unsent calls that are not doubtful.
     fn give_up_hope(&mut self) {
         self.is_refused_by_all = true;
         for id in self.calls.unsent() {
@@ -102,7 +102,7 @@ impl Machine {
         self.servers.link_down(self.now, server);
     }
 
-    /// The last server, a node in this process, has stopped for good: every call ends.
+    /// The last server, the in-process node, has stopped permanently: every call ends.
     pub(super) fn stop_all(&mut self) {
         for id in self.calls.unsent() {
             if let Some(call) = self.calls.get_mut(id) {

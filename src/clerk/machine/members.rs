@@ -1,8 +1,7 @@
-//! Keeps the list of servers up to date, so that a clerk finds its cluster when all servers that it was made
-//! with are gone.
+//! Keeps the list of servers up to date, so that a client still finds its cluster when all its initial servers are gone.
 //!
-//! It asks who the members are a little after each connection and each redirect, and every five seconds.
-//! Servers of 0.1.0 do not understand the question: they say so, and the clerk lives by their redirects.
+//! The client requests the list of members shortly after each connection and each redirect, and every five seconds. Servers of
+//! 0.1.0 reject that request, and the client then relies on their redirects.
 
 use std::time::Duration;
 
@@ -10,21 +9,20 @@ use super::{CallId, Machine};
 use crate::wire::client::Ask;
 use crate::wire::members::{Address, MemberRole, Members};
 
-/// Between two questions: half of the default silence after which a dead member is replaced. In a longer pause all
-/// members that the clerk knows could be, one after the other.
+/// The refresh interval: half the default time after which a dead member is replaced. In a longer interval, all members that the
+/// client knows could be replaced one after the other.
 const PAUSE: Duration = Duration::from_secs(5);
-/// Before the question that follows a redirect: a clerk of a single call is gone by then.
+/// The delay of the refresh after a redirect. A client that makes a single call is gone by then.
 const SOON: Duration = Duration::from_secs(1);
-/// How long a question may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When to ask again, and what is known.
+/// The state of the periodic refresh of the list of members.
 #[derive(Debug, Default)]
 pub(super) struct Lessons {
-    /// `None`: this clerk does not ask.
+    /// `None`: this client does not refresh the list.
     due: Option<Duration>,
     under_way: Option<CallId>,
-    /// Era and log index of the latest list.
+    /// The restore epoch and log index of the latest list.
     latest: (u32, u64),
 }
 
@@ -35,12 +33,12 @@ impl Lessons {
 }
 
 impl Machine {
-    /// From now on it keeps its list of servers up to date.
+    /// Starts refreshing the list of servers periodically.
     pub fn keep_up(&mut self) {
         self.lessons.due = Some(self.now + PAUSE);
     }
 
-    /// Something has changed, perhaps the members.
+    /// Brings the next refresh forward, because the membership may have changed.
     pub(super) fn learn_soon(&mut self) {
         let soon = self.now + SOON;
         self.lessons.due = self.lessons.due.map(|due| due.min(soon));
@@ -52,32 +50,32 @@ impl Machine {
         }
         self.lessons.due = Some(self.now + PAUSE);
         self.stop_lesson();
-        // A clerk that nobody uses connects to nobody.
+        // An unused client does not connect just to refresh the list.
         if !self.servers.any_is_up() {
             return;
         }
-        self.lessons.under_way = Some(self.ask(self.now, self.now + PATIENCE, Ask::Members));
+        self.lessons.under_way = Some(self.ask(self.now, self.now + REFRESH_TIMEOUT, Ask::Members));
     }
 
-    /// Nobody waits for it.
+    /// Cancels the refresh in flight, for which no caller waits.
     pub(super) fn stop_lesson(&mut self) {
         if let Some(call) = self.lessons.under_way.take() {
             self.remove(call);
         }
     }
 
-    /// A member is at this address, whatever the latest list says.
+    /// Adds a member's address, even if the latest list lacks it.
     pub fn meet(&mut self, member: &Address) {
         self.servers.find_or_add(member);
     }
 
-    /// The next list of members is another cluster's: its index does not compare with the latest one.
+    /// The next list of members comes from another cluster, so its index is not comparable with the latest one.
     pub(super) fn forget_members(&mut self) {
         self.stop_lesson();
         self.lessons.latest = (0, 0);
     }
 
-    /// A server says who the members are.
+    /// Updates the list of servers from a server's list of members.
     pub(super) fn learn(&mut self, members: &Members) {
         let of = (members.era, members.index);
         if of < self.lessons.latest || members.members.is_empty() {
@@ -85,7 +83,7 @@ impl Machine {
         }
         self.lessons.latest = of;
         let stay = members.members.iter().filter(|member| member.role != MemberRole::Leaving);
-        // A node that listens on all addresses, and was told no other, does not know its own.
+        // A node that listens on a wildcard address and advertises no other does not know its own address.
         let can_be_called = |address: &Address| {
             address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
         };

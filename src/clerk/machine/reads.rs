@@ -1,6 +1,6 @@
-//! How new a read must be, and so who may answer it.
+//! How fresh a read must be, and which servers may therefore serve it.
 //!
-//! A stale read finds what its clerk has written and read before, if any server that can be reached has it.
+//! A stale read sees what its client has written and read before, if any reachable server has applied that.
 
 use std::time::Duration;
 
@@ -11,33 +11,32 @@ use super::{CallId, Ending, Machine, Output, ServerId};
 use crate::kv::Through;
 use crate::wire::client::{Answer, Query};
 
-/// How long it looks for one, at most: an election takes less. Never more than half of the time that is left
-/// to the call.
+/// The longest that a stale read searches for such a server (an election takes less), and at most half the call's remaining time.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
-/// How new the state must be that a read finds: [`Clerk::with_reads`](crate::Clerk::with_reads).
+/// The consistency level of reads: see [`Clerk::with_reads`](crate::Clerk::with_reads).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reads {
-    /// Linearizable: everything that was acknowledged before the read began. The leader answers, after a round of
-    /// heartbeats.
+    /// Linearizable: sees every write that was acknowledged before the read began. Served by the leader, after a round of
+    /// heartbeats that confirms its leadership.
     #[default]
     Newest,
-    /// Nothing older than this clerk has written or read. The nearest member answers, unless it is behind that.
+    /// Read-your-writes: sees nothing older than this client has written or read. The nearest up-to-date member serves it.
     Own,
-    /// As `Own`, and everything that was acknowledged more than this long before the read began. A clerk reads as
-    /// by `Newest` when its latest such read is older.
+    /// Bounded staleness: as `Own`, and sees every write that was acknowledged more than this long before the read began. The
+    /// client reads as with `Newest` when its latest linearizable read is older than this.
     Within(Duration),
-    /// Whatever a member has, also without a majority: as [`Clerk::get_stale`](crate::Clerk::get_stale).
+    /// Whatever a member has applied, even without a quorum: as [`Clerk::get_stale`](crate::Clerk::get_stale).
     Any,
 }
 
 impl Machine {
-    /// A read, until `deadline`.
+    /// Starts a read.
     pub fn read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
         let is_within = |age| self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age);
         let what = match (&query, reads) {
-            // A copy goes on from its own index. The leader is the first to know of a change.
+            // A watch or mirror continues from its own index. The leader is the first to know of a change.
             (Query::WatchRequest(watch), _) if watch.through != Through::Nothing => {
                 let first = if reads == Reads::Newest { First::Leader } else { First::Nearest };
                 What::ReadAt { at_least: Index(watch.after), query, first }
@@ -52,12 +51,12 @@ impl Machine {
         self.begin(now, deadline, what)
     }
 
-    /// The newest state that an answer told of.
+    /// The highest log index known to this client.
     pub fn seen(&self) -> Index {
         self.seen
     }
 
-    /// Somebody else was told of this state.
+    /// Records a log index that another client has seen.
     pub fn saw(&mut self, index: Index) {
         if index > self.told {
             self.first_since_saw = CallId(self.next_call);
@@ -65,22 +64,22 @@ impl Machine {
         self.seen = self.seen.max(index);
     }
 
-    /// The answer to a call tells of the state at `index`.
+    /// Records that the response to a call reflects the state at `index`.
     pub(super) fn told_of(&mut self, id: CallId, index: Index) {
-        // An answer of this clerk's own says nothing of an index that others were told.
+        // This client's own response says nothing about an index that came from another client.
         self.looked_in_vain &= self.told < self.seen && index < self.seen;
         (self.seen, self.told) = (self.seen.max(index), self.told.max(index));
         match self.calls.get(id).map(|call| &call.what) {
             Some(What::Read { begun, .. }) => {
                 self.confirmed = self.confirmed.max(Some(*begun));
-                // It has all that anybody was told before it began: a higher index was of another log.
+                // A confirmed read covers all that any client saw before it began, so a higher index came from another log.
                 if id >= self.first_since_saw {
                     (self.seen, self.looked_in_vain) = (self.told, false);
                 }
             }
-            // Only a confirmed leader answers from before what was asked for: that index was of another log.
+            // Only a confirmed leader responds from a state before `at_least`, so that index came from another log.
             Some(What::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
-                // A write may have been answered meanwhile.
+                // A write may have been acknowledged meanwhile.
                 self.seen = if self.told < *at_least { self.told } else { index };
                 self.told = self.seen;
             }
@@ -88,8 +87,8 @@ impl Machine {
         }
     }
 
-    /// The server has not applied all that this clerk was told of. Another one may have; if none has in time,
-    /// the newest of the older answers counts: who survives the loss of a majority stays readable.
+    /// Retries a stale read elsewhere, because the server has not applied all that this client has seen. If no server has in
+    /// time, the newest stale response is returned, so that the survivors of a quorum loss stay readable.
     pub(super) fn look_for_newer(&mut self, server: ServerId, id: CallId, older: Answer) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let held = call.older_answer().and_then(Answer::index);
@@ -115,8 +114,7 @@ impl Machine {
         self.pause_longer(id);
     }
 
-    /// Each that is connected is asked once, and nobody is waited for. Connections that come up meanwhile are
-    /// for the reads after this one.
+    /// Tries each connected server once, without waiting for a catch-up. Connections that come up meanwhile serve later reads.
     fn ask_the_connected(&mut self, id: CallId) {
         let Some(Call { what: What::Stale { behind, .. }, .. }) = self.calls.get(id) else { return };
         if self.servers.turn_to_another(self.now, behind) {
@@ -126,8 +124,7 @@ impl Machine {
         self.give_up(id);
     }
 
-    /// A stale read that ends with an older answer looked everywhere: the next one does not wait for the same
-    /// again.
+    /// A stale read that ends with a lagging response has tried every server, so the next one skips the wait.
     pub(super) fn nobody_has_more(&mut self, id: CallId, ending: &Ending) {
         if let Some(Call { what: What::Stale { seen, .. }, .. }) = self.calls.get(id)
             && matches!(ending, Ending::Done(_))

@@ -1,8 +1,8 @@
-//! The numbers of a clerk's writes: one session, and which of its sequences are still unresolved.
+//! The sequence numbers of a client's writes: one session, and which of its numbers are unresolved.
 //!
-//! A session's id is a place in one log. Where a cluster was begun anew, or put back from copies, another
-//! clerk has the same id in the new log. So each session begins at a random sequence: two that share an id
-//! lie further apart than any window, the map refuses one of them, and that one opens a session of its own.
+//! A session id is an index in one log. After a cluster is bootstrapped again or rolled back to copies, another client may have
+//! the same id in the new log. So each session starts at a random sequence number: two clients that share an id are further apart
+//! than any window, the map refuses one of them, and that client opens its own session.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,22 +10,22 @@ use std::fmt;
 use super::CallId;
 use crate::kv::{RequestId, SessionId};
 
-/// The clerk's session, open or not, and its numbers.
+/// The client's session, if one is open, and its sequence numbers.
 #[derive(Debug)]
 pub struct Numbers {
     id: Option<SessionId>,
     next: u64,
-    /// By sequence.
+    /// By sequence number.
     unresolved: BTreeMap<u64, CallId>,
     window: u64,
     random: Random,
 }
 
-/// Random numbers, drawn when they are needed: two copies of one process do not draw the same.
+/// Draws random numbers only when they are needed, so that two clones of a process draw different ones.
 struct Random(Box<dyn FnMut() -> u64 + Send>);
 
 impl Numbers {
-    /// None open yet. At most `window` numbers may be unresolved at once. Sessions begin where `random` says.
+    /// Starts without a session. At most `window` numbers may be unresolved at once. `random` picks each session's first number.
     pub fn new(window: u64, random: impl FnMut() -> u64 + Send + 'static) -> Self {
         let random = Random(Box::new(random));
         Self { id: None, next: 1, unresolved: BTreeMap::new(), window, random }
@@ -36,19 +36,19 @@ impl Numbers {
         self.id
     }
 
-    /// Whether one is open.
+    /// Whether a session is open.
     pub fn is_open(&self) -> bool {
         self.id.is_some()
     }
 
-    /// A new session: numbers begin again, somewhere in the lower quarter of all there are.
+    /// Starts a new session, whose numbers begin at a random point in the lowest quarter of the `u64` range.
     pub fn open(&mut self, id: SessionId) {
         self.id = Some(id);
         self.next = 1 + (self.random.0)() / 4;
         self.unresolved.clear();
     }
 
-    /// This session has expired or was given back. Another one that is open by now stays open.
+    /// The session `id` has expired or was closed. A newer session stays open.
     pub fn ended(&mut self, id: SessionId) {
         if self.id == Some(id) {
             self.id = None;
@@ -77,13 +77,12 @@ impl Numbers {
         }
     }
 
-    /// Every number of that session below this one is resolved. Of an earlier session no more is known than
-    /// when the number was drawn.
+    /// All numbers of this session below the result are resolved. For an earlier session, the value from when `number` was drawn.
     pub fn acked_below(&self, number: RequestId) -> u64 {
         if self.id == Some(number.session) { self.low() } else { number.acked_below }
     }
 
-    /// The call that keeps the window where it is.
+    /// The call with the lowest unresolved number, which keeps the window from advancing.
     pub fn lowest(&self) -> Option<CallId> {
         self.unresolved.first_key_value().map(|(_, call)| *call)
     }

@@ -1,5 +1,4 @@
-//! The servers that a clerk knows: which of them are connected, which were silent, and which one is asked
-//! now.
+//! The servers that a client knows: which are connected, which are suspect, and which is the current target of requests.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,38 +6,36 @@ use std::time::Duration;
 use crate::wire::client::NodeCluster;
 use crate::wire::members::Address;
 
-/// How long a connection attempt may stay alone before the next server is tried beside it.
+/// How long a connection attempt runs before the next server is tried in parallel.
 const STAGGER: Duration = Duration::from_millis(100);
-/// How long a server with a request may say nothing at all before another one is asked.
+/// How long a server with an outstanding request may send nothing before another server is tried.
 pub(in crate::clerk) const SILENCE: Duration = Duration::from_millis(300);
-/// How long a request may stay without an answer at a server that answers others, and how long a server may be too
-/// busy for all of them.
+/// How long a request may go unanswered at a server that answers others, and how long a server may refuse all requests as busy.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
-/// How long redirects to a server are ignored after it was silent or could not be reached, unless it answers
-/// meanwhile.
+/// How long redirects to a silent or unreachable server are ignored, unless it responds meanwhile.
 const SUSPICION: Duration = Duration::from_millis(1_000);
-/// Pause before asking again where no server names a leader that can be reached.
+/// The pause before a retry when no server names a reachable leader.
 const NO_LEADER_PAUSE: Duration = Duration::from_millis(25);
 /// Pause before a server that could not be reached is tried again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// How long a server is given for its first handshake, and at most. Each one that fails doubles it: the way
-/// may be long, or the server's machine busy, and with the same time every attempt would end like the first.
+/// The first and the longest handshake timeout. Each failure doubles it: on a slow path or a busy machine, a fixed timeout would
+/// fail every attempt.
 const HANDSHAKE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
-/// How long a failed connection attempt shows that a server does not answer: longer than the longest handshake.
+/// How long a failed connection attempt counts as evidence that a server is down. Longer than the longest handshake.
 const FAILURE_COUNTS: Duration = Duration::from_secs(5);
-/// Servers in the list, those that were learned of included. A redirect to one more is not followed.
+/// The most servers in the list, including discovered ones. A redirect to a further server is not followed.
 const SERVERS_MAX: usize = 64;
 
-/// A server, by its place in the clerk's list.
+/// A server, by its index in the client's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServerId(pub usize);
 
 /// Where a server is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServerAddress {
-    /// In this process, connected from the start and never again once it is gone.
+    /// The in-process node: connected from the start, and never reconnected once it is gone.
     Local {
-        /// What the others call it: a redirect there means this one.
+        /// The address by which other members know the node. A redirect to that address means this server.
         alias: Option<Address>,
     },
     /// On the network. A name is looked up before each connection.
@@ -48,22 +45,22 @@ pub enum ServerAddress {
 /// Why a server could not be connected to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unreached {
-    /// In words.
+    /// The error message.
     pub why: String,
-    /// How much that says.
+    /// The kind of failure.
     pub cause: Cause,
 }
 
-/// Of several servers' failures the caller is told the one that comes last here.
+/// The kind of a connection failure. If several servers fail, the caller gets the kind that is declared last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
-    /// Nobody answers.
+    /// No response.
     Silence,
-    /// The server answers, and may take this client later.
+    /// The server responds, and may accept this client later.
     Refusal,
-    /// The server belongs to another cluster than the one that this client is with.
+    /// The server belongs to another cluster than this client's current one.
     OtherCluster,
-    /// Asking again cannot help: who answers is no server of this client's cluster.
+    /// Retrying cannot help: the responder is not a server of this client's cluster.
     Stranger,
 }
 
@@ -82,34 +79,33 @@ enum Link {
         since: Duration,
     },
     Up,
-    /// It is not asked again: the node in this process has stopped, or a server that was learned of is no
-    /// member any more.
+    /// Never tried again: the in-process node has stopped, or a discovered server is no longer a member.
     Gone,
 }
 
 #[derive(Debug)]
 struct Server {
     address: ServerAddress,
-    /// Where its name led to the last time, which is what others may call it.
+    /// The address that the name last resolved to, which other servers may use in redirects.
     found_at: Option<SocketAddr>,
-    /// The clerk was made with it: it stays in the list.
+    /// One of the client's initial servers, which always stay in the list.
     given: bool,
     link: Link,
-    /// When it last answered anything.
+    /// When the server last sent any response.
     heard: Duration,
-    /// When the oldest request was sent that it has said nothing since.
+    /// When the first request after the server's last response was sent.
     asked: Option<Duration>,
-    /// Since when it has been too busy for everything that it was asked.
+    /// Since when the server has refused every request as busy.
     busy_since: Option<Duration>,
-    /// It was silent; until then it is not believed to lead.
+    /// The server was silent. Until this time, redirects to it are ignored.
     suspect_until: Duration,
-    /// How long the next handshake may take.
+    /// The timeout of the next handshake.
     handshake: Duration,
-    /// The latest attempt to connect to it failed, and when.
+    /// The time and reason of the latest connection attempt, if it failed.
     unreached: Option<(Duration, Unreached)>,
-    /// What it said on its latest connection that was accepted.
+    /// What the server reported on its latest accepted connection.
     cluster: NodeCluster,
-    /// Its latest connection was ended because of its cluster: late responses do not count.
+    /// The latest connection was closed because of the server's cluster: late responses are ignored.
     is_refused: bool,
 }
 
@@ -144,7 +140,7 @@ impl Server {
         own == Some(address) || self.found_at.is_some_and(|found| address.socket() == Some(found))
     }
 
-    /// Whether it is connected, and has this client's cluster id or is too old to tell.
+    /// Whether the server is connected, and has this client's cluster id or is too old to report one.
     fn is_up_for_us(&self) -> bool {
         self.link == Link::Up && self.cluster != NodeCluster::NoId
     }
@@ -153,8 +149,7 @@ impl Server {
         self.suspect_until > now
     }
 
-    /// Whether a redirect to this server leads nowhere: it cannot be reached, at least not from here. Then
-    /// the next server in the list is asked.
+    /// Whether the server is unreachable from this client. A redirect to it then goes to the next server in the list instead.
     fn leads_nowhere(&self, now: Duration) -> bool {
         match self.link {
             Link::Up => false,
@@ -164,13 +159,13 @@ impl Server {
         }
     }
 
-    /// A leader that cannot be reached right now is not asked in a circle.
+    /// Whether the server awaits a reconnect. A redirect to it then needs a pause, to avoid a busy loop.
     fn waits_to_retry(&self) -> bool {
         matches!(self.link, Link::Down { retry_at } if retry_at > Duration::ZERO)
     }
 }
 
-/// See the module's description. Never empty.
+/// The list of known servers. Never empty.
 #[derive(Debug)]
 pub struct Servers {
     list: Vec<Server>,
@@ -178,38 +173,38 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// The first one is asked first.
+    /// The first address is tried first.
     pub fn new(addresses: Vec<ServerAddress>) -> Self {
         Self { list: addresses.into_iter().map(|address| Server::new(address, true)).collect(), current: 0 }
     }
 
-    /// The one that is asked now.
+    /// The server that requests currently go to.
     pub fn current(&self) -> ServerId {
         ServerId(self.current)
     }
 
-    /// Whether the one that is asked now is connected.
+    /// Whether the current server is connected.
     pub fn current_is_up(&self) -> bool {
         self.list.get(self.current).is_some_and(|server| server.link == Link::Up)
     }
 
-    /// Whether the one that is asked now has answered something lately.
+    /// Whether the current server has responded recently.
     pub fn current_answers(&self, now: Duration) -> bool {
         let lately = |server: &Server| now < server.heard + SILENCE;
         self.current_is_up() && self.list.get(self.current).is_some_and(lately)
     }
 
-    /// Whether any is connected.
+    /// Whether any server is connected.
     pub fn any_is_up(&self) -> bool {
         self.list.iter().any(|server| server.link == Link::Up)
     }
 
-    /// Whether none will ever be connected again.
+    /// Whether no server will ever be connected again.
     pub fn all_gone(&self) -> bool {
         self.list.iter().all(|server| server.link == Link::Gone)
     }
 
-    /// The node in this process, if it can be asked.
+    /// The in-process node, if it is up and not suspect.
     pub fn local(&self, now: Duration) -> Option<ServerId> {
         let usable = |server: &Server| {
             matches!(server.address, ServerAddress::Local { .. })
@@ -219,12 +214,12 @@ impl Servers {
         self.list.iter().position(usable).map(ServerId)
     }
 
-    /// The first one in the list that can be asked: the node in this process, or the server that was named first.
+    /// The first server in the list that is up and not suspect. The in-process node comes first, then the servers as listed.
     pub fn nearest(&self, now: Duration) -> Option<ServerId> {
         self.list.iter().position(|server| server.link == Link::Up && !server.is_suspect(now)).map(ServerId)
     }
 
-    /// Where to connect to.
+    /// The server's address; `None` for the in-process node.
     pub fn address(&self, server: ServerId) -> Option<&Address> {
         match &self.list.get(server.0)?.address {
             ServerAddress::Local { .. } => None,
@@ -232,15 +227,14 @@ impl Servers {
         }
     }
 
-    /// Where its name led to.
+    /// Records the address that the server's name resolved to.
     pub fn found_at(&mut self, server: ServerId, address: SocketAddr) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.found_at = Some(address);
         }
     }
 
-    /// These are all members. Who is none of them is forgotten once it is not connected, unless the clerk was
-    /// made with it.
+    /// Takes the full list of members. A disconnected server that is not in it is dropped, unless it is an initial server.
     pub fn learn(&mut self, members: &[Address]) {
         for server in self.list.iter_mut().filter(|server| !server.given) {
             if matches!(server.link, Link::Down { .. }) && !members.iter().any(|member| server.is_at(member))
@@ -253,7 +247,7 @@ impl Servers {
         }
     }
 
-    /// It answered something.
+    /// Records a response from the server.
     pub fn heard(&mut self, now: Duration, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.heard = now;
@@ -263,8 +257,8 @@ impl Servers {
         }
     }
 
-    /// It answered that it is too busy. So does a node whose loop hangs, for ever and whoever leads: after a while
-    /// the next server is asked. No suspicion is raised, so the way back to a busy leader is one redirect.
+    /// Records a "busy" response. A node whose main loop hangs responds so for ever, leader or not, so the next server is tried
+    /// after a while. The server does not become suspect, so one redirect leads back to a leader that is merely busy.
     pub fn heard_busy(&mut self, now: Duration, server: ServerId) {
         let since = self.list.get(server.0).and_then(|found| found.busy_since).unwrap_or(now);
         self.heard(now, server);
@@ -276,15 +270,15 @@ impl Servers {
         }
     }
 
-    /// A request is sent to it.
+    /// Records that a request was sent to the server.
     pub fn asked(&mut self, now: Duration, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.asked.get_or_insert(now);
         }
     }
 
-    /// A request to it was given up. Calls with short deadlines may each end before a server's silence is
-    /// long enough to speak against it; all of them together are not.
+    /// Records that a request to the server was abandoned. Calls with short deadlines may each end before the server has been
+    /// silent long enough to be suspect, so the silence is measured across calls.
     pub fn gave_up(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         if found.asked.is_some_and(|asked| asked + SILENCE <= now) {
@@ -295,8 +289,8 @@ impl Servers {
         }
     }
 
-    /// When to look again after a request that was sent at `at` and has no answer. A server that answers
-    /// others is given time, one that says nothing is suspected; `None`: the request belongs elsewhere.
+    /// When to check again on an unanswered request that was sent at `at`. A server that answers other requests gets more time,
+    /// and a silent one becomes suspect. `None`: resend the request to another server.
     pub fn patience(&mut self, now: Duration, server: ServerId, at: Duration) -> Option<Duration> {
         let found = self.list.get_mut(server.0)?;
         let silent_at = found.heard.max(at) + SILENCE;
@@ -308,7 +302,7 @@ impl Servers {
         (now < at + ATTEMPT).then(|| silent_at.min(at + ATTEMPT))
     }
 
-    /// Turns to the next server, if this one is the current one; to one that was not silent, if there is one.
+    /// If `server` is the current server, switches to the next one, preferably to one that is not suspect.
     pub fn leave(&mut self, now: Duration, server: ServerId) {
         if self.current == server.0 {
             let count = self.list.len().max(1);
@@ -318,8 +312,7 @@ impl Servers {
         }
     }
 
-    /// Turns to a server that is connected and is none of these; the current one goes first. False: there is
-    /// none.
+    /// Switches to a connected server that is not in `than`, preferring the current one. Returns false if there is none.
     pub fn turn_to_another(&mut self, now: Duration, than: &[ServerId]) -> bool {
         let count = self.list.len();
         let mut others = (0..count).map(|step| (self.current + step) % count);
@@ -332,7 +325,7 @@ impl Servers {
         found.is_some()
     }
 
-    /// Turns to where a refusal points. `None`: ask there at once; otherwise after a pause.
+    /// Follows a redirect. Returns the pause before the retry; `None`: retry at once.
     pub fn redirect(
         &mut self,
         now: Duration,
@@ -370,43 +363,43 @@ impl Servers {
 
     // ---- Clusters ----
 
-    /// What it said about its cluster.
+    /// What the server reported about its cluster.
     pub fn cluster(&self, server: ServerId) -> NodeCluster {
         self.list.get(server.0).map_or(NodeCluster::Untold, |server| server.cluster)
     }
 
-    /// It says this about its cluster.
+    /// Records what the server reports about its cluster.
     pub fn set_cluster(&mut self, server: ServerId, cluster: NodeCluster) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.cluster = cluster;
         }
     }
 
-    /// Its responses do not count until its next connection is accepted.
+    /// Ignores the server's responses until its next connection is accepted.
     pub fn set_refused(&mut self, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.is_refused = true;
         }
     }
 
-    /// Whether its latest connection was ended because of its cluster.
+    /// Whether the server's latest connection was closed because of its cluster.
     pub fn is_refused(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_refused)
     }
 
-    /// The servers on the network that are connected.
+    /// The connected remote servers.
     pub fn remote_links(&self) -> Vec<ServerId> {
         let up = self.list.iter().enumerate().filter(|(_, server)| server.link == Link::Up);
         up.map(|(at, _)| ServerId(at)).filter(|server| self.address(*server).is_some()).collect()
     }
 
-    /// Whether a server is connected that counts as one of this client's cluster.
+    /// Whether any connected server counts as part of this client's cluster.
     pub fn any_is_up_for_us(&self) -> bool {
         self.list.iter().any(Server::is_up_for_us)
     }
 
-    /// Whether a server other than this one may still answer for this client's cluster: it is connected, it has not
-    /// been tried lately, or it refused the connection without saying whose it is.
+    /// Whether a server other than `than` may still respond for this client's cluster: it is connected, it has not been tried
+    /// recently, or it refused the connection without reporting its cluster.
     pub fn another_may_answer(&self, now: Duration, than: ServerId) -> bool {
         let has_failed = |(at, failure): &(Duration, Unreached)| {
             now < *at + FAILURE_COUNTS && failure.cause != Cause::Refusal
@@ -420,12 +413,12 @@ impl Servers {
 
     // ---- Links ----
 
-    /// How long it is given to greet this clerk.
+    /// The server's current handshake timeout.
     pub fn handshake(&self, server: ServerId) -> Duration {
         self.list.get(server.0).map_or(HANDSHAKE.0, |server| server.handshake)
     }
 
-    /// A connection stands.
+    /// A connection was established.
     pub fn link_up(&mut self, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         found.link = Link::Up;
@@ -446,20 +439,20 @@ impl Servers {
         self.link_down(now, server);
     }
 
-    /// Why no server is connected: the latest failure; one that lasts goes before all others.
+    /// Why no server is connected: the latest failure of the most permanent kind.
     pub fn unreached(&self) -> Option<&Unreached> {
         let failures = self.list.iter().filter_map(|server| server.unreached.as_ref());
         let latest = failures.max_by_key(|(at, failure)| (failure.cause, *at));
         latest.map(|(_, failure)| failure).filter(|_| !self.any_is_up())
     }
 
-    /// Why the server at `address` could not be connected to, if that is how it is.
+    /// Why the latest connection attempt to `address` failed, if it did.
     pub fn unreached_at(&self, address: SocketAddr) -> Option<&Unreached> {
         let server = self.list.iter().find(|server| server.is_at(&address.into()))?;
         server.unreached.as_ref().map(|(_, failure)| failure)
     }
 
-    /// Whether all have been tried and no later attempt would end otherwise.
+    /// Whether every server has been tried and has failed permanently.
     pub fn is_hopeless(&self) -> bool {
         let is_hopeless = |server: &Server| match server.link {
             Link::Up | Link::Connecting { .. } => false,
@@ -471,7 +464,7 @@ impl Servers {
         self.list.iter().all(is_hopeless) && !self.all_gone()
     }
 
-    /// The next call tries all servers anew.
+    /// Makes the next call try all servers again.
     pub fn forget_failures(&mut self) {
         self.list.iter_mut().for_each(|server| server.unreached = None);
     }
@@ -479,7 +472,7 @@ impl Servers {
     /// A connection ended, or could not be made.
     pub fn link_down(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
-        // It owes nothing on the next connection.
+        // The next connection starts without outstanding requests.
         found.asked = None;
         found.link = match found.address {
             ServerAddress::Remote(_) => Link::Down { retry_at: now + RECONNECT_PAUSE },
@@ -488,8 +481,8 @@ impl Servers {
         self.leave(now, server);
     }
 
-    /// Turns to a server that is connected; else names one to connect to: the current one, then the ones
-    /// after it as long as none before them has answered.
+    /// Switches to a connected server, or returns one to connect to: the current server first, then the following ones while none
+    /// has responded.
     pub fn connect(&mut self, now: Duration) -> Option<ServerId> {
         for step in 0..self.list.len() {
             let at = (self.current + step) % self.list.len();
@@ -511,7 +504,7 @@ impl Servers {
         None
     }
 
-    /// Names every server that can be connected to now, for calls to come.
+    /// Returns every server that can be dialed now, for the benefit of later calls.
     pub fn connect_all(&mut self, now: Duration) -> impl Iterator<Item = ServerId> {
         self.list.iter_mut().enumerate().filter_map(move |(at, server)| {
             let due = matches!(server.link, Link::Down { retry_at } if retry_at <= now);
@@ -522,7 +515,7 @@ impl Servers {
         })
     }
 
-    /// When `connect` may have more to do. What could be done by now has been done: only times to come count.
+    /// When `connect` may have more to do. Only future times count, because all that was due has been done.
     pub fn connect_at(&self, now: Duration) -> Option<Duration> {
         let times = self.list.iter().filter_map(|server| match server.link {
             Link::Connecting { since } => Some(since + STAGGER),

@@ -1,4 +1,4 @@
-//! The session that writes are numbered in: opened when the first one wants it, given back at the end.
+//! The session in which writes are numbered: opened for the first write, and closed when the client is dropped.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
 use crate::kv::SessionId;
 use crate::wire::client::{Answer, Ask, Refusal, Request};
 
-/// A request for a session.
+/// A request to open a session, in flight.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Opening {
     pub(super) request: u64,
@@ -18,7 +18,7 @@ pub(super) struct Opening {
 }
 
 impl Machine {
-    /// Blocked writes want a session: opens one, through one request at a time.
+    /// Opens a session if blocked writes need one, with one request at a time.
     pub(super) fn open_session(&mut self) {
         let wanted = self.calls.first_blocked().is_some() && !self.numbers.is_open();
         if !wanted || self.opening.is_some() || self.now < self.open_not_before {
@@ -29,7 +29,7 @@ impl Machine {
         self.outputs.push(Output::Send(server, Request { id: request, body: Ask::Open }));
     }
 
-    /// When the opening is to be looked at, or may be tried again.
+    /// When the open request is to be checked, or may be retried.
     pub(super) fn opening_due_at(&self) -> Option<Duration> {
         match self.opening {
             Some(opening) => Some(opening.check),
@@ -52,7 +52,7 @@ impl Machine {
         }
     }
 
-    /// Its answer may still come.
+    /// Stops waiting for the open request. Its response may still arrive.
     fn set_opening_aside(&mut self) {
         if self.opening.take().is_some() {
             sometimes!("a clerk opened a session twice, for the answer was late");
@@ -88,8 +88,7 @@ impl Machine {
         self.unopened = None;
     }
 
-    /// The first session that comes is taken. One that came in vain is given back, whether or not that
-    /// arrives: it would expire.
+    /// The first session to arrive is used. A surplus one is closed on a best-effort basis, as it would expire anyway.
     pub(super) fn opened_late(&mut self, server: ServerId, session: SessionId) {
         if self.numbers.is_open() {
             let id = self.draw_request();
@@ -100,7 +99,7 @@ impl Machine {
         }
     }
 
-    /// Nothing is written for want of space: those that were never sent need not wait for it.
+    /// The leader's disk is full: fails the writes that were never sent, instead of making them wait.
     fn refuse_blocked(&mut self) {
         while let Some(id) = self.calls.first_blocked() {
             self.finish(id, Ending::NotDone(Refusal::NoSpace));
@@ -114,8 +113,7 @@ impl Machine {
         self.finish(id, Ending::Done(Answer::Closed));
     }
 
-    /// The clerk is dropped: the request that gives its session back, where there is one and a server is
-    /// connected.
+    /// The request that closes the session of a dropped client, if a session is open and the current server is connected.
     pub fn farewell(&mut self) -> Option<(ServerId, Request)> {
         let session = self.numbers.id().filter(|_| self.servers.current_is_up())?;
         self.numbers.ended(session);

@@ -1,4 +1,4 @@
-//! Writes: each under one number for all its attempts, as many at once as the session's window has room for.
+//! Writes: each keeps one sequence number over all attempts, and the session's window limits how many are in flight.
 
 use super::calls::{Call, Change, State, What};
 use super::{CallId, Ending, Machine};
@@ -7,8 +7,7 @@ use crate::kv::{RequestId, Transact, Write};
 use crate::wire::client::{Ask, Refusal};
 
 impl Machine {
-    /// The write under its number, which is drawn at its first attempt. `None`: there is none to be had, and
-    /// it waits.
+    /// The write's request, with the sequence number drawn at its first attempt. `None`: the write waits for a number.
     pub(super) fn numbered_write(&mut self, id: CallId) -> Option<Ask> {
         let What::Write { number, change } = &mut self.calls.get_mut(id)?.what else { return None };
         let Some(drawn) = number.or_else(|| self.numbers.draw(id)) else {
@@ -23,8 +22,7 @@ impl Machine {
         })
     }
 
-    /// Only as many as there are numbers for: all of them, for every answer, would be most of a busy clerk's
-    /// work.
+    /// Unblocks only as many writes as there are free numbers. Unblocking all on every response would overload a busy client.
     pub(super) fn unblock(&mut self) {
         for _ in 0..self.numbers.room() {
             let Some(id) = self.calls.first_blocked() else { return };
@@ -32,7 +30,7 @@ impl Machine {
         }
     }
 
-    /// What fills the session's window, if that is this clerk's own doing and not its servers' silence.
+    /// The limit that a full window is reported as. `None` if the window has room, or is full because the servers are silent.
     pub(super) fn full_window(&self) -> Option<Limit> {
         if !self.numbers.is_open() || self.numbers.room() > 0 {
             return None;
@@ -44,8 +42,8 @@ impl Machine {
         Some(Limit::Writes).filter(|_| self.servers.current_answers(self.now))
     }
 
-    /// The session is gone, or another clerk's. A write that never can have been executed goes into a new
-    /// one, silently; one that may have been is told so.
+    /// The session has expired, or belongs to another client. A write that cannot have been executed is silently retried in a new
+    /// session. A doubtful write ends as `Expired`.
     pub(super) fn session_expired(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         match &mut call.what {

@@ -1,5 +1,4 @@
-//! What answers make of a copy of some keys, and of a stream of their changes: without sockets and clocks, so that
-//! simulated worlds run it too.
+//! The pure logic of watches and mirrors: how responses update them. No sockets or clocks, so the simulator runs it too.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +7,24 @@ use imbl::OrdMap;
 
 use crate::kv::{Changed, Keys, Through, Versioned, WatchRequest, WatchResponse};
 
-/// Some keys of the map, all as they were at one place in the log. Cheap to clone.
+/// A consistent snapshot of some keys at one log index. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     index: u64,
     pairs: OrdMap<Bytes, Versioned>,
 }
 
-/// What has become of one key.
+/// The change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Change {
     /// The key.
     pub key: Bytes,
-    /// What it held. A [`Watch`](crate::Watch) keeps no copy, and always says `None`.
+    /// The previous value. Always `None` from a [`Watch`](crate::Watch), which keeps no copy.
     pub before: Option<Versioned>,
-    /// What it holds; `None`: it is gone.
+    /// The new value; `None`: the key was removed.
     pub now: Option<Versioned>,
-    /// It went because its life was over.
+    /// The key was removed because its TTL ran out.
     pub expired: bool,
 }
 
@@ -35,33 +34,34 @@ pub struct Change {
 pub struct Update {
     /// The index of the later view.
     pub index: u64,
-    /// One for each key that differs, keys rising. None where a key came and went, and a view was taken between.
+    /// One change for each key that differs, in ascending key order. May be empty, if a key was created and removed again and a
+    /// view was taken in between.
     pub changes: Vec<Change>,
-    /// It sums up several entries of the log, or may do so.
+    /// The update combines, or may combine, several log entries.
     pub merged: bool,
 }
 
-/// What a [`Watch`](crate::Watch) tells.
+/// An event of a [`Watch`](crate::Watch).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// One entry of the log has changed watched keys.
+    /// One log entry has changed watched keys.
     Changes {
-        /// The entry.
+        /// The entry's log index.
         index: u64,
-        /// Keys whose lives were over, then those of the write or transaction.
+        /// The keys that expired, then those changed by the write or transaction.
         changes: Vec<Change>,
     },
-    /// Changes may have been missed: read the keys again. The watch goes on behind `until`.
+    /// Changes may have been missed: read the keys again. The watch continues after `until`.
     Gap {
-        /// Everything up to here was told.
+        /// All changes up to this index were delivered.
         after: u64,
-        /// Below `after` where the log does not go that far: the cluster was begun anew.
+        /// The index after which the watch continues. Below `after` if the cluster was bootstrapped again and its log is shorter.
         until: u64,
     },
 }
 
 impl View {
-    /// Everything up to this place in the log is in it, and nothing later.
+    /// The view reflects the log up to this index, and nothing later.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -71,12 +71,12 @@ impl View {
         self.pairs.get(key.as_ref())
     }
 
-    /// All pairs, keys rising.
+    /// All pairs, in ascending key order.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &Versioned)> {
         self.pairs.iter()
     }
 
-    /// The pairs of a stretch, keys rising.
+    /// The pairs of a range, in ascending key order.
     pub fn range(&self, keys: Keys) -> impl Iterator<Item = (&Bytes, &Versioned)> {
         let (Keys::Prefix(first) | Keys::Range { start: first, .. }) = keys.clone();
         self.pairs.range(first..).take_while(move |(key, _)| keys.contains(key))
@@ -108,27 +108,27 @@ impl From<Changed> for Change {
     }
 }
 
-/// Where a watch stands.
+/// The position of a watch.
 #[derive(Clone, Debug)]
 pub struct Cursor {
-    /// What is watched.
+    /// The watched keys.
     pub keys: Keys,
-    /// Everything up to here was told.
+    /// All changes up to this index were delivered.
     pub after: u64,
 }
 
 impl Cursor {
-    /// What to ask next.
+    /// The next request.
     pub fn question(&self, wait_ms: u32) -> WatchRequest {
         WatchRequest { keys: self.keys.clone(), after: self.after, through: Through::All, wait_ms }
     }
 
-    /// Goes on after this index of another cluster's log.
+    /// Continues after the index `until` of another cluster's log, and returns the gap.
     pub fn restart(&mut self, until: u64) -> Event {
         Event::Gap { after: std::mem::replace(&mut self.after, until), until }
     }
 
-    /// Goes on by the answer to that.
+    /// Advances the cursor by a response, and returns its events.
     pub fn take(&mut self, followed: WatchResponse) -> Vec<Event> {
         let mut events = Vec::new();
         if followed.after != self.after {
@@ -149,27 +149,27 @@ impl Cursor {
     }
 }
 
-/// A copy of some keys, and how it differs from what its reader was told last.
+/// A copy of some keys, and its changes since the last update that its reader got.
 #[derive(Debug)]
 pub struct MirrorState {
     keys: Keys,
     shown: View,
     was_whole: bool,
-    /// A copy that takes the place of `shown` once it is whole, and how far it goes.
+    /// A copy that replaces `shown` once it is complete, and how far it is loaded.
     loading: Option<(View, Through)>,
-    /// How often loading began anew since the copy was whole.
+    /// How often loading has restarted since the copy was last complete.
     setbacks: u32,
-    /// No more keys than the two views have, however long the reader sleeps.
+    /// The undelivered changes. Bounded by the keys of the two views, however slow the reader is.
     untold: BTreeMap<Bytes, Change>,
-    /// The first entry of those changes, and whether there were others.
+    /// The log index of the first undelivered change. `merged` is set if later entries added more.
     first_untold: Option<u64>,
     merged: bool,
-    /// The reader has taken a view with those changes, and must hear if they are undone.
+    /// The reader has taken a view with undelivered changes, and must get an update even if they are reverted.
     has_glimpsed: bool,
 }
 
 impl MirrorState {
-    /// Empty, and to be loaded.
+    /// An empty copy that is yet to be loaded.
     pub fn new(keys: Keys) -> Self {
         let (shown, loading) = (View::default(), Some((View::default(), Through::Nothing)));
         Self {
@@ -185,12 +185,12 @@ impl MirrorState {
         }
     }
 
-    /// The latest whole copy.
+    /// The latest complete copy.
     pub fn view(&self) -> &View {
         &self.shown
     }
 
-    /// The same, for a reader who goes by it until the next update.
+    /// As `view`, for a reader that relies on the copy until the next update.
     pub fn take_view(&mut self) -> View {
         self.has_glimpsed |= !self.untold.is_empty();
         self.shown.clone()
@@ -201,7 +201,7 @@ impl MirrorState {
         self.loading.is_some()
     }
 
-    /// Loads a new copy, from another cluster. The old one is shown until the new one is whole.
+    /// Starts loading a new copy, from another cluster. The old copy is shown until the new one is complete.
     pub fn reload(&mut self) {
         self.loading = Some((View::default(), Through::Nothing));
     }
@@ -211,7 +211,7 @@ impl MirrorState {
         self.setbacks
     }
 
-    /// What to ask next.
+    /// The next request.
     pub fn question(&self, wait_ms: u32) -> WatchRequest {
         let keys = self.keys.clone();
         match &self.loading {
@@ -222,7 +222,7 @@ impl MirrorState {
         }
     }
 
-    /// Goes on by an answer, unless another one to the same question was quicker.
+    /// Applies a response, unless another response to the same request came first.
     pub fn take(&mut self, asked: &WatchRequest, followed: WatchResponse) {
         if *asked != self.question(asked.wait_ms) {
             return;
@@ -262,7 +262,7 @@ impl MirrorState {
     fn show(&mut self, new: View) {
         let old = std::mem::replace(&mut self.shown, new.clone());
         self.setbacks = 0;
-        // The first copy is no news.
+        // The initial load is not reported as an update.
         if !std::mem::replace(&mut self.was_whole, true) {
             return;
         }
@@ -283,7 +283,7 @@ impl MirrorState {
         }
     }
 
-    /// The difference to the view at the call before, if there is one.
+    /// The changes since the previous call, if there are any.
     pub fn update(&mut self) -> Option<Update> {
         if !std::mem::take(&mut self.has_glimpsed) && self.untold.is_empty() {
             return None;

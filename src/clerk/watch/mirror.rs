@@ -1,4 +1,4 @@
-//! A copy of some keys that a task keeps up to date.
+//! Mirrors: a local copy of some keys that a task keeps up to date.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,17 +15,17 @@ use crate::clerk::lease::clock;
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 
-/// How often the first copy is begun anew, where more changes between two pages than members remember.
+/// The limit on restarts of the initial load, which happen when more changes between two pages than the members' history holds.
 const SETBACKS_MAX: u32 = 3;
-/// Between two questions whether the log has come to an index.
+/// Between two polls for whether the log has reached an index.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// A copy of some keys that stays up to date until it is dropped: [`Clerk::mirror`]. It never fails for being late.
+/// A local copy of some keys that stays up to date until it is dropped: see [`Clerk::mirror`]. Lag never makes it fail.
 #[derive(Debug)]
 pub struct Mirror {
     clerk: Clerk,
     state: Arc<State>,
-    /// Says that there may be an update, or why there will be none.
+    /// Signals a possible update, or the error that ended the mirror.
     news: mpsc::Receiver<Result<()>>,
     _task: Task,
 }
@@ -36,11 +36,11 @@ struct State(Mutex<Mirrored>);
 #[derive(Debug)]
 struct Mirrored {
     replica: MirrorState,
-    /// When a member last confirmed it.
+    /// When a member last confirmed that the copy is current.
     confirmed: Duration,
-    /// The client's count of cluster changes that the mirror's questions belong to.
+    /// The client's count of cluster changes that the mirror's requests belong to.
     asks: u64,
-    /// The same for the view that is shown: less than `asks` while the new cluster's copy is loaded.
+    /// That count for the visible view: less than `asks` while the new cluster's copy is loading.
     shows: u64,
 }
 
@@ -53,7 +53,7 @@ impl State {
         look(&mut self.lock().replica)
     }
 
-    /// The next question, and the handle that asks it of the right cluster.
+    /// The next request, and a handle that is bound to the cluster it is meant for.
     fn question(&self, clerk: &Clerk, wait_ms: u32) -> (WatchRequest, Clerk) {
         let (changes, mut copy) = (clerk.cluster_changes(), self.lock());
         if changes > copy.asks {
@@ -75,7 +75,7 @@ impl State {
         }
     }
 
-    /// One question that waits for nothing.
+    /// Polls once, without waiting for changes.
     async fn step(&self, clerk: &Clerk) -> Result<()> {
         let (asked, bound) = self.question(clerk, 0);
         match bound.ask_follow(asked.clone()).await {
@@ -99,8 +99,8 @@ impl State {
 }
 
 impl Clerk {
-    /// A copy of `keys` in this process that stays up to date. It is whole when this returns, and as new as a
-    /// [`get`](Self::get) would find.
+    /// Creates a local copy of `keys` that stays up to date. On return the copy is complete, and as fresh as a
+    /// [`get`](Self::get).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -113,15 +113,14 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`watch`](Self::watch); the deadline is for each page. [`Error::Busy`]: the map changes faster than it is
-    /// loaded.
+    /// As [`watch`](Self::watch); the deadline applies to each page. [`Error::Busy`]: the map changes faster than it loads.
     pub async fn mirror(&self, keys: Keys) -> Result<Mirror> {
         let (replica, changes) = (MirrorState::new(keys), self.cluster_changes());
         let copy = Mirrored { replica, confirmed: clock::now(), asks: changes, shows: changes };
         let state = Arc::new(State(Mutex::new(copy)));
         while state.replica(|replica| replica.is_loading()) {
             if state.replica(|replica| replica.setbacks()) >= SETBACKS_MAX {
-                return Err(Error::Busy("the map changes faster than these keys are loaded: follow fewer"));
+                return Err(Error::Busy("the map changes faster than these keys are loaded: mirror fewer"));
             }
             state.step(self).await?;
         }
@@ -132,13 +131,12 @@ impl Clerk {
 }
 
 impl Mirror {
-    /// All followed keys as one entry of the log has left them. Asks nobody.
+    /// A snapshot of all mirrored keys at one log index. Sends no request.
     pub fn view(&self) -> View {
         self.state.replica(MirrorState::take_view)
     }
 
-    /// Waits for a difference to what this call returned last, or to the first copy. The future may be dropped at any
-    /// time, and nothing is lost.
+    /// Waits for changes since the previous call, or since the initial copy. Cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
     /// As [`Watch::next`](crate::Watch::next).
@@ -147,10 +145,10 @@ impl Mirror {
         next.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// Returns once the view has everything up to `index`, such as the version of one's own write.
+    /// Waits until the view includes everything up to `index`, such as the version of the caller's own write.
     ///
     /// # Errors
-    /// As [`Clerk::get`]; [`Error::NoAnswer`] also where the log does not come that far until the deadline.
+    /// As [`Clerk::get`]; also [`Error::NoAnswer`] if the log does not reach `index` before the deadline.
     pub async fn reached(&self, index: u64) -> Result<()> {
         let is_behind = || {
             let (changes, copy) = (self.clerk.cluster_changes(), self.state.lock());
@@ -169,13 +167,13 @@ impl Mirror {
         tokio::time::timeout(deadline, catch_up).await.unwrap_or(Err(Error::NoAnswer { deadline }))
     }
 
-    /// How long ago a member that had a leader confirmed the view: up to five seconds while all is well.
+    /// How long ago a member that had a leader confirmed the view: up to five seconds in a healthy cluster.
     pub fn age(&self) -> Duration {
         clock::now().saturating_sub(self.state.lock().confirmed)
     }
 }
 
-/// What [`Mirror::changed`] returns. Ends behind its first error.
+/// Yields the results of [`Mirror::changed`]. Ends after the first error.
 impl Stream for Mirror {
     type Item = Result<Update>;
 

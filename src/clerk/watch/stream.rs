@@ -1,4 +1,4 @@
-//! Each change of some keys, in order: a task asks what has changed, again and again.
+//! Watches: a task long-polls for the changes of some keys, and delivers them in order.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,19 +14,19 @@ use crate::clerk::{Clerk, Reads, unexpected};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Query};
 
-/// How long a member may wait for a change before it says that there was none.
+/// The wait of a long poll: how long a member may wait for a change before it responds that there was none.
 pub(in crate::clerk) const WAIT_MS: u32 = 5_000;
-/// How much longer a question is given: a silent member is left, and the next one waits as long again.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Between a question that failed and the next one.
+/// A long poll's time beyond its wait. After a silent member is abandoned, the next one starts the full wait again.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between a failed request and its retry.
 pub(in crate::clerk) const PAUSE: Duration = Duration::from_millis(100);
-/// Answers that wait for a slow reader, of 2 MiB at most each. Then the members' history is its buffer.
+/// Responses buffered for a slow reader, of at most 2 MiB each. Beyond that, the members' history is the buffer.
 const AHEAD: usize = 8;
 
-/// More keys than any entry changes: by its steps, by clearing, and by expiry.
+/// An upper bound on the keys that one entry changes by its steps, by clearing a range, and by expiry.
 const CHANGED_BY_ENTRY_MAX: usize = 4_096;
 
-/// Every change of some keys, in the order of the log: [`Clerk::watch`]. Dropping it ends it.
+/// A stream of all changes of some keys, in log order: see [`Clerk::watch`]. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     events: std::vec::IntoIter<Event>,
@@ -34,7 +34,7 @@ pub struct Watch {
     _task: Task,
 }
 
-/// Ends when it is dropped.
+/// A task that is aborted when this is dropped.
 #[derive(Debug)]
 pub(in crate::clerk) struct Task(pub(in crate::clerk) JoinHandle<()>);
 
@@ -45,9 +45,9 @@ impl Drop for Task {
 }
 
 impl Clerk {
-    /// Every entry that changes `keys` behind the index `after`, or from now on: in order, none twice, across lost
-    /// connections, leaders and members. Where some are not to be had any more, [`Event::Gap`] says so,
-    /// as it does after a change of [cluster](Self::cluster_id).
+    /// Watches `keys` for changes after the log index `after`, or from now on with `None`. Changes arrive in order and never
+    /// twice, across reconnects, leader changes and membership changes. [`Event::Gap`] reports changes that are no longer
+    /// available, and a change of [cluster](Self::cluster_id).
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -90,7 +90,7 @@ impl Clerk {
 
     pub(in crate::clerk) async fn ask_follow(&self, watch: WatchRequest) -> Result<WatchResponse> {
         let followed = self.followed(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
-        // That is how a member tells of an entry whose changes do not fit into one answer.
+        // A member reports such a gap for an entry whose changes do not fit into one response.
         let may_be_long =
             followed.after > watch.after && followed.after == followed.index && followed.page.is_none();
         if !may_be_long {
@@ -103,7 +103,7 @@ impl Clerk {
         }
     }
 
-    /// The changes of the next entry that has any. `None`: the member no longer has them.
+    /// Fetches, in parts, the changes of the next entry that has any. `None`: the member no longer has them.
     async fn entry_in_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
         let mut whole = WatchResponse::nothing(watch.after..watch.after);
         loop {
@@ -128,13 +128,13 @@ impl Clerk {
         }
     }
 
-    /// Asks until there is an answer, or never will be.
+    /// Retries until there is a response or a permanent error.
     pub(in crate::clerk) async fn keep_asking(&self, watch: &WatchRequest) -> Result<WatchResponse> {
-        let patient = self.with_deadline(Duration::from_millis(watch.wait_ms.into()) + PATIENCE);
+        let patient = self.with_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
         loop {
             match patient.ask_follow(watch.clone()).await {
                 Err(error) if !self.is_final(&error) => {
-                    tracing::debug!(%error, "nobody could say what has changed")
+                    tracing::debug!(%error, "cannot poll for changes")
                 }
                 ended => return ended,
             }
@@ -145,7 +145,7 @@ impl Clerk {
     /// A handle for the cluster that the client has changed to, and that cluster's commit index.
     async fn new_cluster(&self) -> Result<(Self, u64)> {
         loop {
-            let bound = self.with_one_cluster().with_deadline(PATIENCE);
+            let bound = self.with_one_cluster().with_deadline(POLL_TIMEOUT);
             match bound.index(Reads::Newest).await {
                 Err(error) if self.outlives(&error) || !self.is_final(&error) => {
                     tokio::time::sleep(PAUSE).await
@@ -155,7 +155,7 @@ impl Clerk {
         }
     }
 
-    /// Whether asking again cannot help. Every loop of the client that retries ends at such an error, and returns it.
+    /// Whether retrying cannot help. Every retry loop of the client ends at such an error, and returns it.
     pub(in crate::clerk) fn is_final(&self, error: &Error) -> bool {
         match error {
             Error::RuntimeEnded
@@ -186,17 +186,17 @@ impl Clerk {
 }
 
 impl Watch {
-    /// Waits for the next event, as long as it takes. The future may be dropped at any time, and nothing is lost.
+    /// Waits for the next event, without a time limit. Cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
-    /// Nobody can be asked any more: the clerk's only node or its runtime has ended. An outage is no error.
+    /// No server can be asked any more: the client's only node or its runtime has stopped. An outage is not an error.
     pub async fn next(&mut self) -> Result<Event> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
         next.await.unwrap_or(Err(Error::Stopped))
     }
 }
 
-/// Ends behind its first error.
+/// Ends after the first error.
 impl Stream for Watch {
     type Item = Result<Event>;
 
