@@ -1,4 +1,4 @@
-//! What a core is started with: its limits, and what its disk remembers.
+//! The inputs for starting a Raft core: its limits, and the state restored from disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,74 +18,72 @@ use super::startup_check::remembered::Start;
 pub struct Config {
     /// This node.
     pub id: NodeId,
-    /// The disk it runs on.
+    /// The id of this node's data directory.
     pub disk: DiskId,
-    /// This start from there.
+    /// Identifies this run of the node: the boot counter and a random mark.
     pub start: Start,
-    /// The newest level that it understands.
+    /// The newest protocol version that this node supports.
     pub max_protocol: Version,
-    /// Where those are reached whom the first configuration names: it has no addresses.
+    /// Addresses of the initial members. The bootstrap configuration has none.
     pub addresses: BTreeMap<NodeId, Address>,
-    /// Milliseconds of a tick, to tell people how long something took.
+    /// Length of a tick in milliseconds, for reporting durations.
     pub tick_ms: u64,
-    /// Shortest and longest election timeout, both possible. Drawn anew for every wait (thesis 3.4). The
-    /// shortest is also how long a leader may go unheard before anybody votes for another, how long a leader
-    /// may miss its majority, and how long a sync may take before the disk counts as stuck.
+    /// Minimum and maximum election timeout, inclusive. A new timeout is drawn for every wait (thesis 3.4). The minimum is also
+    /// how long a follower refuses votes after hearing its leader, how long a leader may lack a quorum, and how long a sync may
+    /// take before the disk counts as stuck.
     pub election_ticks: (u32, u32),
     /// Ticks between two heartbeats; below the shortest election timeout.
     pub heartbeat_ticks: u32,
-    /// Ticks for which a node that starts again waits for the others' greetings, where that is to be longer than two of
-    /// the longest election timeouts.
+    /// How long the startup check waits for the peers' greetings, if that is to exceed twice the maximum election timeout.
     pub startup_wait_ticks: u32,
     /// Payload bytes in one append; one entry always fits.
     pub append_bytes_max: usize,
     /// Entries in one append.
     pub append_entries_max: usize,
-    /// Appends on their way to one follower without an answer.
+    /// Unacknowledged appends in flight to one follower.
     pub inflight_appends_max: usize,
-    /// Payload bytes on their way to one follower; one append is always allowed.
+    /// Payload bytes in flight to one follower; one append is always allowed.
     pub inflight_bytes_max: usize,
-    /// Payload bytes that were proposed here and are not committed, or not on this disk; one proposal is
-    /// always allowed.
+    /// Payload bytes proposed here that are not yet committed, or not yet durable here; one proposal is always allowed.
     pub uncommitted_bytes_max: u64,
-    /// Bound of [`Raft::raft_state_bytes`](super::Raft::raft_state_bytes), passed by less than one entry. At
-    /// the bound, proposals are refused and a follower leaves entries out, except a new leader's no-op and
-    /// the older entries that must commit with it before anything can be compacted. `None`: no bound.
+    /// Limit on [`Raft::raft_state_bytes`](super::Raft::raft_state_bytes), exceeded by less than one entry. At the limit,
+    /// proposals are refused and a follower skips entries, except a new leader's no-op and the entries of earlier terms that must
+    /// commit with it before compaction is possible. `None`: no limit.
     pub log_bytes_max: Option<u64>,
-    /// Bytes of the largest payload that the disk takes; entries with more are nobody's.
+    /// The largest payload that the storage accepts, in bytes. An append with a larger entry is dropped as invalid.
     pub payload_max: usize,
-    /// Payload bytes of the log's end that stay on the heap. Entries that are not sealed yet stay beyond it.
+    /// Payload bytes of the log's tail to keep in memory. Entries that are not sealed yet are kept even beyond this limit.
     pub tail_bytes: usize,
-    /// Where the election timeouts are drawn from. Members need different ones.
+    /// Random seed for the election timeouts. Each member needs a different seed.
     pub seed: u64,
 }
 
-/// What the disk gave back: the state that counted when its last batch was synced.
+/// The state recovered from disk, as of the last synced batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restored {
     /// Term and vote.
     pub hard_state: HardState,
-    /// The snapshot that stands for the log's beginning. The host has restored the map from it.
+    /// The snapshot that replaces the start of the log. The host has restored the map from it.
     pub snapshot: Option<SnapshotId>,
-    /// Who votes by the log's first entry, nobody where there is none; of no matter where `configurations` has one for the log's beginning.
+    /// The voters of the bootstrap entry, or none. Ignored if `configurations` has a configuration for the start of the log.
     pub membership: Membership,
     /// The snapshot's configuration, if it has one, and those of the entries above it, in order.
     pub configurations: Vec<(Index, Arc<Configuration>)>,
     /// Every live entry above the snapshot, in order.
     pub log: Vec<EntryMeta>,
-    /// The last entries of `log`, whole.
+    /// The last entries of `log`, with their payloads.
     pub tail: Vec<Entry>,
     /// Entries up to here can be read back from sealed segments.
     pub sealed_through: Index,
 }
 
-/// Why a core was not started.
+/// Why a Raft core could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// Node ids count from 1.
     #[error("node id 0 is not a member: choose ids from 1")]
     NodeIdZero,
-    /// A limit of nothing.
+    /// A limit is zero.
     #[error("{field} is 0: it must be at least 1")]
     Zero {
         /// The field's name.
@@ -99,12 +97,12 @@ pub enum ConfigError {
         /// The shortest election timeout.
         election: u32,
     },
-    /// Shortest and longest are swapped.
+    /// The minimum election timeout is above the maximum.
     #[error("election timeout goes from {min} to {max} ticks: the first must not be above the second")]
     ElectionRange {
-        /// The shortest.
+        /// The minimum.
         min: u32,
-        /// The longest.
+        /// The maximum.
         max: u32,
     },
     /// This node is not among the voters.
@@ -121,10 +119,10 @@ pub enum ConfigError {
         /// How many there are.
         count: usize,
     },
-    /// What was restored contradicts itself.
+    /// The restored state is inconsistent.
     #[error("restored log is inconsistent at index {}: {what}", at.index)]
     Restored {
-        /// Where.
+        /// The position of the inconsistency.
         at: Position,
         /// What is wrong.
         what: &'static str,
@@ -132,37 +130,37 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Ticks for which a silence means nothing: that of a leader, of a majority, of a disk.
+    /// The minimum election timeout: ticks for which a leader, a quorum or a disk may be unresponsive without consequence.
     pub(super) fn patience(&self) -> u32 {
         self.election_ticks.0
     }
 
-    /// Ticks of silence after which another disk may take a member's seat: 10 s by default.
+    /// Ticks without contact after which a new incarnation may replace a member: 10 s by default.
     pub(super) fn silence(&self) -> u64 {
         20 * u64::from(self.election_ticks.1)
     }
 
-    /// Ticks for which all voters must have spoken a level before a leader raises the cluster to it by itself:
-    /// a minute by default. Until then an upgrade can be taken back.
+    /// Ticks for which all voters must have supported a version before the leader raises the cluster version automatically: a
+    /// minute by default. Until then an upgrade can be rolled back.
     pub(super) fn probation(&self) -> u64 {
         6 * self.silence()
     }
 
-    /// Ticks for which a node that starts again waits for the others' greetings: 1 s by default.
+    /// Ticks for which the startup check waits for the peers' greetings: 1 s by default.
     pub(super) fn startup_check(&self) -> u64 {
         (2 * u64::from(self.election_ticks.1)).max(self.startup_wait_ticks.into())
     }
 
-    /// Ticks without a leader after which the longest log of a roll call counts no more. Its holder may have started
-    /// last: its own roll call and two of its campaigns fit in.
+    /// Ticks without a leader after which the longest log seen in the startup check stops restricting votes. The node with that
+    /// log may have started last, so this allows for its own startup check and two of its campaigns.
     pub(super) fn longest_log_counts(&self) -> u64 {
         self.startup_check() + 2 * u64::from(self.election_ticks.1)
     }
 
-    /// Checks each limit alone and against its neighbours.
+    /// Checks each limit, and the relations between them.
     ///
     /// # Errors
-    /// The first limit that cannot work.
+    /// The first invalid limit.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.id.0 == 0 {
             return Err(ConfigError::NodeIdZero);
@@ -192,12 +190,12 @@ impl Config {
 }
 
 impl Restored {
-    /// The position the log begins behind.
+    /// The position just before the first log entry.
     pub(super) fn base(&self) -> Position {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
-    /// The configuration, from the log's beginning on.
+    /// The configuration history, from the start of the log.
     pub(super) fn configurations(&self) -> Configurations {
         let base = self.base().index;
         let mut configurations =
@@ -211,15 +209,15 @@ impl Restored {
         configurations
     }
 
-    /// Nobody is known: the log has yet to begin.
+    /// Whether the node has no log yet, and so knows no members.
     fn is_empty(&self) -> bool {
         self.log.is_empty() && self.snapshot.is_none() && self.membership.voters.is_empty()
     }
 
-    /// Checks what was read from disk against the rules that a core keeps.
+    /// Checks the restored state against the core's invariants.
     pub(super) fn validate(&self, id: NodeId) -> Result<(), ConfigError> {
         let voters = &self.membership.voters;
-        // Later a node may well hold a log in which it has no seat yet.
+        // Once the log has configuration entries, a node may hold it without being a member yet.
         if self.configurations.is_empty() && !self.is_empty() && !voters.contains(&id) {
             return Err(ConfigError::NotAVoter { id, voters: voters.iter().copied().collect() });
         }
@@ -249,12 +247,12 @@ impl Restored {
         let last = Index(self.base().index.0.saturating_add(self.log.len() as u64));
         let Some(skipped) = self.log.len().checked_sub(self.tail.len()) else {
             let at = self.tail.first().map_or(Position::ZERO, |entry| entry.position);
-            return Err(ConfigError::Restored { at, what: "more whole entries than live ones" });
+            return Err(ConfigError::Restored { at, what: "the tail has more entries than the log" });
         };
         let mut index = Index(self.base().index.0.saturating_add(skipped as u64));
         if index > self.sealed_through.min(last) {
             let at = Position { index, ..Position::ZERO };
-            return Err(ConfigError::Restored { at, what: "neither sealed nor on the heap" });
+            return Err(ConfigError::Restored { at, what: "the entry is neither sealed nor in memory" });
         }
         for (meta, entry) in self.log.iter().skip(skipped).zip(&self.tail) {
             index = index.next();
@@ -262,7 +260,7 @@ impl Restored {
             if entry.position != expected || entry.payload.len() as u64 != u64::from(meta.payload_len) {
                 return Err(ConfigError::Restored {
                     at: expected,
-                    what: "the whole entry differs from its record",
+                    what: "the entry differs from its metadata",
                 });
             }
         }

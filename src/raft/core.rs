@@ -1,4 +1,4 @@
-//! What every role shares: term, log, commit index, disk, and the `Ready` that is being filled.
+//! The state shared by all roles: term, log, commit index, disk, and the `Ready` under construction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,17 +23,17 @@ use super::{EvictedEntries, ReadError};
 
 /// Payload bytes that one `Ready` hands out to be applied; one entry always fits.
 const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Entries that one `Ready` hands out to be applied. Each may be an append that copies a value of a mebibyte,
-/// and a leader that is applying sends no heartbeats.
+/// Entries that one `Ready` hands out to be applied. Each may be an append command that copies a 1 MiB value, and a leader sends
+/// no heartbeats while it applies.
 const COMMITTED_ENTRIES_MAX: usize = 256;
-/// A member waits for a sync, or for votes, this many times as long as its slowest recent sync took: a sync
-/// here, one at a voter, and one for the disks' other work.
+/// A member waits for a sync, or for votes, this multiple of its slowest recent sync: one sync here, one at a voter, and one for
+/// the disks' other work.
 const SLOW_SYNCS: u64 = 3;
-/// Above this many of the shortest election timeouts a slow disk is as bad as a stuck one.
-const PATIENCE_MAX: u64 = 8;
-/// A disk that writes this much in a tick, 6 MiB a second, is fast enough to lead with.
+/// Limit on adaptive timeouts, as a multiple of the minimum election timeout. A disk slower than this counts as stuck.
+const TIMEOUT_FACTOR_MAX: u64 = 8;
+/// Bytes per tick (6 MiB/s) that a disk must write to be fast enough for a leader.
 const WRITTEN_A_TICK: u64 = 64 * 1024;
-/// The log writes no more than this at once.
+/// The largest single write of the write-ahead log.
 const WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A hard state's frame: a term and a vote.
 const HARD_STATE_FRAME: u64 = frame_len(16);
@@ -42,54 +42,53 @@ const HARD_STATE_FRAME: u64 = frame_len(16);
 pub(super) struct Core {
     pub(super) config: Config,
     pub(super) configurations: Configurations,
-    /// Whose disk got our vote in this term, if it was in this life: what is durable names its node alone.
+    /// The candidate (node and disk id) voted for in this term. `None` after a restart: the hard state stores only the node id.
     pub(super) voted_for: Option<Incarnation>,
     pub(super) hard_state: HardState,
     pub(super) log: Log,
     pub(super) disk: Disk,
-    /// Highest index known to be on a majority's disks. Never goes back.
-    /// `applied <= delivered <= committed <= last`.
+    /// Highest index known to be durable on a quorum. Never decreases. `applied <= delivered <= committed <= last`.
     pub(super) committed: Index,
     /// Highest index handed out to be applied.
     pub(super) delivered: Index,
-    /// Highest index applied, as the host says.
+    /// Highest index that the host has reported as applied.
     pub(super) applied: Index,
-    /// The tick since which the next entries to hand out are being read from the disk.
+    /// The tick since which the next committed entries, evicted from memory, are being read back from disk.
     pub(super) awaits_older: Option<u64>,
-    /// Who has said hello in this life; at most [`MEMBERS_MAX`].
+    /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
     pub(super) met: BTreeMap<NodeId, Acquaintance>,
-    /// This life has founded the cluster, and has met no member of an older level.
+    /// This process bootstrapped the cluster, and has met no member that is limited to protocol version 1.
     pub(super) is_new: bool,
     pub(super) greetings: Greetings,
-    /// The cluster id that this node, as leader, writes into the first configuration of level 2. `None`: it draws an origin.
+    /// The cluster id that this node, as leader, writes into the first version 2 configuration. `None`: use a random origin.
     pub(super) cluster_id: Option<ClusterUuid>,
-    /// The initial members of a cluster that `init` has begun here: the only voter promotes all of them in one change.
+    /// The initial members of a cluster that `init` bootstrapped here: the only voter promotes all of them in one change.
     pub(super) initial_voters: Vec<Incarnation>,
-    /// Ticks since this life began.
+    /// Ticks since this process started.
     pub(super) now: u64,
-    /// Messages that no member of ours could have meant.
+    /// Number of messages dropped as invalid.
     pub(super) dropped: u64,
     /// The disk has no room for more entries.
     pub(super) no_space: bool,
-    /// Bytes of frames that may still be taken in, where the disk is nearly full.
+    /// Frame bytes that may still be accepted, if the disk is nearly full.
     places: Option<u64>,
     pub(super) random: Random,
-    /// Numbers every read of this life, over all terms.
+    /// The last read id assigned. Ids are unique within this process, across terms.
     last_read: ReadId,
-    /// Work for the host, as far as it is known.
+    /// The work collected for the host so far.
     pub(super) ready: Ready,
 }
 
-/// What a member's hello said.
+/// What is known of a peer from its hello.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Acquaintance {
-    /// The disk that it ran on last.
+    /// The disk id in its latest hello.
     pub(super) disk: DiskId,
-    /// The newest level that it understands.
+    /// The newest protocol version that it supports.
     pub(super) max_protocol: Version,
-    /// The tick since which it does.
+    /// The tick since which it has announced `max_protocol`.
     pub(super) since: u64,
-    /// Where it is connected.
+    /// The address of its connection.
     pub(super) address: SocketAddr,
 }
 
@@ -134,78 +133,77 @@ impl Core {
         self.hard_state.term
     }
 
-    /// The newest configuration, committed or not: its voters count.
+    /// The newest configuration, committed or not. Quorums are counted by it.
     pub(super) fn configuration(&self) -> &Configuration {
         self.configurations.newest().1
     }
 
-    /// Whether the log has a beginning. Without one this node knows nobody, has promised nothing, and says
-    /// nothing but that.
+    /// Whether the log has a bootstrap entry or a snapshot. Until then this node knows no members, has promised nothing, and only
+    /// reports that its log is empty.
     pub(super) fn has_begun(&self) -> bool {
         !self.configuration().members.is_empty()
     }
 
-    /// This node on its disk.
     pub(super) fn incarnation(&self) -> Incarnation {
         Incarnation { id: self.config.id, disk: self.config.disk }
     }
 
-    /// Whether this node votes by its newest configuration, from then on or still.
+    /// Whether this node is a voter, incoming or outgoing, in its newest configuration.
     pub(super) fn has_vote(&self) -> bool {
         self.configuration().has_vote(self.incarnation())
     }
 
-    /// Whether a vote of this term may be given to `candidate` again: the answer may have been lost. Another
-    /// disk of the same node never got it.
+    /// Whether `candidate` already got this term's vote, which may be granted again in case the response was lost. Another
+    /// incarnation of the same node does not qualify.
     pub(super) fn has_our_vote(&self, candidate: Incarnation) -> bool {
         self.hard_state.vote == Some(candidate.id)
             && (self.configuration().cluster_version.has_static_membership()
                 || self.voted_for == Some(candidate))
     }
 
-    /// Whether this node is a majority by itself.
+    /// Whether this node alone is a quorum.
     pub(super) fn is_alone(&self) -> bool {
         self.configuration().agrees(|incarnation| incarnation.id == self.config.id)
     }
 
-    /// Everybody else whom the newest configuration names.
+    /// All other nodes in the newest configuration.
     pub(super) fn others(&self) -> BTreeSet<NodeId> {
         self.configuration().named().map(|(id, _)| *id).filter(|id| *id != self.config.id).collect()
     }
 
-    /// Everybody else who votes, from the newest configuration on or still.
+    /// All other voters, incoming or outgoing, in the newest configuration.
     pub(super) fn other_voters(&self) -> BTreeSet<NodeId> {
         let voters = self.configuration().voters().chain(self.configuration().outgoing());
         voters.map(|incarnation| incarnation.id).filter(|voter| *voter != self.config.id).collect()
     }
 
-    /// An election timeout must be longer than a vote takes, its sync included (Raft paper 5.6), so it grows
-    /// where this disk is slow. How slow the others' disks are is unknown: each election in vain doubles the
-    /// timeout, until a leader is heard.
+    /// An election timeout must be longer than a vote takes, including its sync (Raft paper 5.6), so it grows if this disk is
+    /// slow. The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
     pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> Timer {
         let (min, max) = self.config.election_ticks;
         let in_vain = if leader.is_some() { 0 } else { self.elections_in_vain() };
-        let doublings = in_vain.min(PATIENCE_MAX.ilog2());
+        let doublings = in_vain.min(TIMEOUT_FACTOR_MAX.ilog2());
         let patience = (self.patience() << doublings).min(self.patience_max());
         let more = u32::try_from(patience).unwrap_or(u32::MAX).saturating_sub(min);
         Timer::new(&mut self.random, (min.saturating_add(more), max.saturating_add(more)))
     }
 
-    /// Terms between the last entry's and ours. Nobody won them: a leader begins its term with an entry.
+    /// The number of terms between the last entry's term and ours. Their elections failed: a leader starts its term with an
+    /// entry.
     fn elections_in_vain(&self) -> u32 {
         let terms = self.term().0.saturating_sub(self.log.last().term.0);
         u32::try_from(terms).unwrap_or(u32::MAX).saturating_sub(1)
     }
 
-    /// Ticks after which a disk that has ended no sync may be taken for stuck: the shortest election timeout,
-    /// or more where its syncs have taken long lately.
+    /// Ticks without a completed sync after which the disk counts as stuck: the minimum election timeout, or more if recent syncs
+    /// were slow.
     fn patience(&self) -> u64 {
         let shortest = u64::from(self.config.patience());
         self.disk.slowest().saturating_mul(SLOW_SYNCS).clamp(shortest, self.patience_max())
     }
 
     fn patience_max(&self) -> u64 {
-        u64::from(self.config.patience()) * PATIENCE_MAX
+        u64::from(self.config.patience()) * TIMEOUT_FACTOR_MAX
     }
 
     pub(super) fn next_read(&mut self) -> ReadId {
@@ -213,27 +211,25 @@ impl Core {
         self.last_read
     }
 
-    /// Whether the disk owes a sync, and has ended none for so long that another member would lead better.
-    /// Never where there is no other member.
+    /// Whether a sync has been pending for so long that another member should lead. Never true if this node alone is a quorum.
     pub(super) fn is_stuck(&self) -> bool {
         let writing = self.disk.in_flight_bytes().min(WRITE_BYTES_MAX) / WRITTEN_A_TICK;
         !self.is_alone() && self.disk.is_stuck(self.now, self.patience() + writing)
     }
 
-    /// Whether the disk has been reading committed entries for so long that another member would lead better.
-    /// Never where there is no other member.
+    /// Whether reading committed entries has taken so long that another member should lead. Never true if this node alone is a
+    /// quorum.
     pub(super) fn hangs_reading(&self) -> bool {
         let hangs = self.awaits_older.is_some_and(|since| self.now - since > self.patience_max());
         hangs && !self.is_alone()
     }
 
-    /// Whether another member would be the better leader: this one's disk takes nothing, or does not give
-    /// back what is committed.
+    /// Whether another member should lead, because this node's disk hangs on writes or on reads of committed entries.
     pub(super) fn is_unfit_to_lead(&self) -> bool {
         self.is_stuck() || self.hangs_reading()
     }
 
-    /// Whether others have told what this disk may have forgotten, and it holds that.
+    /// Whether the startup check is over, and this log is as up to date as any log seen in it.
     pub(super) fn lacks_nothing(&self) -> bool {
         !self.is_in_startup_check() && self.supports(self.log.last())
     }
@@ -247,22 +243,22 @@ impl Core {
         self.configuration().voters().any(|incarnation| incarnation.id == id)
     }
 
-    /// Frames above the last durable snapshot, and one hard state.
+    /// Bytes of the frames above the last durable snapshot, plus one hard state.
     pub(super) fn raft_state_bytes(&self) -> u64 {
         HARD_STATE_FRAME.saturating_add(self.log.bytes())
     }
 
-    /// The bound that the log has reached, if it has.
+    /// The log's size limit, if it has been reached.
     pub(super) fn log_bound_reached(&self) -> Option<u64> {
         self.config.log_bytes_max.filter(|max| self.raft_state_bytes() >= *max)
     }
 
-    /// Whether there is room for more entries: in the log's bound, and on the disk.
+    /// Whether both the log's size limit and the disk leave room for more entries.
     pub(super) fn has_room(&self) -> bool {
         !self.no_space && self.log_bound_reached().is_none()
     }
 
-    /// `places`: bytes of frames that the log has files for, frames that are not durable yet among them.
+    /// `places`: frame bytes for which the log has files ready, including the frames that are not durable yet.
     pub(super) fn set_places(&mut self, places: Option<u64>) {
         self.places = places.map(|places| {
             let (first, last) = (self.disk.durable().next(), self.log.last().index);
@@ -271,8 +267,8 @@ impl Core {
         });
     }
 
-    /// Takes room on the disk for an entry, if there is some: an entry that waited for room would keep the
-    /// votes behind it waiting. While no entry waits for the disk, one always finds room.
+    /// Reserves disk space for an entry, if there is any: an entry that waited for space would block the votes queued after it.
+    /// Always succeeds while no entry is waiting for the disk.
     pub(super) fn claim_place(&mut self, payload_len: usize) -> bool {
         let Some(places) = &mut self.places else { return true };
         let left = places.checked_sub(frame_len(payload_len as u64));
@@ -283,13 +279,12 @@ impl Core {
         takes
     }
 
-    /// Whether a follower whose log is full still appends `entry`. It must for a new leader's no-op, and for
-    /// older entries below that which no snapshot can remove yet: until the no-op commits, nothing does
-    /// (thesis 3.6.2). A leader with a higher bound may have more of them than fit here. `commit`: how much
-    /// of the leader's commit index this log has.
+    /// Whether a follower appends `entry`, even if its log is full. It must accept a new leader's no-op, and the entries of
+    /// earlier terms below it that cannot be compacted yet: nothing commits until the no-op does (thesis 3.6.2). A leader with a
+    /// higher limit may have more such entries than fit here. `commit`: the leader's commit index, capped at what this log
+    /// matches.
     pub(super) fn takes(&mut self, entry: &Entry, commit: Index) -> bool {
-        // Without a configuration that found no room, nobody could ever take the place of a member that the log
-        // waits for.
+        // Configurations are always accepted: otherwise a member that the log is waiting for could never be replaced.
         if matches!(entry::kind(&entry.payload), Ok(Kind::NoOp | Kind::Configuration)) {
             return true;
         }
@@ -304,7 +299,7 @@ impl Core {
         }
         let is_older = entry.position.term < self.term();
         let awaited = is_older && self.committed.max(commit) <= self.log.snapshot();
-        // Where no file can be added, there may still be place in those that are there.
+        // Even if no file can be added, the existing files may have space.
         let takes = if self.no_space { is_older && has_place } else { awaited };
         if takes {
             sometimes!("a full follower took what its leader's no-op waits for");
@@ -312,7 +307,7 @@ impl Core {
         takes
     }
 
-    /// Sends the disk an empty batch, where nothing else would show whether it still answers.
+    /// Submits an empty batch to an idle disk, to check that it still responds.
     pub(super) fn ask_disk(&mut self) {
         if self.disk.is_idle() {
             sometimes!("a leader asked its disk whether it answers");
@@ -331,7 +326,7 @@ impl Core {
         }
     }
 
-    /// Sends what is true as soon as our term is durable: at once where it is.
+    /// Sends a message once the current term is durable; immediately if it already is.
     pub(super) fn send(&mut self, to: NodeId, body: Body) {
         if self.disk.holds_term(self.term()) {
             self.send_now(to, self.term(), body);
@@ -340,16 +335,16 @@ impl Core {
         }
     }
 
-    /// Sends what no crash could make untrue.
+    /// Sends a message that stays true even if this node crashes.
     ///
     /// # Panics
-    /// When `body` speaks of what the disk holds.
+    /// If `body` makes a claim about durable state.
     pub(super) fn send_now(&mut self, to: NodeId, term: Term, body: Body) {
         assert!(!body.vouches_for_disk(), "3: {body:?} does not wait for its sync");
         self.ready.messages.push(Outbound { to, message: Message { term, body } });
     }
 
-    /// Sends what is true once everything decided by now is durable: votes and acknowledgements.
+    /// Sends a vote or an acknowledgement once all state changes so far are durable.
     pub(super) fn send_after_sync(&mut self, to: NodeId, body: Body) {
         let message = Message { term: self.term(), body };
         self.disk.hold_back(Outbound { to, message });
@@ -367,7 +362,7 @@ impl Core {
         }
     }
 
-    /// The log begins: with the entry that every founder writes itself.
+    /// Starts the log with the bootstrap entry, which every initial member writes locally.
     pub(super) fn begin(&mut self, bootstrap: Entry, configuration: Configuration) {
         let term = bootstrap.position.term;
         if self.term() < term {
@@ -378,19 +373,19 @@ impl Core {
         self.is_new = self.met.values().all(|met| met.max_protocol.has_dynamic_membership());
     }
 
-    /// The log has one more entry. A configuration counts from here on, committed or not (thesis 4.1).
+    /// Appends an entry. A configuration takes effect as soon as it is appended, committed or not (thesis 4.1).
     pub(super) fn append(&mut self, entry: Entry) {
         let index = entry.position.index;
         if entry::kind(&entry.payload) == Ok(Kind::Configuration) {
             match Configuration::decode(&entry.payload) {
                 Ok(configuration) => self.configurations.append(index, Arc::new(configuration)),
-                Err(error) => unreachable!("entry {index} was read before it was taken: {error}"),
+                Err(error) => unreachable!("entry {index} was validated before it was appended: {error}"),
             }
         }
         self.log.append(entry);
     }
 
-    /// The log's new last entry is `last`: what stood above it was never committed.
+    /// Removes the entries above `last`, none of which may be committed.
     pub(super) fn truncate(&mut self, last: Position) {
         assert!(last.index >= self.committed, "truncating to {last}, below the commit at {}", self.committed);
         self.log.truncate(last.index);
@@ -400,7 +395,7 @@ impl Core {
         self.replaced_from(last.index.next());
     }
 
-    /// Nobody may count copies of entries above `last` that were dropped before they were written.
+    /// Withdraws pending acknowledgements of entries above `last`: those entries were dropped before they were written.
     fn unsay_above(&mut self, last: Index) {
         if self.disk.unsay_above(last) {
             sometimes!("an acknowledgement was unsaid");
@@ -418,12 +413,12 @@ impl Core {
         Position { index: self.committed, term }
     }
 
-    /// Everything up to `index` is committed, as far as this log reaches.
+    /// Raises the commit index to `index`, capped at the end of this log.
     pub(super) fn commit(&mut self, index: Index) {
         self.committed = self.committed.max(index.min(self.log.last().index));
     }
 
-    /// A snapshot from the leader takes the place of the log up to its position, which is above our commit.
+    /// Installs a snapshot from the leader. It replaces the log up to its position, which is above our commit index.
     pub(super) fn install(&mut self, snapshot: SnapshotId, configuration: Arc<Configuration>) {
         let position = snapshot.position;
         // A matching suffix stays: it may hold entries we have acknowledged (Raft paper 7, Figure 13).
@@ -446,7 +441,7 @@ impl Core {
         self.ready.restore = Some(snapshot);
     }
 
-    /// Our own snapshot is durable under its name.
+    /// Handles a local snapshot that is now durable under its final name.
     pub(super) fn published(&mut self, snapshot: SnapshotId) {
         let position = snapshot.position;
         if position.index <= self.log.snapshot() {
@@ -459,7 +454,7 @@ impl Core {
         self.disk.mark(SnapshotMark { snapshot, reset: false });
     }
 
-    /// A sync has ended, whatever it has made durable. Of a hang no more is remembered than counts.
+    /// Records a completed sync, whatever it made durable. Its duration is capped at the most that can affect the timeouts.
     pub(super) fn disk_answered(&mut self) {
         self.disk.answered(self.now, self.patience_max().div_ceil(SLOW_SYNCS));
     }
@@ -473,7 +468,7 @@ impl Core {
         }
     }
 
-    /// Whether there are committed entries to hand out, and they are not being read from the disk first.
+    /// Whether there are committed entries to hand out that are not waiting to be read back from disk.
     pub(super) fn has_committed(&self) -> bool {
         self.delivered < self.committed && self.awaits_older.is_none()
     }
@@ -492,7 +487,7 @@ impl Core {
         Ok(entries.unwrap_or_default())
     }
 
-    /// Whether the host has anything to do, as far as the roles have already said so.
+    /// Whether the host has work to do, not counting what the current role has yet to prepare.
     pub(super) fn has_work(&self) -> bool {
         self.has_committed()
             || self.disk.has_batch(&self.log)
@@ -500,8 +495,8 @@ impl Core {
             || !self.ready.is_empty()
     }
 
-    /// Panics when a rule about term, log and commit is broken (the numbers are those of the module's list).
-    /// Of the log it looks at the ends alone.
+    /// Panics if an invariant on term, log or commit index is broken (numbered as in the `raft` module's documentation). Checks
+    /// only the ends of the log.
     pub(super) fn check_ends(&self) {
         let last = self.log.last();
         assert!(last.term <= self.term(), "1: last entry {last} above term {}", self.term());

@@ -1,4 +1,4 @@
-//! What the disk was given and what it holds: nothing counts before its sync is reported (thesis 10.2.1).
+//! Tracks what was submitted to the disk and what is durable. Nothing counts until its sync is reported (thesis 10.2.1).
 
 use std::collections::VecDeque;
 
@@ -8,40 +8,39 @@ use super::log::Log;
 use super::message::{AppendOutcome, Body, Outbound};
 use super::ready::BatchNumber;
 
-/// Each sync that ends takes one part in so many off [`Disk::slowest`].
+/// Each completed sync reduces [`Disk::slowest`] by one part in this many.
 const FORGET: u64 = 16;
-/// Messages that may wait for the disk at once. A disk that hangs while heartbeats are answered would gather
-/// them for ever; whatever is dropped beyond it may as well have been lost on the way.
+/// Limit on messages waiting for a sync. They would otherwise pile up while the disk hangs and heartbeats are still answered.
+/// Dropping the excess is safe: the network could have lost them too.
 const HELD_BACK_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct Disk {
     /// Term or vote changed since the last batch.
     hard_state_changed: bool,
-    /// The next batch leaves even if it is empty, to see whether the disk still answers.
+    /// Submit the next batch even if it is empty, to check that the disk still responds.
     asked: bool,
-    /// The lowest end of the log since the last batch, where that is below what earlier batches hold.
+    /// The lowest truncation point since the last batch, if it is below what earlier batches contain.
     truncate: Option<Position>,
     /// The snapshot that the next batch marks.
     mark: Option<SnapshotMark>,
-    /// Entries up to here were in some batch. `durable <= submitted <= last`.
+    /// Entries up to this index have been submitted in a batch. `durable <= submitted <= last`.
     submitted: Index,
-    /// The newest snapshot that was handed to this disk, marked or on its way.
+    /// The index of the newest snapshot passed to [`Self::mark`], whether or not the mark is durable yet.
     marked: Index,
     /// Batches without a reported sync, oldest first.
     in_flight: VecDeque<InFlight>,
     /// Payload bytes in those batches.
     in_flight_bytes: u64,
-    /// Messages that may leave once everything decided by now is durable.
+    /// Messages to send once all state changes so far are durable.
     held_back: Vec<Outbound>,
     last_number: BatchNumber,
-    /// When a sync ended last, in ticks.
+    /// The tick of the last completed sync.
     answered: u64,
-    /// Ticks that the slowest recent sync took. Each sync that ends takes a part off.
+    /// Ticks that the slowest recent sync took. Decays with each completed sync.
     slowest: u64,
-    /// Entries of the present log that are durable.
+    /// Entries of the current log are durable up to this index.
     durable: Index,
-    /// The term that is durable.
     durable_term: Term,
 }
 
@@ -56,7 +55,7 @@ struct InFlight {
     mark: Option<SnapshotMark>,
     /// Payload bytes of its entries.
     bytes: u64,
-    /// Messages that may leave once this batch is durable.
+    /// Messages to send once this batch is durable.
     then: Vec<Outbound>,
 }
 
@@ -94,7 +93,6 @@ impl Disk {
         term <= self.durable_term
     }
 
-    /// Payload bytes that wait for this disk.
     pub(super) fn in_flight_bytes(&self) -> u64 {
         self.in_flight_bytes
     }
@@ -104,30 +102,29 @@ impl Disk {
         self.in_flight.is_empty()
     }
 
-    /// Whether something waits for its sync, and none has ended for more than `ticks`. A disk with much to do
-    /// is busy, not stuck: another leader's would have as much.
+    /// Whether a batch is pending and no sync has completed for more than `ticks`. A disk with a backlog is busy, not stuck:
+    /// another leader's disk would have the same backlog.
     pub(super) fn is_stuck(&self, now: u64, ticks: u64) -> bool {
         self.silence(now) > ticks
     }
 
-    /// Ticks since something waits and no sync has ended.
+    /// Ticks for which a batch has been pending without any sync completing.
     fn silence(&self, now: u64) -> u64 {
         self.in_flight.front().map_or(0, |batch| now.saturating_sub(batch.since.max(self.answered)))
     }
 
-    /// A sync has ended, whatever it has made durable. The sync is remembered as one of `most` ticks at most.
+    /// Records a completed sync, whatever it made durable. Its duration is capped at `most` ticks.
     pub(super) fn answered(&mut self, now: u64, most: u64) {
         let remembered = self.slowest - self.slowest.div_ceil(FORGET);
         self.slowest = self.silence(now).min(most).max(remembered);
         self.answered = now;
     }
 
-    /// Ticks that the slowest recent sync took.
     pub(super) fn slowest(&self) -> u64 {
         self.slowest
     }
 
-    /// Whether the next batch drops the log for a snapshot. Entries cannot join that batch.
+    /// Whether the next batch replaces the log with a snapshot. That batch cannot carry entries.
     pub(super) fn awaits_reset(&self) -> bool {
         self.mark.is_some_and(|mark| mark.reset)
     }
@@ -136,7 +133,7 @@ impl Disk {
         self.hard_state_changed = true;
     }
 
-    /// The next batch leaves even if it is empty.
+    /// Forces a batch, even an empty one.
     pub(super) fn ask(&mut self) {
         self.asked = true;
     }
@@ -150,7 +147,7 @@ impl Disk {
         self.clip(last.index);
     }
 
-    /// Batches on their way make no entry above `last` durable: other entries may take those places.
+    /// Keeps in-flight batches from counting as durable above `last`: other entries may replace those indexes.
     fn clip(&mut self, last: Index) {
         self.durable = self.durable.min(last);
         for batch in &mut self.in_flight {
@@ -158,7 +155,7 @@ impl Disk {
         }
     }
 
-    /// The next batch is to mark a snapshot. `false` where a newer one is marked already.
+    /// Adds a snapshot mark to the next batch. Returns `false` if a snapshot at least as new is already marked.
     pub(super) fn mark(&mut self, mark: SnapshotMark) -> bool {
         let index = mark.snapshot.position.index;
         if index <= self.marked {
@@ -170,7 +167,7 @@ impl Disk {
             self.truncate = None;
             self.submitted = index;
         }
-        // Where the log is dropped anyhow, a second mark must not bring it back.
+        // A second mark must not cancel a pending reset of the log.
         let reset = mark.reset || self.awaits_reset();
         self.mark = Some(SnapshotMark { reset, ..mark });
         true
@@ -184,7 +181,7 @@ impl Disk {
             || self.submitted < log.last().index
     }
 
-    /// Everything that is not on its way yet, as one batch.
+    /// Collects everything not yet submitted into one batch.
     pub(super) fn take_batch(
         &mut self,
         hard_state: HardState,
@@ -209,13 +206,12 @@ impl Disk {
         Some((number, batch))
     }
 
-    /// Keeps a vote or an acknowledgement until all that is decided by now is durable.
+    /// Holds a vote or an acknowledgement until all state changes so far are durable.
     pub(super) fn hold_back(&mut self, message: Outbound) {
         self.held_back.push(message);
     }
 
-    /// Drops acknowledgements of entries above `last`: the log lost those before they were written. Returns
-    /// whether there were any.
+    /// Drops held acknowledgements of entries above `last`, which were truncated before being written. Returns whether any were.
     pub(super) fn unsay_above(&mut self, last: Index) -> bool {
         let before = self.held_back.len();
         self.held_back.retain(|outbound| match outbound.message.body {
@@ -241,21 +237,19 @@ impl Disk {
         !self.held_back.is_empty()
     }
 
-    /// Call behind [`Self::take_batch`]: messages that were held back leave when the newest batch is durable,
-    /// or now where no batch is on its way.
+    /// Call after [`Self::take_batch`]. Held messages are sent once the newest batch is durable, or now if none is in flight.
     pub(super) fn release(&mut self, leaving: &mut Vec<Outbound>) {
         self.held_back.truncate(HELD_BACK_MAX.saturating_sub(self.waiting_messages()));
         let then = self.in_flight.back_mut().map_or(leaving, |batch| &mut batch.then);
         then.append(&mut self.held_back);
     }
 
-    /// Messages that wait for batches on their way.
     fn waiting_messages(&self) -> usize {
         self.in_flight.iter().map(|batch| batch.then.len()).sum()
     }
 
-    /// Batches up to `through` are durable, and the messages that waited for them are `leaving`. Returns the
-    /// newest snapshot that these batches marked: the log up to it can go.
+    /// Records that batches up to `through` are durable, and moves the messages that waited for them to `leaving`. Returns the
+    /// newest snapshot that these batches marked: the log can be compacted up to it.
     pub(super) fn synced(&mut self, through: BatchNumber, leaving: &mut Vec<Outbound>) -> Option<SnapshotId> {
         let mut compact = None;
         let done = self.in_flight.partition_point(|batch| batch.number <= through);
@@ -271,7 +265,7 @@ impl Disk {
         compact
     }
 
-    /// Panics when the order of given, durable and last is broken.
+    /// Panics unless `durable <= submitted <= last` and the in-flight batches are consistent.
     pub(super) fn check_invariants(&self, log: &Log, term: Term) {
         let last = log.last().index;
         assert!(self.durable <= self.submitted, "durable {} > given {}", self.durable, self.submitted);

@@ -1,4 +1,4 @@
-//! Which role hears what: the terms of messages (Raft paper 5.1), a table of roles, how votes are given.
+//! Message dispatch: term handling (Raft paper 5.1), routing to the current role, and granting votes.
 
 use raftmap_storage::types::{NodeId, Position, Term};
 
@@ -10,8 +10,8 @@ use super::{Next, Raft, Role};
 
 /// Terms.
 impl Raft {
-    /// Whether a message of a higher term makes that term ours. A pre-vote does not, as its term may never
-    /// begin, nor does a request for a vote while we hear a leader or are one (thesis 4.2.3).
+    /// Whether this node adopts the higher term of a message. It does not for a pre-vote, whose term may never start, nor for a
+    /// vote request while it hears a leader or is the leader (thesis 4.2.3).
     pub(super) fn adopts(&self, term: Term, body: &Body) -> bool {
         match body {
             Body::PreVote { .. } | Body::PreVoteReply { granted: true } => false,
@@ -32,19 +32,18 @@ impl Raft {
         match &self.role {
             Role::Follower(follower) => follower.hears_leader(&self.core),
             Role::PreCandidate(_) | Role::Candidate(_) => false,
-            Role::Leader(_) => true, // its quorum is checked; once lost, it is no leader
+            Role::Leader(_) => true, // a leader steps down when it loses its quorum
         }
     }
 
-    /// Answers an old term's message with our term, so that a deposed leader steps down and a member left
-    /// behind catches up.
+    /// Responds to a message of an old term with our term, so that a deposed leader steps down and a lagging member catches up.
     pub(super) fn answer_the_past(&mut self, from: NodeId, body: &Body) {
         let core = &mut self.core;
         match body {
             Body::PreVote { .. } => core.send(from, Body::PreVoteReply { granted: false }),
             Body::Vote { .. } => core.send(from, Body::VoteReply { granted: false }),
             Body::Append(Append { prev, .. }) => {
-                // Its sender may lead again, and have given the same number to another append: this one nobody gives.
+                // The sender may lead again and have reused the append's number, so respond with a number that is never assigned.
                 let (number, prev, last) = (u64::MAX, prev.index, core.log.last().index);
                 let outcome = AppendOutcome::Rejected { number, prev, last, conflict: None };
                 core.send(from, Body::AppendReply(outcome));
@@ -65,7 +64,7 @@ impl Raft {
     }
 }
 
-/// Which role hears what. Messages here are of our term, or about votes in a term that we did not adopt.
+/// Routing by role. These messages are of our term, or about votes in a term that we did not adopt.
 impl Raft {
     pub(super) fn hear(&mut self, incarnation: Incarnation, term: Term, body: Body) -> Next {
         let from = incarnation.id;
@@ -111,8 +110,8 @@ impl Raft {
         }
     }
 
-    /// A leader of our term speaks: we are its follower. `None` where we follow another or lead ourselves,
-    /// which a term's majority excludes.
+    /// Follows `from`, the leader of our term. `None` if this node follows another leader or leads, which Election Safety rules
+    /// out.
     fn heard_leader(&mut self, from: NodeId) -> Option<(&mut Follower, &mut Core)> {
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
             sometimes!("a candidate found that another leads");
@@ -131,22 +130,21 @@ impl Raft {
         }
     }
 
-    /// Whether a log that ends in `last` holds all that ours may have seen committed (Raft paper 5.4.1):
-    /// first the term, then the length.
+    /// Whether a log that ends in `last` is at least as up to date as ours (Raft paper 5.4.1): by term first, then by length.
     fn is_up_to_date(&self, last: Position) -> bool {
         let ours = self.core.log.last();
         (last.term, last.index) >= (ours.term, ours.index) && self.core.supports(last)
     }
 
     fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) -> Next {
-        // With a stuck disk there would be no vote either.
+        // A node with a stuck disk could not grant the real vote either.
         let willing = !self.hears_leader() && !self.core.is_stuck();
         if !willing {
             sometimes!("a pre-vote was refused near a leader or by a stuck disk");
         }
         let granted = willing && term > self.core.term() && self.is_up_to_date(last);
         if granted {
-            // The answer is about the asker's next term; ours stays.
+            // The response carries the candidate's next term; our term does not change.
             self.core.send_now(from, term, Body::PreVoteReply { granted });
         } else {
             self.core.send(from, Body::PreVoteReply { granted });
@@ -185,7 +183,7 @@ impl Raft {
         Next::Stay
     }
 
-    /// A member that has given its vote waits a whole election timeout for the winner.
+    /// After granting its vote, a member waits a full election timeout for the winner.
     fn wait_for_the_elected(&mut self) {
         match &mut self.role {
             Role::Follower(follower) => follower.restart_timer(&mut self.core),

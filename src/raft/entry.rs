@@ -1,53 +1,53 @@
 //! The kinds of entries: the first byte of a payload says what the rest is.
 //!
-//! | byte | kind      | rest                                                                         |
-//! |------|-----------|------------------------------------------------------------------------------|
-//! | 0    | no-op     | nothing                                                                      |
-//! | 1    | command   | opaque to Raft                                                               |
-//! | 2    | bootstrap | [`Bootstrap`]; at index 1 and nowhere else                                   |
-//! | 3    | configuration    | [`Configuration`](super::membership::configuration::Configuration): the members from here on                  |
-//! | 4..  | reserved  | refused, so that no member acts on what it cannot read                       |
+//! | byte | kind          | rest                                                                                 |
+//! |------|---------------|--------------------------------------------------------------------------------------|
+//! | 0    | no-op         | nothing                                                                              |
+//! | 1    | command       | opaque to Raft                                                                       |
+//! | 2    | bootstrap     | [`Bootstrap`]; only at index 1                                                       |
+//! | 3    | configuration | [`Configuration`](super::membership::configuration::Configuration): the new members  |
+//! | 4..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
 
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{ClusterId, Entry, Membership, NodeId, Position};
 
-/// Voters that a bootstrap entry may name.
+/// Maximum number of voters in a bootstrap entry.
 pub const VOTERS_MAX: usize = 64;
-/// Bytes of replicated limits in a bootstrap entry.
+/// Maximum size of the replicated limits in a bootstrap entry, in bytes.
 pub const LIMITS_BYTES_MAX: usize = 4096;
 
 const NO_OP: u8 = 0;
 const COMMAND: u8 = 1;
 const BOOTSTRAP: u8 = 2;
-/// What a configuration's entry begins with.
+/// The first byte of a configuration entry.
 pub const CONFIGURATION: u8 = 3;
 const BOOTSTRAP_VERSION: u8 = 1;
 
-/// What an entry is.
+/// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A new leader's first entry (thesis 3.6.2, 6.4): changes nothing.
     NoOp,
-    /// For the map.
+    /// A command for the state machine.
     Command,
-    /// How the cluster began.
+    /// The cluster's bootstrap settings.
     Bootstrap,
-    /// The members from here on.
+    /// A new cluster configuration.
     Configuration,
 }
 
-/// Why a payload is not an entry of ours.
+/// Why a payload is not a valid entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KindError {
-    /// Not even a kind.
+    /// The payload is empty.
     #[error("empty entry: a payload begins with its kind")]
     Empty,
     /// A kind of a later version.
     #[error("entry kind {0} is reserved: a newer version wrote it, upgrade this node")]
     Reserved(u8),
-    /// A no-op with something in it.
+    /// A no-op with trailing bytes.
     #[error("no-op entry of {0} bytes: it is one byte")]
     NoOpTooLong(usize),
 }
@@ -89,43 +89,43 @@ pub fn command_body(payload: &Bytes) -> Option<Bytes> {
     }
 }
 
-/// How a cluster began, as its entry at index 1, term 1. Every member writes it itself at its first start, so
-/// all that it holds must be equal everywhere; addresses are not in it.
+/// A cluster's bootstrap settings: the entry at index 1, term 1. Every initial member writes it locally at its first start, so
+/// its content must be identical on all of them. It has no addresses.
 ///
-/// Bytes, little-endian: kind 2 · version 1 · cluster id (16) · number of voters (u16) · voter ids, rising
-/// (u64 each) · length of the limits (u32) · the limits. Nothing follows.
+/// Bytes, little-endian: kind 2 · version 1 · cluster id (16) · number of voters (u16) · voter ids, ascending (u64 each) · length
+/// of the limits (u32) · the limits. Nothing follows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bootstrap {
     /// Which cluster.
     pub cluster: ClusterId,
-    /// Who votes: 1 to [`VOTERS_MAX`] ids, none of them 0.
+    /// The initial voters: 1 to [`VOTERS_MAX`] ids, none of them 0.
     pub voters: BTreeSet<NodeId>,
     /// The replicated limits as the map encodes them; at most [`LIMITS_BYTES_MAX`].
     pub limits: Bytes,
 }
 
-/// Why bytes are not a bootstrap entry, or values cannot become one.
+/// Why a bootstrap entry cannot be decoded or encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// The bytes end before the content does.
+    /// The entry is truncated.
     #[error("bootstrap entry ends early")]
     Short,
-    /// Bytes behind the content.
-    #[error("{0} bytes behind the bootstrap entry")]
+    /// The entry has trailing bytes.
+    #[error("{0} trailing bytes after the bootstrap entry")]
     Trailing(usize),
     /// Another kind of entry.
     #[error("not a bootstrap entry")]
     OtherKind,
-    /// A version this one cannot read.
+    /// An unsupported format version.
     #[error("bootstrap entry of version {0}: this version reads {BOOTSTRAP_VERSION}")]
     Version(u8),
-    /// None, or more than [`VOTERS_MAX`].
+    /// No voters, or more than [`VOTERS_MAX`].
     #[error("{0} voters: 1 to {VOTERS_MAX} are supported")]
     Voters(usize),
-    /// Ids must rise and begin above 0.
+    /// Voter ids must be ascending and above 0.
     #[error("voter id {} is 0 or out of order", .0)]
     VoterOrder(NodeId),
-    /// Longer than [`LIMITS_BYTES_MAX`].
+    /// The limits are longer than [`LIMITS_BYTES_MAX`].
     #[error("limits of {0} bytes: at most {LIMITS_BYTES_MAX} are supported")]
     Limits(usize),
 }
@@ -139,7 +139,7 @@ impl Bootstrap {
         Ok(Entry::new(Position::new(1, 1), self.encode()?))
     }
 
-    /// The voters from the first entry on.
+    /// The initial voters.
     pub fn membership(&self) -> Membership {
         Membership { voters: self.voters.clone() }
     }
@@ -167,7 +167,7 @@ impl Bootstrap {
         Ok(bytes.freeze())
     }
 
-    /// Reads a payload back.
+    /// Decodes a payload.
     ///
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] writes.
@@ -207,7 +207,7 @@ fn check_voter_count(count: usize) -> Result<(), BootstrapError> {
     if (1..=VOTERS_MAX).contains(&count) { Ok(()) } else { Err(BootstrapError::Voters(count)) }
 }
 
-/// What is left to read.
+/// The bytes not yet decoded.
 struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {

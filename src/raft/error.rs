@@ -1,4 +1,4 @@
-//! What the core refuses, and what reading back older entries may run into.
+//! Errors of the Raft core: refused requests, and failures to read evicted entries back.
 
 use std::error::Error;
 
@@ -7,70 +7,69 @@ use raftmap_storage::types::{Index, NodeId, Position};
 use super::entry::KindError;
 use super::membership::configuration::ConfigurationError;
 
-/// Why a proposal was not taken into the log: definitely not done.
+/// Why a proposal was not appended to the log. It had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Only a leader makes entries.
+    /// Only the leader accepts proposals.
     #[error("not the leader: {}", or_unknown(*leader))]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// Too much is on its way already. Come back when some of it is committed.
-    #[error("{bytes} bytes await a majority or this disk, {max} may: try again")]
+    /// Backpressure: too many bytes are uncommitted. Retry once some have committed.
+    #[error("{bytes} bytes are waiting for a quorum or for this disk, the limit is {max}: try again")]
     Busy {
         /// Payload bytes proposed and not committed.
         bytes: u64,
         /// Their limit.
         max: u64,
     },
-    /// Another node is to lead next. Ask it in a moment.
-    #[error("this leader hands over to another node: try again")]
+    /// A leadership transfer is in progress. Retry shortly at the new leader.
+    #[error("a leadership transfer is in progress: try again")]
     TransferringLeadership,
-    /// The log is at its bound. Come back when a snapshot has replaced some of it.
-    #[error("the log holds {bytes} bytes, {max} is its bound: try again after the next snapshot")]
+    /// The log has reached its size limit. Retry after the next compaction.
+    #[error("the log holds {bytes} bytes, the limit is {max}: try again after the next snapshot")]
     LogFull {
         /// Bytes of Raft state.
         bytes: u64,
-        /// Their bound.
+        /// Their limit.
         max: u64,
     },
-    /// No-ops and bootstrap entries are the core's own.
-    #[error("only commands are proposed: the core makes its other entries itself")]
+    /// Only the core creates no-op, bootstrap and configuration entries.
+    #[error("only commands can be proposed: the Raft core creates all other entries")]
     OwnKind,
     /// Not an entry that every member could read.
     #[error(transparent)]
     Kind(#[from] KindError),
 }
 
-/// Why members were not changed: definitely not done.
+/// Why a membership change was refused. It had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Only a leader changes members.
+    /// Only the leader changes the membership.
     #[error("not the leader: {}", or_unknown(*leader))]
     NotLeader {
-        /// Who is, as far as this node knows.
+        /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// Another change is not final yet, or the leader is new, or about to hand over. Come back.
-    #[error("another change of members is under way: try again")]
+    /// Another change is not final yet, the leader is new, or a leadership transfer is in progress. Retry.
+    #[error("another membership change is in progress: try again")]
     UnderWay,
-    /// Too few of the voters before or after were heard lately: the change could be neither ended nor taken
-    /// back.
-    #[error("no majority of the voters before and after was heard lately: start them, or remove another")]
+    /// Too few of the old or the new voters responded recently: the change could be neither completed nor rolled back.
+    #[error("no quorum of both the old and the new voters responded recently: start them, or remove another")]
     NoMajority,
-    /// The leader is to go. It hands over first, and the next one does it.
-    #[error("the leader cannot remove itself: hand over, then ask the next one")]
+    /// The change removes the leader. It must transfer leadership first, and the next leader makes the change.
+    #[error("the leader cannot remove itself: transfer leadership, then ask the new leader")]
     LeaderLeaves,
-    /// Never allowed.
-    #[error("no such change: {0}")]
+    /// The change is never allowed.
+    #[error("invalid membership change: {0}")]
     Refused(&'static str),
-    /// Not a configuration that could be written.
+    /// The configuration is invalid.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
 }
 
-/// Why a read was not taken in: definitely not done.
+/// Why a linearizable read was not accepted. It had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
     /// Only a leader knows the commit index.
@@ -79,11 +78,11 @@ pub enum ReadIndexError {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// Nothing is committed in this term yet, which is a matter of one round trip. Come back.
+    /// The leader has not committed an entry in its term yet, which takes one round trip. Retry.
     #[error("the leader has committed nothing in its term yet: try again")]
     NotReady,
-    /// Too many reads wait already. Come back.
-    #[error("{max} reads wait already: try again")]
+    /// Too many reads are pending. Retry.
+    #[error("{max} reads are already pending: try again")]
     Busy {
         /// Their limit.
         max: usize,
@@ -94,32 +93,32 @@ fn or_unknown(leader: Option<NodeId>) -> String {
     leader.map_or_else(|| "the leader is unknown".into(), |leader| format!("node {leader} is"))
 }
 
-/// Older entries could not be read back. Nothing was sent or applied in their place.
+/// Evicted entries could not be read back. Nothing was sent or applied in their place.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The store refused.
-    #[error("reading older entries of the log")]
+    /// The store returned an error.
+    #[error("cannot read evicted log entries from disk")]
     Store(#[source] Box<dyn Error + Send + Sync>),
-    /// The store gave nothing.
-    #[error("entry {from} is live but the store gave none")]
+    /// The store returned no entries.
+    #[error("entry {from} is live but the store returned none")]
     Missing {
-        /// The first index that was asked for.
+        /// The first index requested.
         from: Index,
     },
-    /// The store gave something else than what was written.
+    /// The store returned an entry that differs from the one written.
     #[error(
-        "the store gave entry {found} for index {wanted}: the log on disk differs from the one in memory"
+        "the store returned entry {found} for index {wanted}: the log on disk differs from the one in memory"
     )]
     Mismatch {
-        /// The index that was asked for.
+        /// The index requested.
         wanted: Index,
-        /// What came.
+        /// The position of the entry returned.
         found: Position,
     },
 }
 
 impl ReadError {
-    /// A store's own error.
+    /// Wraps an error of the store.
     pub fn store(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Store(source.into())
     }

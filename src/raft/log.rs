@@ -1,16 +1,15 @@
-//! The log in memory: the term and length of every live entry, and the last ones whole.
+//! The in-memory log: the term and length of every live entry, and the last entries with their payloads.
 //!
 //! ```text
 //!        base          snapshot                     last
 //!          |  trailing    |          live             |
-//! metas:   [..............|...........................]     every entry behind `base`
-//! tail:            [......|...........................]     its end, whole, on the heap
+//! metas:   [..............|...........................]     every entry after `base`
+//! tail:            [......|...........................]     the last entries, with payloads, on the heap
 //! ```
-//! Entries behind the snapshot are live: they count in [`Log::bytes`] and are on disk. What trails the
-//! snapshot is kept for followers that are a little behind, as long as it is on the heap. Where a follower
-//! awaits more, to go on behind the snapshot that it is being sent, that stays readable in its segments, up
-//! to the size of a snapshot. The tail gives up its oldest entry when it is over its bound and that entry can
-//! be read elsewhere, or trails the snapshot and nobody awaits it.
+//! Entries after the snapshot are live: they count in [`Log::bytes`] and are on disk. Trailing entries, which the snapshot
+//! covers, are kept for slightly lagging followers as long as they are on the heap. If a follower awaits more of them, to
+//! continue after the snapshot that it is being sent, they stay readable in their segments, up to the size of a snapshot. When
+//! the tail is over its limit, it evicts its oldest entry if that entry can be read from disk, or is trailing and not awaited.
 
 use std::collections::VecDeque;
 
@@ -18,7 +17,7 @@ use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len}
 
 use super::{EvictedEntries, ReadError};
 
-/// How many entries are taken at once: the limit that is reached first counts, and one entry always fits.
+/// Limits on one batch of entries. The first limit reached applies, and one entry always fits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) count_max: usize,
@@ -30,24 +29,24 @@ pub(super) struct Limits {
 pub(super) struct Log {
     /// The entry right before `metas`. `base.index <= snapshot`.
     base: Position,
-    /// The last entry that the newest durable or installed snapshot stands for.
+    /// The last entry covered by the newest durable or installed snapshot.
     snapshot: Index,
     metas: VecDeque<EntryMeta>,
-    /// The last entries of `metas`, whole.
+    /// The last entries of `metas`, with their payloads.
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     tail_bytes_max: usize,
     /// Entries up to here can be read back by [`EvictedEntries`]. `sealed <= last`.
     sealed: Index,
-    /// Frames of the entries above `snapshot`.
+    /// Frame bytes of the entries above `snapshot`.
     bytes: u64,
-    /// The first entry that some follower is still to be sent.
+    /// The first entry that some follower still needs.
     awaited: Option<Index>,
-    /// Frames of the entries that trail the snapshot.
+    /// Frame bytes of the trailing entries.
     trailing: u64,
-    /// Most trailing bytes that stay for a follower: sending more would take longer than another snapshot.
+    /// Limit on the trailing bytes kept for a follower: sending more would take longer than another snapshot.
     trailing_max: u64,
-    /// Segments up to this index were let go: entries up to it are on the heap or nowhere.
+    /// Segments up to this index were released: entries up to it are either on the heap or gone.
     forgotten: Index,
 }
 
@@ -81,7 +80,7 @@ impl Log {
         log
     }
 
-    /// The last entry; where there is none, what the log stands on.
+    /// The position of the last entry, or the base if the log is empty.
     pub(super) fn last(&self) -> Position {
         let index = Index(self.base.index.0 + self.metas.len() as u64);
         Position { index, term: self.metas.back().map_or(self.base.term, |meta| meta.term) }
@@ -92,12 +91,12 @@ impl Log {
         self.base
     }
 
-    /// The last entry that the snapshot stands for.
+    /// The last entry covered by the snapshot.
     pub(super) fn snapshot(&self) -> Index {
         self.snapshot
     }
 
-    /// Frames of the entries above the snapshot.
+    /// Frame bytes of the entries above the snapshot.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -107,7 +106,7 @@ impl Log {
         self.metas.get(usize::try_from(offset).ok()?)
     }
 
-    /// The term at `index`; `None` behind the end and before the base.
+    /// The term at `index`; `None` after the end and before the base.
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -115,7 +114,6 @@ impl Log {
         self.meta(index).map(|meta| meta.term)
     }
 
-    /// The whole position at `index`.
     pub(super) fn position_at(&self, index: Index) -> Option<Position> {
         self.term_at(index).map(|term| Position { index, term })
     }
@@ -134,7 +132,7 @@ impl Log {
             .sum()
     }
 
-    /// The first index of the term that stands at `index`; terms never go back, so halving finds it.
+    /// The first index of the term at `index`. Terms never decrease, so a binary search finds it.
     pub(super) fn first_of_term(&self, index: Index) -> Option<Index> {
         let term = self.term_at(index)?;
         if term == self.base.term {
@@ -152,8 +150,8 @@ impl Log {
 
     pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
-        assert!(entry.position.index == last.index.next(), "appending {} behind {last}", entry.position);
-        assert!(entry.position.term >= last.term, "appending {} behind {last}", entry.position);
+        assert!(entry.position.index == last.index.next(), "appending {} after {last}", entry.position);
+        assert!(entry.position.term >= last.term, "appending {} after {last}", entry.position);
         let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX); // frames are far smaller
         let meta = EntryMeta { term: entry.position.term, payload_len };
         self.bytes += meta_frame_len(&meta);
@@ -177,10 +175,10 @@ impl Log {
         self.sealed = self.sealed.min(last);
     }
 
-    /// From now on a snapshot of `length` bytes stands for everything up to `snapshot`; entries up to there
-    /// stay only while they are on the heap, or awaited.
+    /// Compacts the log for a snapshot of `length` bytes at `snapshot`. Entries up to there stay only while on the heap or
+    /// awaited.
     pub(super) fn compact(&mut self, snapshot: Index, length: u64) {
-        assert!(snapshot <= self.last().index, "snapshot at {snapshot} behind the end {}", self.last());
+        assert!(snapshot <= self.last().index, "snapshot at {snapshot} after the end {}", self.last());
         for index in self.snapshot.next().0..=snapshot.0 {
             let frame = self.meta(Index(index)).map_or(0, meta_frame_len);
             self.bytes -= frame;
@@ -191,25 +189,25 @@ impl Log {
         self.let_go();
     }
 
-    /// Some follower is still to be sent everything from `awaited` on; `None` where nobody is behind.
+    /// Sets the first index that some follower still needs; `None` if no follower lags.
     pub(super) fn await_from(&mut self, awaited: Option<Index>) {
         self.awaited = awaited;
         self.let_go();
     }
 
-    /// One more follower is still to be sent everything from `from` on.
+    /// Records that one more follower needs the entries from `from` on.
     pub(super) fn await_also(&mut self, from: Index) {
         self.awaited = Some(self.awaited.map_or(from, |awaited| awaited.min(from)));
     }
 
-    /// Nothing up to the returned index will be read back any more.
+    /// Returns the index up to which no entry will be read back from disk any more.
     pub(super) fn forget(&mut self) -> Index {
         let unused = self.awaited.map_or(self.snapshot, |awaited| awaited.prev().min(self.snapshot));
         self.forgotten = self.forgotten.max(unused).max(self.base.index);
         self.forgotten
     }
 
-    /// Whether `index`, which trails the snapshot, is to stay readable when it leaves the heap.
+    /// Whether the trailing entry at `index` must stay readable after it is evicted from the heap.
     fn is_awaited(&self, index: Index) -> bool {
         self.awaited.is_some_and(|awaited| index >= awaited)
             && index > self.forgotten
@@ -221,7 +219,7 @@ impl Log {
         self.shrink_tail();
     }
 
-    /// Forgets what trails the snapshot, is not on the heap and not awaited.
+    /// Drops the trailing entries that are neither on the heap nor awaited.
     fn drop_unawaited(&mut self) {
         while self.base.index < self.snapshot
             && self.first_on_heap() > self.base.index.next()
@@ -231,7 +229,7 @@ impl Log {
         }
     }
 
-    /// Forgets every entry: a snapshot from the leader replaces a log that does not match it.
+    /// Drops every entry, because a snapshot from the leader does not match this log.
     pub(super) fn reset(&mut self, snapshot: Position) {
         self.metas.clear();
         self.tail.clear();
@@ -246,7 +244,7 @@ impl Log {
         self.shrink_tail();
     }
 
-    /// The first index of the tail, or the next one to come.
+    /// The first index of the tail, or the next index if the tail is empty.
     fn first_on_heap(&self) -> Index {
         Index(self.last().index.0 + 1 - self.tail.len() as u64)
     }
@@ -274,15 +272,15 @@ impl Log {
         index <= self.sealed || (index <= self.snapshot && !self.is_awaited(index))
     }
 
-    /// Entries that are on the heap, from `from` to the end: what the disk has not been given yet always is.
+    /// The entries on the heap from `from` to the end. Entries not yet submitted to the disk are always on the heap.
     pub(super) fn on_heap_from(&self, from: Index) -> Vec<Entry> {
         let skipped = from.0.saturating_sub(self.first_on_heap().0);
         self.tail.iter().skip(skipped as usize).cloned().collect()
     }
 
-    /// Some entries from `from` on: at least one, at most `count_max` and `through`, and no second one beyond
-    /// `bytes_max` payload bytes. `from` must be behind the base and not behind the end. `None` while the
-    /// entries are being read from the disk.
+    /// Reads entries from `from` on: at least one, at most `count_max`, none after `through`, and a second one only within
+    /// `bytes_max` payload bytes. `from` must be after the base and not after the end. `None` while they are being read from
+    /// disk.
     pub(super) fn read(
         &self,
         from: Index,
@@ -312,7 +310,7 @@ impl Log {
         Ok(Some(entries.cloned().collect()))
     }
 
-    /// What came from disk must be what this log remembers; nothing else may ever be sent or applied.
+    /// Checks entries read from disk against the in-memory metadata. Entries that differ must never be sent or applied.
     fn check_read(&self, from: Index, entries: &[Entry]) -> Result<(), ReadError> {
         if entries.is_empty() {
             return Err(ReadError::Missing { from });
@@ -327,7 +325,7 @@ impl Log {
         Ok(())
     }
 
-    /// Panics when the log's ends do not fit together. Costs the same however long the log is.
+    /// Panics if the ends of the log are inconsistent. Takes constant time.
     pub(super) fn check_ends(&self) {
         let last = self.last();
         assert!(self.base.index <= self.snapshot && self.snapshot <= last.index, "{self:?}");
@@ -339,7 +337,7 @@ impl Log {
         let newest = self.tail.back().map(|entry| entry.position);
         assert!(newest.is_none_or(|newest| newest == last), "{newest:?} is the newest, and the end {last}");
         let before = self.term_at(last.index.prev());
-        assert!(before.is_none_or(|before| before <= last.term), "{last} behind one of term {before:?}");
+        assert!(before.is_none_or(|before| before <= last.term), "{last} after an entry of term {before:?}");
         let may_go = first.is_some_and(|first| self.may_leave_heap(first.index));
         assert!(self.tail_bytes <= self.tail_bytes_max || !may_go, "the tail is over its bound");
     }

@@ -1,32 +1,28 @@
 //! Raft as pure steps: inputs in, one [`Ready`] out. No clock, file, socket, thread or random number inside.
 //!
-//! The host calls [`Raft::step`], [`Raft::tick`], [`Raft::propose`], [`Raft::read_index`] and what its disk
-//! reports, in any order; then, while [`Raft::has_ready`], takes a [`Ready`] and carries it out from its
-//! first field to its last. Sections refer to Ongaro's thesis, and where they say so to the Raft paper.
+//! The host calls [`Raft::step`], [`Raft::tick`], [`Raft::propose`], [`Raft::read_index`] and the methods that report disk
+//! progress, in any order. Then, while [`Raft::has_ready`], it takes a [`Ready`] and carries out its fields from first to last.
+//! Section numbers refer to Ongaro's thesis, or to the Raft paper where stated.
 //!
 //! # Invariants
-//! They hold after every call; [`Raft::check_invariants`] checks them in every script, fuzz input and
-//! simulated world.
+//! They hold after every call. [`Raft::check_invariants`] checks them in every test script, fuzz input and simulation.
 //!
-//! 1. No entry's term is above the node's term, and the terms of a log never go back.
-//! 2. `snapshot <= committed`, `applied <= delivered <= committed <= last`; an entry at or below the commit
-//!    index is never cut.
-//! 3. `durable <= submitted <= last`, and nothing is said of an entry, a vote or a term before it is durable,
-//!    except by a leader who sends entries that it does not count yet.
-//! 4. A candidate and a leader have voted for themselves in their term; a vote once given stays for its term.
-//! 5. Entries that are not on the heap are sealed or below the snapshot, and the heap tail is over its bound
-//!    only by entries that are neither.
-//! 6. A leader's own no-op is in its log, in its term. It commits by counting copies of entries of its own
-//!    term alone, and counts itself only to its durable index.
-//! 7. For each follower `matched < next`, `matched <= sent <= last`, and what is on its way fits the window.
-//! 8. Reads wait only at a leader that has committed in its term, and each ends in `reads` or in
-//!    `reads_failed`.
-//! 9. Each configuration of a log may follow the one before it, and the newest counts, committed or not.
+//! 1. No entry's term is above the node's term, and the terms in a log never decrease.
+//! 2. `snapshot <= committed`, `applied <= delivered <= committed <= last`; a committed entry is never truncated.
+//! 3. `durable <= submitted <= last`, and no message refers to an entry, a vote or a term before it is durable. The exception is
+//!    a leader, which sends entries before it counts its own copy.
+//! 4. A candidate and a leader have voted for themselves in their term; a vote never changes within its term.
+//! 5. Entries evicted from the heap are sealed or below the snapshot. Only entries that are neither keep the tail over its limit.
+//! 6. A leader's own no-op is in its log, in its term. It commits by counting replicas only for entries of its own term, and
+//!    counts itself only up to its durable index.
+//! 7. For each follower `matched < next`, `matched <= sent <= last`, and the appends in flight fit the window.
+//! 8. Reads wait only at a leader that has committed in its term, and each ends in `reads` or in `reads_failed`.
+//! 9. Each configuration in a log is a valid successor of the previous one, and the newest is in effect, committed or not.
 //! 10. A leader has at most one configuration above its commit index, and appends none before it has committed in its own term.
-//! 11. A leader knows of everybody else whom the newest configuration names, and of nobody else.
+//! 11. A leader tracks the progress of exactly the other nodes in the newest configuration.
 //! 12. A leader has a vote in its newest configuration.
-//! 13. An empty log has given no vote: of all that a leader says it keeps the term alone.
-//! 14. Whoever was never given a vote holds nothing that is not committed.
+//! 13. A node with an empty log has not voted. From a leader's messages it keeps only the term.
+//! 14. A member that was never a voter holds only committed entries.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod config;
@@ -77,14 +73,13 @@ use self::role::follower::Follower;
 use self::role::leader::Leader;
 use self::timer::Timer;
 
-/// Entries that are no longer on the heap, read back by another thread: the core never waits for it.
+/// Access to entries evicted from the heap. Another thread reads them back, so the core never blocks.
 pub trait EvictedEntries {
-    /// Entries from `from` on: at least that one, none beyond `through`, and no second one that takes the
-    /// payloads beyond `bytes_max`. Their checksums hold. `None` where they are not here yet: they are being
-    /// read then, and [`Raft::evicted_arrived`] says when to ask again.
+    /// Reads entries from `from` on: at least one, none after `through`, and a second one only within `bytes_max` payload bytes.
+    /// Their checksums are verified. `None` while they are being read: retry after [`Raft::evicted_arrived`].
     ///
     /// # Errors
-    /// [`ReadError`] when the entry at `from` cannot be read. Never an empty answer in its place.
+    /// [`ReadError`] if the entry at `from` cannot be read. An empty result must never be returned instead.
     fn read(
         &mut self,
         from: Index,
@@ -98,13 +93,13 @@ pub trait EvictedEntries {
 pub struct Raft {
     core: Core,
     role: Role,
-    /// What the host was last told.
+    /// The soft state last reported to the host.
     told: SoftState,
-    /// The configuration that the host knows of.
+    /// The configuration last reported to the host.
     told_configuration: Arc<Configuration>,
 }
 
-/// What belongs to a role goes when the role goes.
+/// The current role, with the state that is dropped when the role ends.
 #[derive(Debug)]
 #[allow(
     clippy::large_enum_variant,
@@ -117,7 +112,7 @@ enum Role {
     Leader(Leader),
 }
 
-/// What a role wants to be next. [`Raft::become_next`] makes it so, and nothing else does.
+/// The role transition that a role requests. Only [`Raft::become_next`] performs transitions.
 #[derive(Debug)]
 enum Next {
     Stay,
@@ -127,16 +122,16 @@ enum Next {
     },
     PreCampaign,
     Campaign,
-    /// As `Campaign`, and the leader wants it.
+    /// Like `Campaign`, but requested by the leader for a leadership transfer.
     TakeOver,
     Lead,
 }
 
 impl Raft {
-    /// A follower with what its disk remembers. It hears of nobody yet.
+    /// Creates a follower from the restored state. It knows no leader yet.
     ///
     /// # Errors
-    /// When a limit cannot work, or what was restored contradicts itself.
+    /// If a limit is invalid, or the restored state is inconsistent.
     pub fn new(config: Config, restored: Restored) -> Result<Self, ConfigError> {
         config.validate()?;
         restored.validate(config.id)?;
@@ -149,34 +144,33 @@ impl Raft {
         Ok(Self { core, role: Role::Follower(follower), told, told_configuration })
     }
 
-    /// The empty log of this node begins: it founds the cluster, together with the others that `bootstrap`
-    /// names.
+    /// Writes the bootstrap entry to this node's empty log, making it an initial member with the others in `bootstrap`.
     ///
     /// # Errors
     /// When `bootstrap` is out of range.
     ///
     /// # Panics
-    /// When the log has begun.
+    /// If the log is not empty.
     pub fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<(), BootstrapError> {
-        assert!(!self.core.has_begun(), "a log begins once");
+        assert!(!self.core.has_begun(), "a log is bootstrapped only once");
         let (entry, leader) = (bootstrap.entry()?, self.leader());
         self.core.begin(entry, Configuration::first(&bootstrap.voters));
         self.become_next(Next::WatchRequest { term: self.core.term(), leader });
         Ok(())
     }
 
-    /// The cluster id for the first configuration of level 2, should this node append that.
+    /// Sets the cluster id for the first configuration of cluster version 2, in case this node appends it.
     pub fn set_cluster_id(&mut self, id: Option<ClusterUuid>) {
         self.core.cluster_id = id;
     }
 
-    /// No learner is promoted before all of these can be, in the same change. An empty list ends that.
+    /// Defers all promotions until these members can be promoted together, in one change. An empty list lifts the restriction.
     pub fn set_initial_voters(&mut self, voters: Vec<Incarnation>) {
         self.core.initial_voters = voters;
     }
 
-    /// Whether the log has a beginning, by a bootstrap entry or a snapshot. Without one this node only waits
-    /// for [`Self::found`] or a leader's snapshot.
+    /// Whether the log has a bootstrap entry or a snapshot. Until then this node only waits for [`Self::bootstrap`] or a leader's
+    /// snapshot.
     pub fn has_begun(&self) -> bool {
         self.core.has_begun()
     }
@@ -194,8 +188,7 @@ impl Raft {
         self.tend_greetings();
     }
 
-    /// In how many ticks the next one does something, 1 at least. The host may let the others wait for that one, and
-    /// count them together.
+    /// Ticks until the next tick that has an effect, at least 1. The host may sleep until then and deliver the ticks together.
     pub fn acts_in(&self) -> u32 {
         let ticks = match &self.role {
             Role::Follower(follower) => follower.acts_in(),
@@ -205,8 +198,8 @@ impl Raft {
         ticks.max(1)
     }
 
-    /// `message` has come from `from`, whose identity the host vouches for. What no member could mean is
-    /// dropped and counted in [`Status::dropped`].
+    /// Handles `message` from `from`, whose identity the host has authenticated. Invalid messages are dropped and counted in
+    /// [`Status::dropped`].
     pub fn step(&mut self, from: Incarnation, message: Message) {
         if !self.core.has_begun() && !validate::is_for_an_empty_log(&message.body) {
             return;
@@ -222,14 +215,14 @@ impl Raft {
             return self.greeted(from, message.term, greeting);
         }
         if self.core.is_in_startup_check() || self.core.awaits_greeting(from.id) {
-            return; // whatever matters is said again
+            return; // the sender retries whatever matters
         }
         let Message { term, mut body } = message;
         if term < self.core.term() {
             return self.answer_the_past(from.id, &body);
         }
         if let Body::Vote { transfer, .. } = &mut body {
-            *transfer &= self.core.configuration().names(from); // nobody hands over to who has left
+            *transfer &= self.core.configuration().names(from); // leadership is never transferred to a removed node
         }
         if term > self.core.term() && self.adopts(term, &body) {
             self.become_next(Next::WatchRequest { term, leader: None });
@@ -238,9 +231,8 @@ impl Raft {
         self.become_next(next);
     }
 
-    /// Takes `payload` into the log, if this node leads. The first byte is the entry's kind: see
-    /// [`entry::command`]. The outcome is known when the entry at this index is applied: it is this one only
-    /// if the term is, too.
+    /// Appends `payload` to the log, if this node leads. The first byte is the entry's kind: see [`entry::command`]. The outcome
+    /// is known when the entry at the returned index is applied: the proposal succeeded only if the term matches too.
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was done.
@@ -254,8 +246,8 @@ impl Raft {
         }
     }
 
-    /// Where this node leads, it hands over to another member: see the module `transfer_leadership`. Proposals are
-    /// refused meanwhile. Returns whether there is anybody to hand over to.
+    /// Starts a leadership transfer, if this node leads (see `role::transfer`). Proposals are refused meanwhile. Returns whether
+    /// there is another member to transfer to.
     pub fn transfer_leadership(&mut self) -> bool {
         match &mut self.role {
             Role::Leader(leader) => leader.transfer_leadership(&mut self.core, None),
@@ -263,13 +255,12 @@ impl Raft {
         }
     }
 
-    /// Whether this node leads and is handing over. It ends after an election timeout, at the latest.
+    /// Whether this node leads and is transferring leadership. A transfer lasts at most one election timeout.
     pub fn is_transferring_leadership(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.is_transferring_leadership())
     }
 
-    /// Appends a configuration behind the newest one, if this node leads. It counts at once; it stays if its entry
-    /// is committed.
+    /// Appends a configuration, if this node leads. It takes effect at once, and is permanent once its entry is committed.
     ///
     /// # Errors
     /// [`ChangeError`]: nothing was done.
@@ -283,11 +274,11 @@ impl Raft {
         }
     }
 
-    /// Does the next step towards what somebody wishes for. `Ok`: it is true, and committed. Ask again until
-    /// then; what is true already changes nothing.
+    /// Takes the next step towards an admin request. `Ok`: the requested state is reached and committed. Repeat the call until
+    /// then; it is idempotent.
     ///
     /// # Errors
-    /// [`AdminError`]: how far it is, or what stands in its way.
+    /// [`AdminError`]: the request's progress, or what blocks it.
     pub fn admin_request(&mut self, admin_request: &AdminRequest) -> Result<(), AdminError> {
         let leader = self.leader();
         match &mut self.role {
@@ -298,10 +289,10 @@ impl Raft {
         }
     }
 
-    /// Whether entries may be written that only members of this version's level know, if this node leads.
+    /// `Ok` if this node leads and the cluster version allows the entries introduced by version 2.
     ///
     /// # Errors
-    /// [`AdminError`]: who knows the first level alone, or what else the cluster waits for.
+    /// [`AdminError`]: the members that support only version 1, or what else the cluster is waiting for.
     pub fn is_raised(&self) -> Result<(), AdminError> {
         match &self.role {
             Role::Leader(leader) => leader.is_raised(&self.core),
@@ -311,23 +302,23 @@ impl Raft {
         }
     }
 
-    /// What a change of members that is under way waits for, in words, if this node leads.
+    /// What the membership change in progress is waiting for, as text, if this node leads.
     pub fn waits_for(&self) -> Option<String> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.waits_for(&self.core)
     }
 
-    /// The configuration, committed or not: without members, where the log is empty.
+    /// The newest configuration, committed or not. It has no members while the log is empty.
     pub fn configuration(&self) -> &Arc<Configuration> {
         self.core.configurations.newest().1
     }
 
-    /// The newest configuration that cannot be taken back.
+    /// The newest configuration that cannot be rolled back.
     pub fn settled_configuration(&self) -> &Arc<Configuration> {
         self.core.configurations.settled(self.core.committed)
     }
 
-    /// Whether the newest configuration names this node on its disk.
+    /// Whether this node's incarnation is in the newest configuration.
     pub fn is_named(&self) -> bool {
         self.configuration().names(self.core.incarnation())
     }
@@ -337,11 +328,11 @@ impl Raft {
         self.core.configurations.at(index)
     }
 
-    /// Draws a number for a linearizable read. It comes back in [`Ready::reads`] with the index that must be
-    /// applied before reading, or in [`Ready::reads_failed`].
+    /// Starts a linearizable read and returns its id. The id comes back in [`Ready::reads`] with the index that must be applied
+    /// before reading, or in [`Ready::reads_failed`].
     ///
     /// # Errors
-    /// [`ReadIndexError`]: the read was not taken in.
+    /// [`ReadIndexError`]: the read was not accepted.
     pub fn read_index(&mut self) -> Result<ReadId, ReadIndexError> {
         let leader = self.leader();
         match &mut self.role {
@@ -365,7 +356,7 @@ impl Raft {
         }
     }
 
-    /// A sync has ended that has made no whole batch durable: a large one takes several. The disk is at work.
+    /// Reports a sync that completed only part of a batch (a large batch takes several), to show that the disk is not stuck.
     pub fn disk_answered(&mut self) {
         self.core.disk_answered();
     }
@@ -373,7 +364,7 @@ impl Raft {
     /// The host has applied everything up to `through`.
     ///
     /// # Panics
-    /// When that was never handed out.
+    /// If `through` was never handed out to be applied.
     pub fn applied(&mut self, through: Index) {
         let delivered = self.core.delivered;
         assert!(through <= delivered, "applied {through}, but only {delivered} was handed out");
@@ -382,12 +373,12 @@ impl Raft {
 
     /// Entries up to `through` can be read back through [`EvictedEntries`], so the heap may drop them.
     pub fn sealed(&mut self, through: Index) {
-        // What is not durable yet may be another entry than the sealed one of its index.
+        // An entry that is not durable yet may differ from the sealed entry at the same index.
         let through = through.min(self.core.disk.durable());
         self.core.log.seal(through);
     }
 
-    /// Some of the older entries that were not here have come: whoever waits for such asks again.
+    /// Reports that some evicted entries have been read back, so that the reads waiting for them are retried.
     pub fn evicted_arrived(&mut self) {
         self.core.awaits_older = None;
         if let Role::Leader(leader) = &mut self.role {
@@ -395,14 +386,14 @@ impl Raft {
         }
     }
 
-    /// `places`: bytes of frames for which the log has files ready, frames that are not durable yet among
-    /// them. Entries beyond that are not taken in. `None`: there will be files for all that may come.
+    /// `places`: frame bytes for which the log has files ready, including the frames that are not durable yet. Entries beyond
+    /// that are not accepted. `None`: no limit.
     pub fn places(&mut self, places: Option<u64>) {
         self.core.set_places(places);
     }
 
-    /// Whether the disk has room for more entries. Without it a follower leaves entries out, as at the log's
-    /// bound, so that votes still find room; what a host proposes is the host's to refuse.
+    /// Reports whether the disk is full. If so, a follower skips entries, as at the log's size limit, to leave room for votes.
+    /// Refusing proposals is up to the host.
     pub fn set_no_space(&mut self, no_space: bool) {
         self.core.no_space = no_space;
         if let Role::Follower(follower) = &mut self.role {
@@ -410,7 +401,7 @@ impl Raft {
         }
     }
 
-    /// The log is full at so many bytes from now on; `None`: never.
+    /// Sets the log's size limit in bytes; `None`: no limit.
     pub fn bound_log(&mut self, bytes_max: Option<u64>) {
         self.core.config.log_bytes_max = bytes_max;
         if let Role::Follower(follower) = &mut self.role {
@@ -418,34 +409,33 @@ impl Raft {
         }
     }
 
-    /// Whether the disk lacks room for more entries, as the host said last.
+    /// Whether the host last reported the disk as full.
     pub fn no_space(&self) -> bool {
         self.core.no_space
     }
 
-    /// Whether there is room for more entries, on the disk and in the log's bound.
+    /// Whether both the disk and the log's size limit leave room for more entries.
     pub fn has_room(&self) -> bool {
         self.core.has_room()
     }
 
-    /// A snapshot of this node's own map is durable under its name. The next [`Ready`] marks it; the log
-    /// below it goes when that batch is durable. One that a newer snapshot has overtaken is ignored.
+    /// Reports that a local snapshot is durable under its final name. The next [`Ready`] marks it, and the log is compacted once
+    /// that batch is durable. Ignored if there is already a newer snapshot.
     ///
     /// # Panics
-    /// When it holds more than what is applied and durable here.
+    /// If the snapshot is ahead of the applied or the durable index.
     pub fn snapshot_published(&mut self, snapshot: SnapshotId) {
         self.core.published(snapshot);
     }
 
-    /// Whether another disk than this one said hello last under its id.
+    /// Whether the latest hello under this node id came from another incarnation.
     pub fn is_displaced(&self, incarnation: Incarnation) -> bool {
         let met = self.core.met.get(&incarnation.id);
         incarnation.disk != configuration::ANY_DISK && met.is_some_and(|known| known.disk != incarnation.disk)
     }
 
-    /// What became of a snapshot from [`Ready::snapshots_wanted`]: handed over whole (the id that was sent),
-    /// or failed. A failed one is asked for again after an election timeout, if the peer still lives and
-    /// needs it.
+    /// Reports the result for a snapshot in [`Ready::snapshots_wanted`]: the id of the snapshot that was sent completely, or a
+    /// failure. After a failure it is requested again an election timeout later, if the peer is still active and needs it.
     #[allow(
         clippy::result_unit_err,
         reason = "the cause is the host's to log; here a failure only means: later"
@@ -463,11 +453,10 @@ impl Raft {
         leads_on || self.core.has_work() || self.told != self.soft_state() || self.has_other_configuration()
     }
 
-    /// Everything to be done now. Appends are built here: what came since the last call shares a message.
+    /// Returns all pending work. Appends are built here, so that entries proposed since the last call share a message.
     ///
     /// # Errors
-    /// When an older entry cannot be read back. Nothing is lost: the next call tries again; but a log that
-    /// cannot be read should stop its node.
+    /// If an evicted entry cannot be read back. Nothing is lost and the next call retries, but the host should stop the node.
     pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, ReadError> {
         if let Role::Leader(leader) = &mut self.role {
             leader.prepare(&mut self.core, evicted)?;
@@ -493,17 +482,17 @@ impl Raft {
         Ok(ready)
     }
 
-    /// Whether another configuration counts than the host knows of.
+    /// Whether the configuration has changed since it was last reported to the host.
     fn has_other_configuration(&self) -> bool {
         !Arc::ptr_eq(&self.told_configuration, self.configuration())
     }
 
-    /// No entry up to here will be read back any more: its segments may go.
+    /// Returns the index up to which no entry will be read back any more, so that its segments can be deleted.
     pub fn forget_evicted(&mut self) -> Index {
         self.core.log.forget()
     }
 
-    /// The disk is short of space: what the log keeps behind its snapshot, for followers, goes.
+    /// Frees disk space by releasing the entries below the snapshot that were kept for followers.
     pub fn make_room(&mut self) {
         self.core.log.await_from(None);
     }
@@ -511,16 +500,16 @@ impl Raft {
     /// Checks the invariants of this module's documentation.
     ///
     /// # Panics
-    /// When one is broken, by its number.
+    /// If an invariant is broken. The message starts with its number.
     pub fn check_invariants(&self) {
         self.check_ends();
         self.core.check_invariants();
     }
 
-    /// As [`Raft::check_invariants`], but for what lies within the log: costs the same however long that is.
+    /// Like [`Raft::check_invariants`], but checks only the ends of the log, so its cost does not depend on the log's length.
     ///
     /// # Panics
-    /// When one is broken, by its number.
+    /// If an invariant is broken. The message starts with its number.
     pub fn check_ends(&self) {
         self.core.check_ends();
         let own_vote = self.core.hard_state.vote == Some(self.core.id());
@@ -536,7 +525,7 @@ impl Raft {
 
     fn leader(&self) -> Option<NodeId> {
         match &self.role {
-            // Who has no vote does not campaign when it hears nobody: it may have been removed.
+            // A non-voter does not campaign on a timeout, so it stops reporting its leader here: it may have been removed.
             Role::Follower(follower) => follower
                 .leader
                 .filter(|_| !follower.timed_out || self.core.has_vote() && self.core.lacks_nothing()),

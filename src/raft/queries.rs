@@ -1,4 +1,4 @@
-//! What a host may ask of the core. Nothing here changes it.
+//! Read-only queries of the Raft core.
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
@@ -19,7 +19,7 @@ pub enum Lookup {
 }
 
 impl Raft {
-    /// The whole state at a glance.
+    /// The current state of this core.
     pub fn status(&self) -> Status {
         let (core, SoftState { term, leader, role }) = (&self.core, self.soft_state());
         let peers = match &self.role {
@@ -68,15 +68,15 @@ impl Raft {
             .map_or(Lookup::Reading, |entry| Lookup::Entry(entry.payload_crc)))
     }
 
-    /// Where the newest configuration stands in the log, and where the newest committed one does. A configuration that came
-    /// with a snapshot stands at the snapshot.
+    /// The positions of the newest configuration and of the newest committed one. A configuration that came with a snapshot has
+    /// the snapshot's position.
     pub fn configuration_positions(&self) -> [Position; 2] {
         let (log, configurations) = (&self.core.log, &self.core.configurations);
         let indexes = [configurations.newest().0, configurations.settled_at(self.core.committed).0];
         indexes.map(|index| log.position_at(index).unwrap_or(log.base()))
     }
 
-    /// The last durable or installed snapshot stands for everything up to here; 0 where there is none.
+    /// The last index covered by the last durable or installed snapshot; 0 if there is none.
     pub fn snapshot_index(&self) -> Index {
         self.core.log.snapshot()
     }
@@ -91,8 +91,8 @@ impl Raft {
         self.core.has_committed()
     }
 
-    /// Whether it is in vain to wait until a leader says which entries are committed: no leader was heard for
-    /// an election timeout, or this disk hangs while it reads them.
+    /// Whether waiting for more committed entries is futile: no leader was heard for an election timeout, or the disk hangs while
+    /// reading them.
     pub fn waits_in_vain(&self) -> bool {
         let unled = match &self.role {
             Role::Follower(follower) => follower.timed_out,
@@ -102,7 +102,7 @@ impl Raft {
         unled || self.core.hangs_reading()
     }
 
-    /// Whether this node is among the first followers, as many as the leader's majority can do without.
+    /// Whether this node is one of the followers that the quorum can spare. Those are the voters with the lowest ids.
     pub fn may_fall_silent(&self) -> bool {
         let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };
         let spare = configuration.voters().count().saturating_sub(1) / 2;
@@ -110,7 +110,7 @@ impl Raft {
         !configuration.is_joint() && first.any(|voter| voter.id == self.core.id())
     }
 
-    /// Whether this node leads and a snapshot is on its way to a follower.
+    /// Whether this node leads and is sending a snapshot to a follower.
     pub fn sends_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let (now, patience) = (self.core.now, self.core.config.election_ticks.1);
@@ -122,7 +122,7 @@ impl Raft {
         self.core.raft_state_bytes()
     }
 
-    /// Who leads, as far as this node knows.
+    /// This node's term and role, and the leader as far as it knows.
     pub fn soft_state(&self) -> SoftState {
         let role = match &self.role {
             Role::Follower(_) => RoleKind::Follower,
@@ -133,7 +133,7 @@ impl Raft {
         SoftState { term: self.core.term(), leader: self.leader(), role }
     }
 
-    /// Entries that the log in memory knows of: what [`Raft::check_invariants`] costs.
+    /// The number of entries in the in-memory log, which determines the cost of [`Raft::check_invariants`].
     pub fn log_length(&self) -> u64 {
         self.core.log.last().index.0 - self.core.log.base().index.0
     }

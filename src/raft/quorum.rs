@@ -1,4 +1,4 @@
-//! Majorities. Two of them always share a member, which is all that elections, commits and reads rest on.
+//! Majority quorums. Any two of them intersect, which is what elections, commits and reads rely on.
 
 /// How many of `voters` make a majority.
 pub(super) fn majority(voters: usize) -> usize {

@@ -12,42 +12,41 @@ use super::startup_check::remembered::Loss;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BatchNumber(pub u64);
 
-/// A read that waits for its round of confirmations; drawn by `Raft::read_index`.
+/// The id of a linearizable read that awaits confirmation by a quorum; assigned by `Raft::read_index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadId(pub u64);
 
 /// Work for the host. Carry the fields out from the first to the last.
 #[derive(Debug, Default)]
 pub struct Ready {
-    /// 1. Send. None of them speaks of what `batch` holds: votes and acknowledgements of that follow when it
-    ///    is durable.
+    /// 1. Send. No message depends on `batch`: the votes and acknowledgements for it follow once it is durable.
     pub messages: Vec<Outbound>,
     /// 2. Write and sync; `None` where there is nothing to write.
     pub batch: Option<(BatchNumber, Batch)>,
     /// 3. Set when role, term or leader changed.
     pub status: Option<SoftState>,
-    /// 4. Entries of ours at and above this index may have been replaced: proposals waiting there with
-    ///    another term are lost to this leader (their outcome is unknown).
+    /// 4. Entries at and above this index may have been replaced. The outcome of proposals waiting there with another term is
+    ///    unknown.
     pub truncated_from: Option<Index>,
     /// 5. Replace the map by this published snapshot before anything below is applied.
     pub restore: Option<SnapshotId>,
-    /// 6. Another configuration counts, committed or not: whom to be connected to.
+    /// 6. The new configuration, committed or not: connect to its members.
     pub configuration: Option<Arc<Configuration>>,
     /// 7. Apply, in order. Committed; not necessarily durable here yet.
     pub committed: Vec<Entry>,
-    /// 8. Reads that the leader stepped down before: definitely not done, ask the next leader.
+    /// 8. Reads that failed because the leader stepped down. They had no effect: retry at the next leader.
     pub reads_failed: Vec<ReadId>,
     /// 9. Reads whose round is confirmed: answer each once its index is applied.
     pub reads: Vec<(ReadId, Index)>,
     /// 10. Members whose next entry is no longer in the log: stream the latest durable snapshot to each, then
     ///     report by `Raft::snapshot_sent`.
     pub snapshots_wanted: Vec<Incarnation>,
-    /// 11. Members that showed less than they once acknowledged (thesis 3.8: their disk lied or was
-    ///     replaced). Their copies do not count until they are back.
+    /// 11. Members whose log is shorter than what they acknowledged (thesis 3.8: their disk lost synced data or was replaced).
+    ///     They do not count towards a quorum until they have caught up.
     pub regressions: Vec<Regression>,
-    /// 12. The leader's log is another one than ours: stop, before anything else is done.
+    /// 12. The leader's log contradicts our committed entries: stop, before doing anything else.
     pub contradiction: Option<Contradiction>,
-    /// 13. This disk has forgotten something: stop, before anything else is done.
+    /// 13. This node's data directory is stale or has lost data: stop, before doing anything else.
     pub forgot: Option<Forgot>,
 }
 
@@ -85,7 +84,7 @@ impl Ready {
     }
 }
 
-/// A leader without entries that are committed here. No election makes one: a log was emptied or exchanged.
+/// A leader lacks entries that are committed here. No election can cause this: a log was emptied or swapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contradiction {
     /// The leader.
@@ -96,10 +95,10 @@ pub struct Contradiction {
     pub shown: Position,
 }
 
-/// Another member remembers more of this disk than is on it.
+/// A peer remembers state of this node that its data directory no longer has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forgot {
-    /// The member.
+    /// The peer.
     pub by: NodeId,
     /// What is missing.
     pub loss: Loss,
@@ -116,27 +115,27 @@ pub struct Regression {
     pub shown: Index,
 }
 
-/// Who leads, as far as this node knows.
+/// A node's term and role, and the leader as far as it knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SoftState {
     /// This node's term.
     pub term: Term,
     /// The leader of that term, once known.
     pub leader: Option<NodeId>,
-    /// What this node is.
+    /// This node's role.
     pub role: RoleKind,
 }
 
-/// A node's role, without what belongs to it.
+/// A node's role, without the role's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RoleKind {
-    /// Hears a leader, or waits for one.
+    /// Follows a leader, or waits for one.
     #[default]
     Follower,
-    /// Asks whether it would be elected (thesis 9.6).
+    /// Runs a pre-vote (thesis 9.6).
     PreCandidate,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
-    /// Leads.
+    /// Leads its term.
     Leader,
 }

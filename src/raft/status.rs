@@ -1,4 +1,4 @@
-//! What a core says of itself, for people and for tests.
+//! The status of a Raft core, for operators and tests.
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
@@ -6,14 +6,14 @@ use super::core::Core;
 use super::ready::RoleKind;
 use super::role::progress::{Progress, Sending};
 
-/// A core at one moment.
+/// The state of a Raft core at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// This node.
     pub id: NodeId,
     /// Its term.
     pub term: Term,
-    /// What it is.
+    /// Its role.
     pub role: RoleKind,
     /// The leader of that term, once known.
     pub leader: Option<NodeId>,
@@ -25,11 +25,11 @@ pub struct Status {
     pub applied: Index,
     /// The highest index that is durable here.
     pub durable: Index,
-    /// What the last durable or installed snapshot stands for; 0 where there is none.
+    /// The last index covered by the last durable or installed snapshot; 0 if there is none.
     pub snapshot: Index,
-    /// Frames above that snapshot, and one hard state.
+    /// Bytes of the frames above that snapshot, plus one hard state.
     pub raft_state_bytes: u64,
-    /// Messages dropped since the start because no member could have meant them.
+    /// Messages dropped as invalid since the start.
     pub dropped: u64,
     /// The index of the newest configuration.
     pub configuration: Index,
@@ -46,11 +46,11 @@ pub struct PeerStatus {
     pub matched: Index,
     /// First index to send next.
     pub next: Index,
-    /// How it is sent to.
+    /// Its replication mode.
     pub state: PeerState,
-    /// Heard since the last look at the quorum.
+    /// Heard since the last quorum check.
     pub recent_active: bool,
-    /// Milliseconds since it was heard; `None`: never in this reign.
+    /// Milliseconds since it was heard; `None`: never in this term.
     pub heard_ms: Option<u64>,
 }
 
@@ -59,7 +59,7 @@ pub struct PeerStatus {
 pub enum PeerState {
     /// One append at a time, until one matches.
     Probe,
-    /// Ahead of the answers.
+    /// Appends are pipelined.
     Replicate,
     /// Waits for a snapshot.
     Snapshot,

@@ -2,7 +2,7 @@
 
 use raftmap_storage::random::SplitMix64;
 
-/// Enough to keep members from campaigning together; nothing secret hangs on it.
+/// Good enough to keep members from campaigning at the same time. Not for secrets.
 #[derive(Clone, Debug)]
 pub(super) struct Random(SplitMix64);
 
@@ -15,7 +15,7 @@ impl Random {
         self.0.draw()
     }
 
-    /// What nobody else draws: the seeds come from all members' entropy.
+    /// Draws a unique origin: the seeds come from all members' entropy.
     pub(super) fn origin(&mut self) -> [u8; 32] {
         let mut origin = [0; 32];
         origin.chunks_mut(8).for_each(|part| part.copy_from_slice(&self.next().to_le_bytes()));
@@ -29,7 +29,7 @@ impl Random {
     }
 }
 
-/// Counts ticks up to a timeout, drawn anew for every wait so that split votes do not repeat (thesis 3.4).
+/// Counts ticks up to a timeout, which is drawn again for every wait so that split votes do not repeat (thesis 3.4).
 #[derive(Clone, Debug)]
 pub(super) struct Timer {
     elapsed: u32,
@@ -41,7 +41,7 @@ impl Timer {
         Self { elapsed: 0, timeout: random.between(range) }
     }
 
-    /// Fires at the next tick: a node that needs nobody's vote has nobody to wait for.
+    /// Fires at the next tick: a node that alone is a quorum need not wait.
     pub(super) fn at_once() -> Self {
         Self { elapsed: 0, timeout: 1 }
     }

@@ -1,4 +1,4 @@
-//! How a node goes from one role to the next.
+//! Transitions between roles.
 
 use raftmap_storage::types::{NodeId, Term};
 
@@ -8,7 +8,7 @@ use super::role::leader::Leader;
 use super::{Next, Raft, Role};
 
 impl Raft {
-    /// The one door from role to role.
+    /// The only place where the role changes.
     pub(super) fn become_next(&mut self, mut next: Next) {
         loop {
             next = match next {
@@ -46,7 +46,7 @@ impl Raft {
         let timer = self.core.new_timer(leader);
         let waiting = Follower::new(&self.core, leader, timer);
         match std::mem::replace(&mut self.role, Role::Follower(waiting)) {
-            // Only a leader or a vote is a reason to wait longer, not a higher term (Raft paper, Figure 2).
+            // Only hearing a leader or granting a vote resets the election timer; a higher term does not (Raft paper, Figure 2).
             Role::Follower(before) => {
                 self.role = Role::Follower(Follower::new(&self.core, leader, before.into_timer()));
             }

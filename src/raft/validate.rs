@@ -1,5 +1,5 @@
-//! Whether a message can be meant at all. No working member of this cluster sends a message that fails here:
-//! it is dropped and counted, and the code behind this file can rely on the numbers of all others.
+//! Validation of incoming messages. A correct member of this cluster never sends a message that fails here. Such a message is
+//! dropped and counted, so the rest of the core can rely on the values in all other messages.
 
 use std::borrow::Cow;
 
@@ -12,7 +12,6 @@ use super::message::{Append, AppendOutcome, Body, INDEX_MAX, Message, TERM_JUMP_
 use super::startup_check::greeting::Greeting;
 use super::startup_check::remembered::Known;
 
-/// Whether `message` from `from` is worth a look.
 pub(super) fn is_plausible(core: &Core, from: Incarnation, message: &Message) -> bool {
     let term = message.term;
     let highest = TERM_MAX.0.min(core.term().0.saturating_add(TERM_JUMP_MAX));
@@ -35,7 +34,7 @@ pub(super) fn is_plausible(core: &Core, from: Incarnation, message: &Message) ->
         }
         Body::Heartbeat { commit, round: _ } => *commit <= INDEX_MAX,
         Body::InstallSnapshot { snapshot, configuration } => {
-            // An empty log takes none that could mean another disk by this node.
+            // An empty log accepts no version 1 snapshot: its node id could refer to another incarnation of this node.
             let is_known = configuration.cluster_version.has_dynamic_membership()
                 || core.has_begun() && configuration.disk_of(core.id()).is_some();
             snapshot.position.index > Index(0)
@@ -60,7 +59,7 @@ pub(super) fn is_plausible(core: &Core, from: Incarnation, message: &Message) ->
     }
 }
 
-/// What an empty log hears: a leader, and who is connected to it.
+/// Whether a node with an empty log handles this message: only a leader's messages, and a peer's `Call`.
 pub(super) fn is_for_an_empty_log(body: &Body) -> bool {
     match body {
         Body::Append(_) | Body::Heartbeat { .. } | Body::InstallSnapshot { .. } | Body::Call { .. } => true,
@@ -75,9 +74,8 @@ pub(super) fn is_for_an_empty_log(body: &Body) -> bool {
     }
 }
 
-/// Who asks may be a newer member than our newest configuration: we may be the one who is behind. An answer counts
-/// only if it comes from a disk that this configuration names; not even its term is looked at otherwise, or whoever
-/// has left could unseat every leader.
+/// A request may come from a member that our newest configuration lacks, because we may be lagging. A response counts only if its
+/// incarnation is in that configuration. Otherwise even its term is ignored, or a removed node could depose every leader.
 fn is_heard(core: &Core, from: Incarnation, body: &Body) -> bool {
     let asks = match body {
         Body::PreVote { .. }
@@ -93,7 +91,7 @@ fn is_heard(core: &Core, from: Incarnation, body: &Body) -> bool {
         | Body::AppendReply(_)
         | Body::HeartbeatReply { .. } => false,
     };
-    // A founder may have missed the very first configuration that names disks.
+    // An initial member may have missed the first configuration with disk ids.
     let may_be_newer = || {
         let both_speak = core
             .met
@@ -104,7 +102,7 @@ fn is_heard(core: &Core, from: Incarnation, body: &Body) -> bool {
     core.configuration().names(from) || asks && may_be_newer()
 }
 
-/// Whether each configuration may follow the one before it, as far as we know that one.
+/// Whether each configuration is a valid successor of the previous one, if that one is known.
 fn are_configurations(core: &Core, prev: Position, entries: &[Entry]) -> bool {
     let known = core.log.holds(prev).then(|| core.configurations.at(prev.index)).flatten();
     let mut before: Option<Cow<'_, Configuration>> =
@@ -119,12 +117,12 @@ fn are_configurations(core: &Core, prev: Position, entries: &[Entry]) -> bool {
     true
 }
 
-/// Nobody's log holds an entry of a later term than its own.
+/// Whether a position is in range. No log holds an entry of a later term than its node's.
 fn is_place(position: Position, term: Term) -> bool {
     position.index <= INDEX_MAX && position.term <= term
 }
 
-/// Contiguous behind `prev`, of rising terms, whole, and of kinds that this version can act on.
+/// Whether the entries are contiguous after `prev`, have non-decreasing terms, are intact, and are of known kinds.
 fn are_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
     let mut before = prev;
     for entry in entries {

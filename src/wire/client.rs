@@ -1,6 +1,5 @@
-//! What clients ask and what they are told. One request or response is one frame; many are under way at once,
-//! told apart by `id`. A response never says more than the node knows: `Refusal::Lost` is the only one after
-//! which the request may still take effect.
+//! The client protocol. Each request or response is one frame. Many can be in flight at once, matched by `id`. A response never
+//! claims more than the node knows: `Refusal::Lost` is the only refusal after which the request may still take effect.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,49 +21,50 @@ use crate::kv::{
 };
 use crate::raft::membership::request::{AdminError, AdminRequest};
 
-/// Most bytes of a request: the largest key and value any limits allow, and some words.
+/// Maximum size of a request in bytes: the largest key and value that any limits allow, plus overhead.
 pub const REQUEST_MAX: usize = 2 << 20;
-/// Most bytes of a response: a page of a scan with one largest pair.
+/// Maximum size of a response in bytes: a page of a scan with one pair of the largest size.
 pub const RESPONSE_MAX: usize = 4 << 20;
 
 /// A part of an image ends with the record that fills it to this many bytes.
 pub const PART_BYTES: usize = 1 << 20;
 
-/// Most bytes of either hello.
+/// Maximum size of either hello in bytes.
 const HELLO_MAX: usize = 16 * 1024;
-/// The first protocol of clients.
+/// The first version of the client protocol.
 const PROTOCOL: u32 = 1;
-/// The protocol of clients that are told a node's era. Its requests and responses are those of [`PROTOCOL`].
+/// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`PROTOCOL`].
 const WITH_ERA: u32 = 2;
-/// The protocol of clients that are also told a node's cluster id: in the welcome, and in a notice when it changes.
+/// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes.
 const WITH_CLUSTER_ID: u32 = 3;
-/// The first bytes of a notice. No response begins so: after its id comes 0 or 1.
+/// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const NOTICE: [u8; 2] = [0, 2];
 
-/// A client's first words on a connection.
+/// A client's first message on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientHello {
-    /// The oldest protocol it understands.
+    /// The oldest protocol version that the client supports.
     pub protocol_min: u32,
-    /// The newest protocol it understands.
+    /// The newest protocol version that the client supports.
     pub protocol_max: u32,
 }
 
-/// A node's answer to them.
+/// A node's response to a [`ClientHello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerHello {
-    /// The protocol that this connection speaks.
+    /// The protocol version of this connection.
     pub protocol: u32,
     /// The node.
     pub node: NodeId,
 }
 
-/// A node's answer in any protocol: a [`ServerHello`], from protocol 2 on the era, and from 3 on the cluster id.
+/// A node's response in any protocol version: a [`ServerHello`], from version 2 on the restore epoch, and from 3 on the cluster
+/// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
     /// The node.
     pub node: NodeId,
-    /// How often its log was restored; 0 also where it has none yet, or does not tell.
+    /// The restore epoch of its log. Also 0 if it has no log yet, or does not report the epoch.
     #[doc(alias("epoch"))]
     pub era: u32,
     /// Its cluster id.
@@ -77,7 +77,7 @@ pub enum NodeCluster {
     /// Nothing, now or later: the node or the client is of version 0.2.0 or earlier.
     #[default]
     Untold,
-    /// The node has no id. A notice comes before the first response after it has got one.
+    /// The node has no id yet. Once it has one, it sends a notice before its next response.
     NoId,
     /// The committed id.
     Id(ClusterUuid),
@@ -100,7 +100,7 @@ impl From<Option<ClusterUuid>> for NodeCluster {
 }
 
 impl ClientHello {
-    /// What this version says.
+    /// The hello that this build sends.
     pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_CLUSTER_ID };
 
     /// Whether the client understands cluster ids and notices.
@@ -108,36 +108,36 @@ impl ClientHello {
         self.protocol_max >= WITH_CLUSTER_ID
     }
 
-    /// Its bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("client hello", self, HELLO_MAX)
     }
 
-    /// Reads one back.
+    /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, HELLO_MAX)
             .map_err(|_| WireError::Malformed { what: "client hello", length: bytes.len() })
     }
 
-    /// Whether this node speaks what the client understands.
+    /// Checks that this node supports one of the client's protocol versions.
     pub fn check(&self) -> Result<(), String> {
         if (self.protocol_min..=self.protocol_max).contains(&PROTOCOL) {
             return Ok(());
         }
         Err(format!(
-            "the node speaks protocol {PROTOCOL}, the client {} to {}: upgrade the older one",
+            "the node supports protocol {PROTOCOL}, the client {} to {}: upgrade the older one",
             self.protocol_min, self.protocol_max
         ))
     }
 }
 
 impl ServerHello {
-    /// Its bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("server hello", self, HELLO_MAX)
     }
 
-    /// Reads one back.
+    /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, HELLO_MAX)
             .map_err(|_| WireError::Malformed { what: "server hello", length: bytes.len() })
@@ -145,7 +145,7 @@ impl ServerHello {
 }
 
 impl Welcome {
-    /// Its bytes, for a client that has said `hello`.
+    /// Encodes the welcome for a client that sent `hello`.
     pub fn encode(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
         let said = |protocol| ServerHello { protocol, node: self.node };
         if hello.protocol_max < WITH_ERA {
@@ -157,7 +157,7 @@ impl Welcome {
         super::encode("server hello", &(said(WITH_CLUSTER_ID), self.era, self.cluster.id()), HELLO_MAX)
     }
 
-    /// Reads one back.
+    /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         if let Ok((ServerHello { protocol: WITH_CLUSTER_ID, node }, era, id)) =
             codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
@@ -171,28 +171,28 @@ impl Welcome {
         }
     }
 
-    /// Its bytes as a notice: a frame among the responses, which replaces the connection's welcome.
+    /// Encodes the welcome as a notice: a frame among the responses, which replaces the connection's welcome.
     pub fn encode_notice(&self) -> Result<Bytes, WireError> {
         Ok([&NOTICE[..], &self.encode(&ClientHello::OURS)?].concat().into())
     }
 
-    /// Reads a notice back. `None`: the frame is no notice.
+    /// Decodes a notice. `None`: the frame is not a notice.
     pub fn decode_notice(bytes: &[u8]) -> Option<Self> {
         Self::decode(bytes.strip_prefix(&NOTICE)?).ok()
     }
 }
 
-/// A client asks.
+/// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// Chosen by the client; comes back with the response.
     pub id: u64,
-    /// What it wants.
+    /// The operation.
     pub body: Ask,
 }
 
 impl Request {
-    /// Bytes of memory it holds, about.
+    /// Its approximate size in memory, in bytes.
     pub fn approximate_len(&self) -> usize {
         64 + match &self.body {
             Ask::Write(Write { command, .. }) => command.key().len() + command.value_len(),
@@ -215,56 +215,56 @@ impl Request {
     }
 }
 
-/// What a client wants.
+/// The operation that a client requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// A session to write in (thesis 6.3).
+    /// Opens a session for writes (thesis 6.3).
     Open,
-    /// Its session is no longer needed.
+    /// Closes a session.
     Close {
         /// The session.
         session: SessionId,
     },
-    /// A write, executed once however often it is asked.
+    /// A write, executed once however often it is retried.
     Write(Write),
-    /// A read of the newest state, confirmed by a majority (thesis 6.4).
+    /// A linearizable read, confirmed by a quorum (thesis 6.4).
     Read(Query),
     /// A read of the state that this node has applied.
     Stale(Query),
-    /// How this node is.
+    /// This node's status.
     Status,
     /// BLAKE3 of this node's map and sessions at its applied index.
     Digest,
-    /// What this node has counted. Nodes of 0.1.0 say that they cannot understand it, nor what follows.
+    /// This node's metrics. Nodes of 0.1.0 reject this and all later variants as not understood.
     Metrics,
-    /// The map held still, for a backup.
+    /// Takes a point-in-time image of the map, for a backup.
     Image {
-        /// Everything up to here must be in it.
+        /// The image must include all entries up to this index.
         at_least: Index,
     },
-    /// A piece of its content, in order.
+    /// The next part of an image.
     Part {
         /// The image, as the node numbered it.
         image: u64,
-        /// Bytes that came before.
+        /// The number of bytes already received.
         offset: u64,
     },
-    /// Who the members are, as this node knows it.
+    /// The membership, as this node knows it.
     Members,
-    /// Something shall be true of the members. Only the leader sees to it, and it may be asked again and again.
+    /// An admin request. Only the leader handles it, and it is idempotent.
     AdminRequest(AdminRequest),
-    /// A transaction, executed once however often it is asked.
+    /// A transaction, executed once however often it is retried.
     Transact(Transact),
-    /// A read at any member that has applied so much. One that has not treats it as [`Ask::Read`].
+    /// A read at any member that has applied `at_least`. A member that has not treats it as [`Ask::Read`].
     ReadAt {
-        /// Everything up to here must be in the state that is read.
+        /// The state that is read must include all entries up to this index.
         at_least: Index,
-        /// The question.
+        /// The query.
         query: Query,
     },
-    /// What this node waits for, and whom it refuses.
+    /// This node's [`NodeInfo`].
     NodeInfo,
-    /// Which cluster this node belongs to. Nodes of 0.2.0 say that they cannot understand it, nor what follows.
+    /// Which cluster this node belongs to. Nodes of 0.2.0 reject this and all later variants as not understood.
     ClusterInfo,
     /// Bootstrap a cluster on this node.
     Init(Init),
@@ -285,7 +285,7 @@ impl Ask {
     }
 }
 
-/// A question to the map.
+/// A read-only query of the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// The value of a key.
@@ -298,15 +298,15 @@ pub enum Query {
     Scan(Scan),
     /// How many pairs there are.
     Len,
-    /// Several keys, or a page, of one state and under conditions.
+    /// Several keys, or a page, read atomically and under conditions.
     Select(Select),
     /// What has changed since an index.
     WatchRequest(Box<WatchRequest>),
-    /// The changes of the next entry that has any, where they do not fit into one answer.
+    /// The changes of the next entry that has any, if they do not fit into one response.
     Entry {
         /// Which keys, and since which index.
         watch: Box<WatchRequest>,
-        /// How many of its changes the asker has already.
+        /// How many of its changes the client already has.
         skip: u32,
     },
 }
@@ -335,7 +335,7 @@ impl Query {
         }
     }
 
-    /// Bytes of memory that it holds, about.
+    /// Its approximate size in memory, in bytes.
     pub fn memory(&self) -> usize {
         match self {
             Self::Get { key } => key.len(),
@@ -346,24 +346,24 @@ impl Query {
     }
 }
 
-/// A node answers.
+/// A node's response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Response {
     /// The request's id.
     pub id: u64,
-    /// The answer, or why there is none.
+    /// The result, or why the request was refused.
     pub body: Result<Answer, Refusal>,
 }
 
 impl Response {
-    /// Whether it answers a write in the client's session. Only the log that opened the session does so, and therefore
-    /// nobody needs to look at the cluster id again for it.
+    /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
+    /// client need not check the cluster id again.
     pub fn proves_session(&self) -> bool {
         matches!(self.body, Ok(Answer::Written { .. } | Answer::Transacted { .. }))
     }
 }
 
-/// The answer to an [`Ask`], in the same order.
+/// The result of an [`Ask`]. The variants are in the same order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// A new session.
@@ -373,88 +373,88 @@ pub enum Answer {
     },
     /// The session is gone.
     Closed,
-    /// The write has been executed, now or when it was asked before.
+    /// The write was executed, by this attempt or an earlier one.
     Written {
-        /// Where in the log.
+        /// Its log index.
         index: Index,
-        /// What came of it.
+        /// Its result.
         reply: Reply,
     },
     /// The value, if the key is there.
     Got {
-        /// The state that was read: everything up to here is in it.
+        /// The applied index of the state that was read.
         index: Index,
         /// The value and its version.
         found: Option<Versioned>,
     },
     /// A page of pairs.
     Page {
-        /// The state that was read.
+        /// The applied index of the state that was read.
         index: Index,
         /// The pairs.
         page: Page,
     },
     /// The number of pairs.
     Len {
-        /// The state that was read.
+        /// The applied index of the state that was read.
         index: Index,
         /// Pairs in the map.
         pairs: u64,
     },
-    /// How the node is.
+    /// The node's status.
     Status(Box<NodeStatus>),
     /// Equal on any two nodes that have applied the same entries.
     Digest {
-        /// What had been applied.
+        /// The applied index.
         applied: Index,
         /// BLAKE3 of map and sessions.
         digest: [u8; 32],
     },
-    /// What the node has counted.
+    /// The node's metrics.
     Metrics(Metrics),
-    /// The map is held still.
+    /// A point-in-time image of the map was taken.
     Image {
         /// Its number on this node.
         image: u64,
         /// The last entry whose effect it contains.
         position: Position,
-        /// Whose map it is.
+        /// The cluster that the map belongs to.
         cluster: ClusterId,
         /// The voters at that point of the log.
         membership: Membership,
-        /// All that was agreed on about the members, as snapshots have it; empty at the first level.
+        /// The cluster configuration, encoded as in snapshots; empty at cluster version 1.
         #[serde(with = "octets")]
         configuration: Bytes,
     },
-    /// A piece of an image's content.
+    /// A part of an image.
     Part {
         /// About [`PART_BYTES`].
         #[serde(with = "octets")]
         bytes: Bytes,
-        /// Nothing follows.
+        /// This is the last part.
         last: bool,
     },
-    /// Who the members are.
+    /// The membership.
     Members(Box<Members>),
-    /// What was wished is true, and final.
+    /// The admin request's desired state is reached and committed.
     Granted,
-    /// What came of a transaction, now or when it was asked before.
+    /// The result of a transaction, executed by this attempt or an earlier one.
     Transacted {
-        /// Where in the log.
+        /// Its log index.
         index: Index,
-        /// Done, or why not.
+        /// Its result, or why it was aborted.
         result: Result<Transacted, Aborted>,
     },
-    /// What was read at once.
+    /// The result of a [`Query::Select`].
     Selected {
-        /// The state that was read.
+        /// The applied index of the state that was read.
         index: Index,
         /// What was found.
         selected: Selected,
     },
     /// What has changed.
     WatchResponse(Box<WatchResponse>),
-    /// What the node waits for, and whom it refuses.
+    /// The node's [`NodeInfo`].
     NodeInfo(Box<NodeInfo>),
     /// Which cluster the node belongs to.
     ClusterInfo(ClusterInfo),
@@ -463,7 +463,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// The state that it tells of: everything up to there is in it. `None` where it tells of none.
+    /// The log index of the state that this result reflects, if there is one.
     pub fn index(&self) -> Option<Index> {
         match self {
             Self::Written { index, .. }
@@ -489,12 +489,12 @@ impl Answer {
     }
 }
 
-/// Why there is no answer. All but `Lost` mean that this attempt did nothing and never will.
+/// Why a request was refused. All variants but `Lost` mean that this attempt had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// Ask the leader.
     NotLeader {
-        /// Who that is, where known.
+        /// The leader and its address, if known.
         leader: Option<(NodeId, SocketAddr)>,
     },
     /// At a limit; try again a little later.
@@ -503,18 +503,18 @@ pub enum Refusal {
     NoSpace,
     /// The key or value is over its limit.
     TooLarge {
-        /// In words, with both numbers.
+        /// A description, with the size and the limit.
         #[serde(with = "text")]
         what: String,
     },
-    /// This client has no such session (any more): it expired, was closed, or is another client's, as where a
-    /// cluster was begun anew. Nodes of 0.1.0 say `BadRequest` in the last case.
+    /// This client has no such session: it expired, was closed, or belongs to another client, as after a cluster was bootstrapped
+    /// again. Nodes of 0.1.0 respond with `BadRequest` in the last case.
     SessionExpired,
     /// The session table is full.
     SessionTableFull,
     /// The request cannot be understood.
     BadRequest {
-        /// In words.
+        /// A description of the problem.
         #[serde(with = "text")]
         what: String,
     },
@@ -522,9 +522,9 @@ pub enum Refusal {
     Lost,
     /// The node is stopping.
     Stopping,
-    /// A wish is not granted, or not yet.
+    /// An admin request has not succeeded, or not yet.
     AdminRequest(AdminError),
-    /// Not everybody may ask this: it takes a member's identity, or that of a client named `operator`.
+    /// The request needs the identity of a member, or of a client named `operator`.
     NotAllowed,
     /// The write would grow the map beyond its quota. Clients of 0.2.0 and earlier are told `NoSpace`.
     QuotaExceeded {
@@ -535,7 +535,7 @@ pub enum Refusal {
     },
 }
 
-/// How a node is.
+/// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// Which node.
@@ -545,27 +545,27 @@ pub struct NodeStatus {
     pub role: String,
     /// Its term.
     pub term: Term,
-    /// Whom it follows.
+    /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
     /// Last entry of its log.
     pub last: Index,
-    /// Known to be committed.
+    /// Its commit index.
     pub committed: Index,
-    /// Executed on its map.
+    /// The highest index applied to its map.
     pub applied: Index,
-    /// Safe on its disk.
+    /// The highest index that is durable on its disk.
     pub durable: Index,
     /// Bytes of log above the last durable snapshot, and one hard state: what `max_raft_state` bounds.
     pub raft_state_bytes: u64,
-    /// Its bound; `None` is none.
+    /// The limit on `raft_state_bytes`; `None`: no limit.
     pub max_raft_state: Option<u64>,
     /// Bytes of all its segments and snapshots.
     pub disk_bytes: u64,
-    /// The last durable snapshot holds everything up to here; 0 is none.
+    /// The last index covered by its last durable snapshot; 0 if there is none.
     pub snapshot: Index,
-    /// Median of its latest syncs.
+    /// Median latency of its recent fsyncs, in microseconds.
     pub fsync_p50_us: u64,
-    /// 99th percentile of its latest syncs.
+    /// 99th percentile latency of its recent fsyncs, in microseconds.
     pub fsync_p99_us: u64,
     /// Syncs since it started.
     pub syncs: u64,
@@ -577,12 +577,12 @@ pub struct NodeStatus {
     pub no_space: bool,
 }
 
-/// What a node has counted since it started, for monitoring. [`NodeStatus`] has fixed fields, so that every
-/// version can read it; what is new has a name here.
+/// A node's counters since it started, for monitoring. [`NodeStatus`] has fixed fields, so that every version can read it; new
+/// values are added here by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Metrics {
-    /// Each counter by its name. They only grow, but for those that end in `_now`; versions differ in which they have.
+    /// The counters by name. They only increase, except the gauges, whose names end in `_now`. The set differs between versions.
     #[serde(with = "named_numbers")]
     pub counters: BTreeMap<String, u64>,
 }
@@ -593,7 +593,7 @@ impl<N: Into<String>> FromIterator<(N, u64)> for Metrics {
     }
 }
 
-/// What a client is told of what the map made of its request.
+/// Converts the state machine's outcome into the response for the client.
 pub fn answer_to(outcome: Outcome) -> Result<Answer, Refusal> {
     match outcome {
         Outcome::Opened { session } => Ok(Answer::Opened { session }),
@@ -603,8 +603,8 @@ pub fn answer_to(outcome: Outcome) -> Result<Answer, Refusal> {
             Ok(Answer::Written { index: at, reply })
         }
         Outcome::Transacted { at, result } => Ok(Answer::Transacted { index: at, result }),
-        // The session's own client never sends a number that is refused: this one has no such session, or no
-        // longer.
+        // A session's own client never sends a sequence number that is refused, so this client does not have the session (any
+        // more).
         Outcome::Refused {
             reason:
                 kv::SessionError::SessionExpired
@@ -616,25 +616,25 @@ pub fn answer_to(outcome: Outcome) -> Result<Answer, Refusal> {
     }
 }
 
-/// The bytes of a request.
+/// Encodes a request.
 pub fn encode_request(request: &Request) -> Result<Bytes, WireError> {
     super::encode_in(Vec::with_capacity(request.approximate_len()), "request", request, REQUEST_MAX)
 }
 
-/// Reads a request back.
+/// Decodes a request.
 pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
     codec::decode_any_spelling(bytes, REQUEST_MAX)
         .map_err(|_| WireError::Malformed { what: "request", length: bytes.len() })
 }
 
-/// The bytes of a response.
+/// Encodes a response.
 pub fn encode_response(response: &Response) -> Result<Bytes, WireError> {
     let value =
         if let Ok(Answer::Got { found: Some(found), .. }) = &response.body { found.value.len() } else { 0 };
     super::encode_in(Vec::with_capacity(64 + value), "response", response, RESPONSE_MAX)
 }
 
-/// Reads a response back.
+/// Decodes a response.
 pub fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
     codec::decode_any_spelling(bytes, RESPONSE_MAX)
         .map_err(|_| WireError::Malformed { what: "response", length: bytes.len() })

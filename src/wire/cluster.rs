@@ -38,7 +38,7 @@ pub enum BootstrapState {
     AwaitsPeers,
     /// The log is empty, and the node has heard of a cluster: it never bootstraps one.
     AwaitsLeader,
-    /// `init` has begun a cluster on this node. The cluster serves once all initial members vote.
+    /// `init` has bootstrapped a cluster on this node. The cluster serves once all initial members vote.
     Initializing,
     /// The node has a log.
     HasLog,

@@ -11,7 +11,7 @@ use super::hello::{HELLO_MAX, Hello};
 use crate::codec;
 use crate::raft::membership::configuration::Address;
 
-/// What a member says first on a connection.
+/// A member's first message on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
     /// What every version reads.
@@ -33,7 +33,7 @@ pub struct Extension {
     pub has_writes: bool,
     /// The sender's log is empty, and the sender has heard of a cluster.
     pub awaits_leader: bool,
-    /// Where the sender's newest committed configuration stands in its log, if that has more than one voter.
+    /// The position of the sender's newest committed configuration, if that has more than one voter.
     pub configuration_of_several: Option<Position>,
     /// What the sender knows of the receiver.
     pub receiver: Receiver,
@@ -50,14 +50,14 @@ pub struct Process {
     pub address: Address,
 }
 
-/// Where in a log the cluster id stands.
+/// Where a log stores the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IdSource {
-    /// In an entry, at level 1.
+    /// In an entry, at cluster version 1.
     Entry,
     /// In the configuration.
     Configuration,
-    /// In a configuration whose leader drew a new one, unaware of an id of level 1.
+    /// In a configuration whose leader drew a new id, unaware of the id from cluster version 1.
     Replacement,
 }
 
@@ -77,11 +77,11 @@ pub struct Receiver {
 /// What members tell each other outside of Raft, once they are connected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Note {
-    /// The sender's handshake as it is now: its cluster id may have changed.
+    /// The sender's current handshake: its cluster id may have changed.
     Handshake(Box<Handshake>),
     /// Does the receiver's log have this entry, which the sender knows to be committed?
     Compare(CommitMark),
-    /// The answer to [`Note::Compare`].
+    /// The response to [`Note::Compare`].
     Compared {
         /// The entry.
         mark: CommitMark,
@@ -93,7 +93,7 @@ pub enum Note {
 }
 
 impl Handshake {
-    /// Its bytes: those of the hello, and behind them those of the extension.
+    /// Encodes the hello, followed by the extension.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         match &self.extension {
             Some(extension) => super::encode("handshake", &(&self.hello, extension), HELLO_MAX),
@@ -101,7 +101,7 @@ impl Handshake {
         }
     }
 
-    /// Reads one back.
+    /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         match codec::decode(bytes, HELLO_MAX) {
             Ok((hello, extension)) => Ok(Self { hello, extension: Some(extension) }),
@@ -116,12 +116,12 @@ impl Handshake {
 }
 
 impl Note {
-    /// Its bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("note", self, HELLO_MAX)
     }
 
-    /// Reads one back.
+    /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, HELLO_MAX)
             .map_err(|_| WireError::Malformed { what: "note", length: bytes.len() })

@@ -1,5 +1,5 @@
-//! The first words of every connection between members: who speaks, what it understands, whose log it holds,
-//! and by which directory it knows the other.
+//! The first message on every connection between members: the sender's identity, its protocol versions, its cluster, and the disk
+//! id that it knows for the receiver.
 
 use std::fmt;
 
@@ -13,49 +13,49 @@ use crate::codec::{self, text};
 use crate::raft::Version;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
-/// The bit in [`Hello::features`] of a log that has begun.
+/// The bit in [`Hello::features`] that is set if the sender's log is not empty.
 const BEGUN: u64 = 1;
 /// The bits in [`Hello::features`] that tell origins apart; 0: none.
 const ORIGIN: u64 = 0x000F_FFFE;
-/// The bits in [`Hello::features`] that tell two starts apart which count alike.
+/// The bits in [`Hello::features`] that distinguish two runs with the same boot counter.
 const MARK: u64 = 0xFFF0_0000;
-/// Most bytes of a hello.
+/// Maximum size of a hello in bytes.
 pub(super) const HELLO_MAX: usize = 64 * 1024;
 
-/// A member introduces itself.
+/// The message with which a member introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The oldest protocol it understands.
+    /// The oldest protocol version that the sender supports.
     pub protocol_min: Version,
-    /// The newest protocol it understands.
+    /// The newest protocol version that the sender supports.
     pub protocol_max: Version,
-    /// Bit 0: the sender's log has begun. Where protocol 2 is spoken, bits 1 to 19: a part of its configuration's origin, or 0;
-    /// bits 20 to 31: drawn at each start. In the upper half the [`DiskMark`] by which the sender knows the receiver, or 0.
-    /// Version 0.1.0 sets none.
+    /// Bit 0: the sender's log is not empty. In protocol 2, bits 1 to 19: a part of its configuration's origin, or 0; bits 20 to
+    /// 31: random for each run. The upper half: the [`DiskMark`] that the sender knows for the receiver, or 0. Version 0.1.0 sets
+    /// no bits.
     pub features: u64,
     /// Its log's cluster.
     pub cluster: ClusterId,
-    /// Its id; must be the certificate's as well.
+    /// Its node id, which must match its certificate.
     pub node: NodeId,
-    /// The log directory it runs from.
+    /// The id of its data directory.
     pub disk: DiskId,
-    /// How often it has been started from that directory.
+    /// The boot counter: how many times it has been started from that directory.
     pub boot: u64,
     /// The Raft group; 0, the only one so far.
     pub group: u64,
     /// BLAKE3 of the bootstrap entry: equal on all members, or their logs differ from the first byte.
     pub bootstrap: [u8; 32],
-    /// The members and limits in words, to print both sides of a mismatch.
+    /// The bootstrap settings (members and limits) as text, to print both sides of a mismatch.
     #[serde(with = "text")]
     pub terms: String,
 }
 
-/// The beginning of a disk id: enough to tell directories apart, and to name one.
+/// A prefix of a disk id, long enough to distinguish and name data directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskMark(u32);
 
 impl DiskMark {
-    /// That of a directory.
+    /// The mark of a disk id.
     pub fn of(disk: DiskId) -> Self {
         let [first, second, third, fourth, ..] = disk.0;
         Self(u32::from_be_bytes([first, second, third, fourth]))
@@ -69,19 +69,18 @@ impl fmt::Display for DiskMark {
 }
 
 impl Hello {
-    /// The same, to a member whose directory the sender knows as `disk`.
+    /// Sets the disk id that the sender knows for the receiver.
     pub fn knowing(self, disk: Option<DiskId>) -> Self {
         let mark = disk.map_or(0, |disk| u64::from(DiskMark::of(disk).0));
         Self { features: self.features & u64::from(u32::MAX) | mark << 32, ..self }
     }
 
-    /// By which disk its sender knows the receiver, if they have met.
+    /// The mark of the disk id that the sender knows for the receiver, if they have met.
     pub fn knows(&self) -> Option<DiskMark> {
         Some(DiskMark((self.features >> 32) as u32)).filter(|mark| mark.0 != 0)
     }
 
-    /// The same, of a log whose `newest` configuration counts, committed or not, and whose `settled` one cannot be taken
-    /// back.
+    /// Sets the fields that describe the log, from its `newest` configuration and its `settled` one, which cannot be rolled back.
     pub fn of_log(self, newest: &Configuration, settled: &Configuration) -> Self {
         let cluster_version = settled.cluster_version;
         let begun = if newest.members.is_empty() { 0 } else { BEGUN };
@@ -94,7 +93,7 @@ impl Hello {
         }
     }
 
-    /// The same, from a start with this mark. Protocol 1 has none.
+    /// Sets the random mark of this run. Protocol 1 has none.
     pub fn marked(self, mark: u16) -> Self {
         let mark = if self.protocol_max.has_static_membership() {
             0
@@ -104,52 +103,51 @@ impl Hello {
         Self { features: self.features & !MARK | mark, ..self }
     }
 
-    /// Whether both come from one process: it has started from its directory as often, with the same mark.
+    /// Whether both hellos come from the same process: same disk id, boot counter and mark.
     pub fn is_of_one_start(&self, other: &Self) -> bool {
         (self.disk, self.boot, self.features & MARK) == (other.disk, other.boot, other.features & MARK)
     }
 
-    /// Whether its sender's log has an entry. Who speaks protocol 1 alone writes the first one before it speaks.
+    /// Whether the sender's log has an entry. A node limited to protocol 1 writes its first entry before it connects.
     pub fn has_begun(&self) -> bool {
         self.protocol_max.has_static_membership() || self.features & BEGUN != 0
     }
 
-    /// Whether its sender would say so if it had met the receiver. Version 0.1.0 remembers nobody.
+    /// Whether the sender would report having met the receiver. Version 0.1.0 does not remember its peers.
     pub fn remembers(&self) -> bool {
         self.protocol_max.has_dynamic_membership() || self.features & BEGUN != 0
     }
 
-    /// What stands for the origin of its sender's log, if that has one.
+    /// The bits that represent the origin of the sender's log, if it has one.
     pub fn origin(&self) -> Option<u64> {
         Some(self.features & ORIGIN)
             .filter(|origin| self.protocol_max.has_dynamic_membership() && *origin != 0)
     }
 
-    /// Whether its sender's origin begins like this cluster id.
+    /// Whether the sender's origin bits match this cluster id.
     pub fn is_of(&self, id: ClusterUuid) -> bool {
         self.origin() == Some(mark_of(id))
     }
 
-    /// Its bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("hello", self, HELLO_MAX)
     }
 
-    /// Reads one back.
+    /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, HELLO_MAX)
             .map_err(|_| WireError::Malformed { what: "hello", length: bytes.len() })
     }
 
-    /// Whether `theirs` is of the same certificate authority and speaks a protocol of ours; the refusal names what differs,
-    /// ours first.
+    /// Checks that `theirs` is of the same CA and shares a protocol version with ours. The error names what differs, ours first.
     pub fn check(&self, theirs: &Self, authenticated: NodeId) -> Result<(), String> {
         if theirs.node != authenticated {
             return Err(format!("certificate of node {authenticated}, hello of node {}", theirs.node));
         }
         if theirs.protocol_min > self.protocol_max || theirs.protocol_max < self.protocol_min {
             return Err(format!(
-                "we speak protocols {} to {}, node {} speaks {} to {}: upgrade the older one",
+                "this node supports protocols {} to {}, node {} supports {} to {}: upgrade the older one",
                 self.protocol_min, self.protocol_max, theirs.node, theirs.protocol_min, theirs.protocol_max
             ));
         }
@@ -166,7 +164,7 @@ impl Hello {
     }
 }
 
-/// What stands for a configuration's origin. Never 0, which stands for none.
+/// The bits that represent a configuration's origin. Never 0, which means no origin.
 fn mark_of(id: ClusterUuid) -> u64 {
     let [first, second, third, fourth, ..] = id.to_bytes();
     (u64::from(u32::from_be_bytes([first, second, third, fourth])) & ORIGIN).max(BEGUN << 1)
@@ -203,7 +201,7 @@ mod tests {
     fn whoever_differs_is_told_how() {
         assert_eq!(hello().check(&hello(), NodeId(2)), Ok(()));
         refuse(|theirs| theirs.node = NodeId(3), &["certificate of node 2", "hello of node 3"]);
-        refuse(|theirs| theirs.protocol_min = Version(3), &["1 to 2", "speaks 3 to"]);
+        refuse(|theirs| theirs.protocol_min = Version(3), &["1 to 2", "supports 3 to"]);
         refuse(|theirs| theirs.protocol_max = Version(0), &["1 to 2", "to 0"]);
         refuse(|theirs| theirs.cluster = ClusterId([9; 16]), &["0101", "0909"]);
         refuse(|theirs| theirs.group = 4, &["group 0", "of 4"]);

@@ -1,4 +1,4 @@
-//! Who the members of a cluster are and how they do, as one of them knows it.
+//! The membership of a cluster and the health of its members, as one member reports them.
 
 use raftmap_storage::types::DiskId;
 use serde::{Deserialize, Serialize};
@@ -10,36 +10,36 @@ use crate::raft::membership::configuration::BARRED_MAX;
 pub use crate::raft::membership::configuration::{Address, Incarnation, MEMBERS_MAX};
 pub use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 
-/// The members of a cluster, as one of them knows them. Only the leader knows how the others do.
+/// The members of a cluster, as one member reports them. Only the leader knows the health of the others.
 ///
 /// Watch [`tolerates`](Self::tolerates): 0 means that the next failure stops the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Members {
-    /// The member that says so.
+    /// The member that reports this.
     pub node: u64,
-    /// Who leads, as far as that one knows.
+    /// The leader, as far as that member knows.
     pub leader: Option<u64>,
-    /// The protocol that every member understands. At 1 members cannot change: upgrade them first.
+    /// The cluster version: the protocol version that every member supports. At 1 the membership is fixed: upgrade the members
+    /// first.
     #[doc(alias("cluster_version"))]
     pub level: u16,
-    /// Counts the times that the cluster was restored from a copy.
+    /// The restore epoch: how many times the cluster was restored from a copy.
     #[doc(alias("epoch"))]
     pub era: u32,
-    /// Drawn at random when members could first change: logs with different ones have nothing in common. Zeros at
-    /// level 1.
+    /// The history id, drawn at random on reaching cluster version 2; zeros before. Logs with different origins are unrelated.
     pub origin: [u8; 32],
-    /// The place in the log that made them the members.
+    /// The log index of this configuration.
     pub index: u64,
     /// How many more voters may fail now while writes go on. `None` from a member that does not lead.
     ///
-    /// The leader counts a voter only if it answers a heartbeat sent after the request, from its configured disk,
-    /// and holds everything that was committed by then. It waits up to 200 ms for that.
+    /// The leader counts a voter only if it answers a heartbeat sent after the request, from its configured data directory, and
+    /// holds everything that was committed by then. The leader waits up to 200 ms for that.
     pub tolerates: Option<u32>,
-    /// Each of them, by rising ids.
+    /// The members, ordered by id.
     #[serde(deserialize_with = "at_most::<MEMBERS_MAX, _, _>")]
     pub members: Vec<MemberStatus>,
-    /// What a change under way waits for, in words; `None`: there is none under way.
+    /// What the membership change in progress is waiting for, as text; `None`: no change is in progress.
     #[serde(deserialize_with = "words")]
     pub waits_for: Option<String>,
 }
@@ -48,21 +48,21 @@ pub struct Members {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeInfo {
-    /// What keeps it from its seat, in the words of its log.
+    /// What the node is waiting for before it can take part as a member, as in its log messages.
     #[serde(deserialize_with = "words")]
     pub waits_for: Option<String>,
-    /// Why this start set its directory aside, to be filled anew.
+    /// Why this run quarantined its data directory, to be rebuilt from the leader.
     #[serde(deserialize_with = "words")]
     pub forgot: Option<String>,
-    /// Nodes that were removed by hand, and may not join before they are allowed to.
+    /// Nodes that an operator removed. They cannot rejoin until an operator allows it.
     #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
     pub removed: Vec<u64>,
-    /// Fingerprints of the keys that it refuses.
+    /// Fingerprints of the revoked keys.
     #[serde(deserialize_with = "at_most::<BARRED_MAX, _, _>")]
     pub revoked: Vec<[u8; 32]>,
     /// The cluster's limits, once it has a log.
     pub limits: Option<Limits>,
-    /// The disk that it runs on, whichever the seat of its id belongs to.
+    /// The id of the node's own data directory, even if the configuration records another one for its node id.
     pub disk: DiskId,
 }
 
@@ -72,31 +72,31 @@ pub struct NodeInfo {
 pub struct MemberStatus {
     /// Its id.
     pub id: u64,
-    /// The disk to which its seat belongs. `None` at level 1, where any disk of this id has it.
+    /// The id of the member's data directory. `None` at cluster version 1, where any directory with this node id is accepted.
     pub disk: Option<DiskId>,
-    /// What it is there for.
+    /// Its role.
     pub role: MemberRole,
-    /// Where it is reached.
+    /// Its address.
     pub address: Option<Address>,
-    /// Milliseconds since the leader heard it; 0 for the leader itself. `None`: never since it leads, or who
-    /// says so does not lead.
+    /// Milliseconds since the leader heard it; 0 for the leader itself. `None`: never in this term, or not reported by the
+    /// leader.
     pub heard_ms: Option<u64>,
-    /// It has everything up to this place in the log on its disk, as far as the leader knows.
+    /// The highest log index that is durable on this member, as far as the leader knows.
     pub matched: u64,
 }
 
-/// What a member is there for.
+/// A member's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MemberRole {
-    /// Its vote and its copies count.
+    /// Counts towards election and commit quorums.
     #[default]
     Voter,
-    /// Holds a copy and has no vote.
+    /// Replicates the log, and has no vote.
     Learner,
-    /// Gets a vote once it holds enough.
+    /// Is promoted to voter once it has caught up.
     Joining,
-    /// Has a vote until the change that is under way is through.
+    /// Votes until the membership change in progress completes.
     Leaving,
 }
 
@@ -110,13 +110,13 @@ impl Members {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// How many of them have a vote from now on.
+    /// The number of voters, not counting those that are leaving.
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| member.role == MemberRole::Voter).count()
     }
 }
 
-/// Borrowed, then copied once: no memory is given for a length that is only claimed.
+/// Borrows the string, then copies it, so that a forged length cannot cause an allocation.
 fn words<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     Ok(<Option<&'de str>>::deserialize(deserializer)?.map(str::to_owned))
 }

@@ -1,9 +1,7 @@
-//! What crosses the network, in bytes: messages between members, requests of clients, the hello that opens a
-//! connection between members. Frames (magic, version, length, checksum) are `raftmap_net`'s; this module
-//! fills them.
+//! The wire formats: messages between members, client requests, and the hello that opens a connection between members.
+//! `raftmap_net` provides the frames (magic, version, length, checksum); this module defines their payloads.
 //!
-//! Golden bytes in `golden.rs` hold every format, so that a change in a type cannot change the bytes
-//! unnoticed.
+//! Golden bytes in `golden.rs` pin every format, so that a change to a type cannot change the encoding unnoticed.
 
 pub mod client;
 pub mod cluster;
@@ -31,38 +29,38 @@ pub const KIND_NOTE: u8 = 18;
 /// Why bytes from the network were refused. The connection they came on is closed.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum WireError {
-    /// Not what this version writes.
+    /// The bytes are not in a format that this version knows.
     #[error(
-        "malformed {what} of {length} bytes from the network: the sender speaks another version or is broken"
+        "malformed {what} of {length} bytes from the network: the sender runs another version or is faulty"
     )]
     Malformed {
-        /// The thing that was expected.
+        /// The kind of message that was expected.
         what: &'static str,
-        /// Bytes that came.
+        /// The number of bytes received.
         length: usize,
     },
-    /// Over its limit: nothing was sent.
+    /// The message exceeds its size limit. Nothing was sent.
     #[error("cannot send a {what}: {error}")]
     Unencodable {
-        /// The thing that was to be sent.
+        /// The kind of message.
         what: &'static str,
-        /// Why not.
+        /// The cause.
         error: CodecError,
     },
-    /// An entry's payload does not match the checksum its leader made.
+    /// An entry's payload does not match the checksum that its leader computed.
     #[error("entry {index} arrived damaged: its checksum does not match")]
     DamagedEntry {
-        /// Its place in the log.
+        /// Its log index.
         index: u64,
     },
 }
 
-/// The bytes of `value`, at most `limit`.
+/// Encodes `value` in at most `limit` bytes.
 fn encode<T: Serialize>(what: &'static str, value: &T, limit: usize) -> Result<Bytes, WireError> {
     codec::encode(value, limit).map(Bytes::from).map_err(|error| WireError::Unencodable { what, error })
 }
 
-/// The same in `room`, which the caller has made about large enough.
+/// Like `encode`, into a buffer that the caller has preallocated.
 fn encode_in<T: Serialize>(
     mut room: Vec<u8>,
     what: &'static str,

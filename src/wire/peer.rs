@@ -17,20 +17,19 @@ use crate::codec;
 use crate::raft::membership::configuration::MEMBERS_MAX;
 use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start};
 
-/// Most bytes of a head. That of [`ENTRIES_MAX`] entries takes less than a tenth.
+/// Maximum size of a head in bytes. A head with [`ENTRIES_MAX`] entries takes less than a tenth of it.
 const HEAD_MAX: usize = 1 << 20;
-/// Room for a head's length and the head, but for its entries, as most are. A message may stay as long as its
-/// entries do.
+/// Typical size of a head with its length prefix, without entries. Kept small: a message may live as long as its entries.
 const HEAD_ROOM: usize = 32;
-/// Room for an entry's term, checksum and length, as most are.
+/// Typical size of an entry's term, checksum and length.
 const ENTRY_HEAD: usize = 12;
 /// Payloads up to this length are copied: that costs less than a part of their own.
 const COPY_MAX: usize = 4 * 1024;
-/// Most entries in one message: an empty one takes 3 bytes here, and some 70 in memory.
+/// Maximum entries in one message: an empty entry takes 3 bytes on the wire, and about 70 in memory.
 pub const ENTRIES_MAX: usize = 4096;
-/// Most voters that a greeting names: those of a configuration, and those before them.
+/// Maximum voters in a greeting: the incoming and the outgoing voters of a configuration.
 const VOTERS_MAX: usize = 2 * MEMBERS_MAX;
-/// Most bytes of an announcement. One with as many members as a snapshot's header holds takes about half.
+/// Maximum size of an announcement in bytes. One with as many members as a snapshot's header holds takes about half.
 const ANNOUNCEMENT_MAX: usize = 8 * 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -39,7 +38,7 @@ struct Head {
     body: WireBody,
 }
 
-/// A [`Body`] as members of every version write it: one list of variants, and of each entry the head alone.
+/// The wire form of a [`Body`] in every version: a flat list of variants, with only the head of each entry.
 #[derive(Serialize, Deserialize)]
 enum WireBody {
     PreVote {
@@ -100,7 +99,7 @@ struct EntryHead {
     payload_len: u32,
 }
 
-/// What a snapshot stream opens with: whose it is and what follows.
+/// The first message of a snapshot stream: the sender's term, and the snapshot that follows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     /// The sending leader's term.
@@ -112,26 +111,25 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// Its bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Result<Bytes, WireError> {
         super::encode("snapshot announcement", self, ANNOUNCEMENT_MAX)
     }
 
-    /// Reads one back.
+    /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         codec::decode(bytes, ANNOUNCEMENT_MAX)
             .map_err(|_| WireError::Malformed { what: "snapshot announcement", length: bytes.len() })
     }
 }
 
-/// The bytes of a message in one piece. `None` for what members never send to each other.
+/// Encodes a message into one buffer. `None` for messages that are never sent between members.
 pub fn encode(message: &Message) -> Result<Option<Bytes>, WireError> {
     let parts = encode_parts(message)?;
     Ok(parts.map(|parts| if let [whole] = &parts[..] { whole.clone() } else { parts.concat().into() }))
 }
 
-/// As [`encode`], in pieces that follow one another, so that no large payload is copied for each member it
-/// goes to.
+/// Like [`encode`], but in consecutive parts, so that large payloads are not copied for each recipient.
 pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> {
     let Some((body, entries)) = wire_body(&message.body) else { return Ok(None) };
     let copied = entries.iter().map(|entry| entry.payload.len()).filter(|length| *length <= COPY_MAX);
@@ -155,7 +153,7 @@ pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> 
     Ok(Some(parts))
 }
 
-/// What the head holds of a body, and the entries whose payloads follow it. `None`: it stays in its node.
+/// Splits a body into its head and the entries whose payloads follow. `None` for messages that are never sent.
 fn wire_body(body: &Body) -> Option<(WireBody, &[Entry])> {
     let mut following = &[][..];
     let body = match *body {
@@ -190,7 +188,7 @@ fn entry_head(entry: &Entry) -> EntryHead {
     EntryHead { term: entry.position.term, payload_crc: entry.payload_crc, payload_len }
 }
 
-/// Reads a message back. Entries are slices of `bytes`, each checked against the checksum its leader made.
+/// Decodes a message. Entries are slices of `bytes`, each verified against the checksum that its leader computed.
 pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     let malformed = || WireError::Malformed { what: "message", length: bytes.len() };
     let (prefix, rest) = bytes.split_first_chunk::<4>().ok_or_else(malformed)?;

@@ -1,9 +1,8 @@
-//! The quota of the map, as a node tells it.
+//! The quota of the map, as a node reports it.
 
 use serde::{Deserialize, Serialize};
 
-/// How large the map is, and how large it may become. All sizes are bytes of keys and values, and of what each pair and each TTL
-/// takes beside them.
+/// The size and quota of the map. All sizes are bytes of keys and values, plus the overhead of each pair and each TTL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Quota {

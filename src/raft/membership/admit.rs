@@ -1,8 +1,7 @@
-//! How a leader grants wishes about its members: by one configuration after another, until what was wished for is
-//! true.
+//! How a leader handles admin requests: it appends one configuration after another until the requested state is reached.
 //!
-//! No wish is remembered. Whoever asks again is told how far it is, by this leader or the next one, and the
-//! answer follows from the newest configuration and from who was heard.
+//! Requests are not stored. A repeated request gets the current progress, from this leader or the next one. The response depends
+//! only on the newest configuration and on which members have responded.
 
 use raftmap_storage::types::{DiskId, NodeId};
 
@@ -14,11 +13,11 @@ use crate::raft::core::Core;
 use crate::raft::role::leader::Leader;
 use crate::raft::role::progress::{Progress, Sending};
 
-/// How long answers wait for a wish to be repeated. A node without a vote repeats its own every ten seconds.
+/// How long a quorum check stays valid while waiting for the request to be repeated. A non-voter repeats its request every 10 s.
 const ANSWERS_LAST_MS: u64 = 30_000;
 
 impl Leader {
-    /// Does the next step towards a wish. `Ok`: it is true, and committed.
+    /// Takes the next step towards an admin request. `Ok`: the requested state is reached and committed.
     pub(in crate::raft) fn admin_request(
         &mut self,
         core: &mut Core,
@@ -29,7 +28,7 @@ impl Leader {
                 Err(error) if error.is_final() => return Err(self.once_sure(core, error)),
                 wanted => wanted?,
             },
-            // Its vote is needed until it has left.
+            // An outgoing voter's vote is needed until the joint configuration ends.
             AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaves, _)| leaves == id) => {
                 return Err(self.under_way(core));
             }
@@ -49,7 +48,8 @@ impl Leader {
         }
     }
 
-    /// Whoever hears this stops for good. So it is said of a configuration that stays, by a leader that still is one.
+    /// A final error stops the joiner for good, so return it only if the configuration is committed and a quorum confirms this
+    /// leader.
     fn once_sure(&mut self, core: &mut Core, error: AdminError) -> AdminError {
         if !self.may_change(core) {
             return self.under_way(core);
@@ -86,7 +86,7 @@ impl Leader {
         match to {
             Some(id) if id == core.id() && !self.is_transferring_leadership() => Ok(()),
             Some(id) if !core.is_voter(id) => Err(AdminError::Refused(format!("node {id} has no vote"))),
-            // Each try would keep all writes waiting.
+            // Each attempt at a transfer would block all writes.
             Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.heard_lately()) => {
                 Err(AdminError::UnderWay { waits_for: format!("node {id} to answer") })
             }
@@ -102,13 +102,13 @@ impl Leader {
         }
         if configuration.revoked.len() == BARRED_MAX && !configuration.revoked.contains(&key) {
             return Err(AdminError::Refused(format!(
-                "{BARRED_MAX} keys are revoked, and no more can be: make a new authority"
+                "{BARRED_MAX} keys are already revoked, which is the limit: rotate the CA"
             )));
         }
         Ok(differing(configuration, |next| _ = next.revoked.insert(key)))
     }
 
-    /// The newest configuration without a node, which stays out.
+    /// The newest configuration with a node removed and barred from rejoining.
     fn without(&self, core: &Core, id: NodeId) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         if configuration.voters().all(|voter| voter.id == id) {
@@ -119,7 +119,7 @@ impl Leader {
         }
         if configuration.closed.len() == BARRED_MAX && !configuration.closed.contains(&id) {
             return Err(AdminError::Refused(format!(
-                "{BARRED_MAX} nodes were removed, and no more can be remembered: allow some that will not come"
+                "{BARRED_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
             )));
         }
         Ok(differing(configuration, |next| {
@@ -128,7 +128,7 @@ impl Leader {
         }))
     }
 
-    /// The newest configuration with a seat for who asks for one.
+    /// The newest configuration with the joiner as a member.
     fn with_joiner(&self, core: &Core, joiner: &Joiner) -> Result<Option<Configuration>, AdminError> {
         let (configuration, incarnation) = (core.configuration(), joiner.incarnation);
         if joiner.max_protocol.has_static_membership() {
@@ -138,8 +138,8 @@ impl Leader {
             if joiner.origin.is_some() {
                 return if configuration.names(incarnation) { Ok(None) } else { Err(AdminError::Foreign) };
             }
-            // It asked while it was empty, and has founded the cluster with the others since.
-            // One that stays empty answers nothing that counts, and is silent in the end.
+            // The joiner sent the request while its log was empty, and has since bootstrapped the cluster with the others. A node
+            // that stays empty sends no response that counts, and eventually times out.
             let answered = self.peers.get(&incarnation.id).and_then(Progress::disk) == Some(incarnation.disk);
             if answered && !self.is_silent(core, incarnation.id) {
                 return Ok(None);
@@ -158,13 +158,13 @@ impl Leader {
                 self.is_free(core, incarnation.id)?;
                 Ok(differing(configuration, |next| next.remove(incarnation.id)))
             }
-            // With a log it had the seat before the disk that has it now.
+            // A joiner with a log is an earlier incarnation, which the current member has replaced.
             Some(_) | None => with_newcomer(configuration, joiner).map(Some),
         }
     }
 
-    /// A node that joins repeats whom it replaces, also once that one has left and another disk has its id. So one
-    /// that is to replace nobody may name somebody only where that one is silent.
+    /// A joiner with no member to replace may name one only if that member is unreachable: a repeated request may carry an id
+    /// that was reused after the replaced member left.
     fn still_seeks(&self, core: &Core, joiner: &Joiner) -> WantedRole {
         let lives = |other| other == core.id() || !self.is_silent(core, other);
         match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
@@ -175,7 +175,7 @@ impl Leader {
         }
     }
 
-    /// Whether a node may have another disk: the one that it is known by was silent for long.
+    /// Whether a new incarnation may take this node id: only if the known incarnation has been unreachable for long enough.
     fn is_free(&self, core: &Core, id: NodeId) -> Result<(), AdminError> {
         let heard = match self.peers.get(&id) {
             _ if id == core.id() => Some(core.now),
@@ -184,7 +184,7 @@ impl Leader {
             Some(peer) => peer.heard_at(),
         };
         let Some(heard) = heard else {
-            let waits_for = format!("node {id}'s other disk to be heard, or to stay silent for long enough");
+            let waits_for = format!("node {id}'s previous data directory to respond or to time out");
             return Err(AdminError::UnderWay { waits_for });
         };
         let named = core.configuration().members.get(&id).and_then(|member| member.address.as_ref());
@@ -193,8 +193,8 @@ impl Leader {
         Err(AdminError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
     }
 
-    /// The first configuration that names disks. Those who are `lost` do not hold it up: if nobody knows their disks,
-    /// nobody else will have them.
+    /// The first configuration with disk ids (cluster version 2). Unreachable members in `lost` do not block it: if their disk id
+    /// is unknown they get [`GONE`], which no data directory has.
     pub(in crate::raft) fn with_disks(
         &self,
         core: &Core,
@@ -218,14 +218,14 @@ impl Leader {
             let waits_for = || format!("node {id} to be connected");
             member.disk =
                 disk.or_else(gone).ok_or_else(|| AdminError::UnderWay { waits_for: waits_for() })?;
-            // A leader that was only told where to join was told of nobody.
+            // A leader that was started with only a join address has no peer addresses of its own.
             let connected = || core.met.get(id).map(|known| known.address.into());
             member.address = core.config.addresses.get(id).cloned().or_else(connected);
         }
         Ok(next)
     }
 
-    /// On which disk a voter of the first configuration is: the one that answers, or else the one that said hello.
+    /// The disk id of a voter of the bootstrap configuration: from its responses, or else from its hello.
     fn first_disk(&self, core: &Core, id: NodeId) -> Option<DiskId> {
         if id == core.id() {
             return Some(core.config.disk);
@@ -235,14 +235,14 @@ impl Leader {
         disk.filter(|disk| *disk != ANY_DISK)
     }
 
-    /// Whether a member was not heard for so long that another disk may have its seat.
+    /// Whether a member has been unreachable for so long that a new incarnation may replace it.
     fn is_silent(&self, core: &Core, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, Progress::silent_since);
         core.now.saturating_sub(since) >= core.config.silence()
     }
 
-    /// Whether every majority that `next` needs answers now. Who was heard lately may have died since, and a
-    /// change of voters without a majority could be neither ended nor taken back.
+    /// Checks with a new heartbeat round that every quorum of `next` responds. A member heard recently may have died since, and a
+    /// change of voters without a quorum could be neither completed nor rolled back.
     pub(in crate::raft) fn ask_around(
         &mut self,
         core: &mut Core,
@@ -280,17 +280,17 @@ impl Leader {
         AdminError::UnderWay { waits_for }
     }
 
-    /// What has to happen before the members are as they shall be, if something has.
+    /// What the membership change in progress, if any, is waiting for.
     pub(in crate::raft) fn waits_for(&self, core: &Core) -> Option<String> {
         let (index, configuration) = core.configurations.newest();
         if self.is_transferring_leadership() {
-            Some("another node to lead".into())
+            Some("the leadership transfer".into())
         } else if core.committed < index {
-            Some(format!("a majority to hold entry {index}"))
+            Some(format!("a quorum to commit entry {index}"))
         } else if core.committed < self.first {
-            Some(format!("a majority to hold entry {}", self.first))
+            Some(format!("a quorum to commit entry {}", self.first))
         } else if configuration.is_joint() {
-            Some("the voters before to leave".into())
+            Some("joint consensus to end".into())
         } else {
             let joins = |(id, member): (&NodeId, &Member)| {
                 matches!(member.role, Role::Joining { .. }).then(|| self.joiner_waits_for(core, *id))
@@ -301,7 +301,7 @@ impl Leader {
 
     fn joiner_waits_for(&self, core: &Core, id: NodeId) -> String {
         if self.peers.get(&id).is_some_and(|peer| matches!(peer.sending(), Sending::Snapshot(_))) {
-            return format!("node {id} to be filled");
+            return format!("node {id} to install a snapshot");
         }
         let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(Progress::heard_lately);
         if is_silent(&id) {
@@ -312,17 +312,17 @@ impl Leader {
         }
         match core.other_voters().into_iter().find(is_silent) {
             Some(silent) => format!(
-                "node {silent}, which is silent: start it or remove it, as one more vote beside it makes nothing safer"
+                "node {silent}, which is unreachable: start or remove it; until then another voter adds no fault tolerance"
             ),
-            None => format!("a majority to answer beside node {id}"),
+            None => format!("a quorum to respond before node {id} is promoted"),
         }
     }
 }
 
-/// The newest configuration with a seat for a node that has none.
+/// The newest configuration with a joiner added that is not a member yet.
 fn with_newcomer(configuration: &Configuration, joiner: &Joiner) -> Result<Configuration, AdminError> {
     let incarnation = joiner.incarnation;
-    // Only who had a seat was ever given a log of this cluster (the first configuration's voters among them).
+    // Only members, including the initial ones, ever receive a log of this cluster.
     if joiner.origin.is_some_and(|origin| origin != configuration.origin && origin != [0; 32]) {
         return Err(AdminError::Foreign);
     }
@@ -333,7 +333,7 @@ fn with_newcomer(configuration: &Configuration, joiner: &Joiner) -> Result<Confi
         return Err(AdminError::Retired { disk: incarnation.disk });
     }
     if configuration.members.len() + configuration.outgoing.len() >= MEMBERS_MAX {
-        return Err(AdminError::Refused(format!("{MEMBERS_MAX} members are the most: remove one first")));
+        return Err(AdminError::Refused(format!("the limit is {MEMBERS_MAX} members: remove one first")));
     }
     let mut next = configuration.clone();
     let (disk, address) = (incarnation.disk, Some(joiner.address.clone()));
@@ -342,7 +342,7 @@ fn with_newcomer(configuration: &Configuration, joiner: &Joiner) -> Result<Confi
     Ok(next)
 }
 
-/// The configuration after a change, if that changes it.
+/// Applies `change` to a copy of the configuration. `None` if the result is the same.
 fn differing(
     configuration: &Configuration,
     change: impl FnOnce(&mut Configuration),
@@ -362,7 +362,7 @@ impl WantedRole {
 }
 
 impl Configuration {
-    /// Takes a node out, and out of all that others wait for.
+    /// Removes a node, and clears it as the member that any joiner replaces.
     pub(in crate::raft) fn remove(&mut self, id: NodeId) {
         self.members.remove(&id);
         for member in self.members.values_mut() {
@@ -372,7 +372,7 @@ impl Configuration {
         }
     }
 
-    /// Writes what a member says of itself: where it is, and what it wants to be. A vote stays.
+    /// Updates a member's address and role from its join request. A voter stays a voter.
     fn keep_up(&mut self, joiner: &Joiner) {
         let id = joiner.incarnation.id;
         let other =

@@ -1,10 +1,9 @@
-//! What a leader does about its members (thesis 4): appends configurations, ends each change of voters, gives a vote
-//! to who has caught up, and hands over before it leaves.
+//! Membership changes on the leader (thesis 4). The leader appends configurations, ends joint consensus, promotes joiners that
+//! have caught up, and transfers leadership before it is removed.
 //!
-//! One change is under way at a time, and none before the leader has committed an entry of its own term:
-//! until then it may lack a configuration that counts, or take one for committed that is not. Whatever it does by
-//! itself follows from its log and its followers' answers alone, so the next leader goes on where this one
-//! stopped.
+//! Only one change is in progress at a time, and none before the leader has committed an entry of its own term: until then it may
+//! lack a configuration that is in effect, or mistake an uncommitted one for committed. Every automatic step depends only on the
+//! log and the followers' responses, so the next leader continues where this one stopped.
 
 use raftmap_storage::types::{Index, NodeId, Position};
 
@@ -19,7 +18,7 @@ use crate::raft::role::progress::Progress;
 
 /// Configurations.
 impl Leader {
-    /// Appends a configuration that a person or a new member asks for.
+    /// Appends a configuration requested by an operator or a joiner.
     pub(in crate::raft) fn change(
         &mut self,
         core: &mut Core,
@@ -40,8 +39,8 @@ impl Leader {
         core: &mut Core,
         next: &Configuration,
     ) -> Result<Position, ChangeError> {
-        // Otherwise it would count copies for a cluster that it is not in. The only voter has nobody to hand over to
-        // before the change, in which it still votes.
+        // A leader must not count replicas for a configuration that excludes it. The exception is a sole voter: it cannot
+        // transfer leadership before the joint configuration, in which it still votes.
         let enters = next.is_joint() && core.other_voters().is_empty();
         if !enters && !next.voters().any(|voter| voter == core.incarnation()) {
             return Err(ChangeError::LeaderLeaves);
@@ -57,19 +56,18 @@ impl Leader {
             self.append(core, next.encode()?)
         };
         self.keep_to_configuration(core);
-        // Whoever was to answer may have left: nobody else would end the round.
+        // A member that a read round was waiting for may have been removed, and nothing else would complete the round.
         self.confirm_reads(core);
         Ok(position)
     }
 
-    /// Whether nothing is under way that a configuration would have to wait for.
+    /// Whether a configuration may be appended: the no-op and the last configuration are committed, and no transfer is running.
     pub(in crate::raft) fn may_change(&self, core: &Core) -> bool {
         let settled = core.committed >= self.first && core.committed >= core.configurations.newest().0;
         settled && !self.is_transferring_leadership()
     }
 
-    /// Knows of everybody whom the newest configuration names, and of nobody else: under the id of a disk that has
-    /// left, another one begins anew.
+    /// Tracks progress for exactly the nodes of the newest configuration, so a new incarnation of a removed node starts afresh.
     pub(in crate::raft) fn keep_to_configuration(&mut self, core: &Core) {
         let (others, voters) = (core.others(), core.other_voters());
         self.peers.retain(|id, _| others.contains(id));
@@ -81,7 +79,7 @@ impl Leader {
         }
     }
 
-    /// Once a tick: what needs nobody's word.
+    /// Takes the automatic membership steps. Called once per tick.
     pub(in crate::raft) fn tend_members(&mut self, core: &mut Core) {
         if !self.may_change(core) {
             return;
@@ -92,7 +90,7 @@ impl Leader {
             _ => self.next_configuration(core),
         };
         let Some(next) = next else { return };
-        // Also where this leader has to go first: the next one could not do it either.
+        // Check even if this leader must transfer leadership first: the next leader would lack the quorum too.
         if next.is_joint() && self.ask_around(core, &next).is_err() {
             return;
         }
@@ -101,7 +99,7 @@ impl Leader {
         }
     }
 
-    /// Whether the newest configuration is of this version's level; otherwise why not.
+    /// `Ok` if the newest configuration has cluster version 2 or later; otherwise the reason why not.
     pub(in crate::raft) fn is_raised(&self, core: &Core) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
@@ -109,13 +107,13 @@ impl Leader {
         self.with_disks(core, &[])?;
         let waits_for = match self.is_upgraded(core) {
             true => "the next heartbeat",
-            false => "the upgrade to be final, a minute after the last member's",
+            false => "the upgrade to become final, a minute after the last member was upgraded",
         };
         Err(AdminError::UnderWay { waits_for: waits_for.into() })
     }
 
-    /// Whether nobody is going to take the upgrade of this cluster back, as it was new with it, or all voters
-    /// have spoken its level for long. One that is away may be on its way back to the version before.
+    /// Whether the upgrade is final: the cluster was bootstrapped with this version, or all voters have supported it for long
+    /// enough. An unreachable voter may be in the middle of a rollback.
     fn is_upgraded(&self, core: &Core) -> bool {
         let (is_new, absent) = (self.is_first() || core.is_new, self.never_came(core));
         let is_long = |since: u64| is_new || core.now.saturating_sub(since) >= core.config.probation();
@@ -131,8 +129,8 @@ impl Leader {
                 .all(|id| max_protocol(id) && is_here(id) || absent.contains(&id))
     }
 
-    /// Founders that a new cluster waits for no longer. One that comes sooner votes at once, also where it runs
-    /// 0.1.0; one that comes later is filled first.
+    /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;
+    /// one that arrives later must install a snapshot first.
     fn never_came(&self, core: &Core) -> Vec<NodeId> {
         let is_over = self.is_first() && core.now.saturating_sub(self.began) >= core.config.probation();
         core.other_voters().into_iter().filter(|id| is_over && !core.met.contains_key(id)).collect()
@@ -143,14 +141,14 @@ impl Leader {
         self.first == Index(2)
     }
 
-    /// The configuration that is due: voters that are on their way out leave, or those who have caught up enter.
+    /// The configuration that is due: it ends joint consensus, or promotes the joiners that have caught up.
     fn next_configuration(&self, core: &Core) -> Option<Configuration> {
         let configuration = core.configuration();
         if configuration.is_joint() {
             return Some(configuration.left());
         }
-        // Whoever takes this leader's own place comes last: where all are exchanged, each would leave that to the next
-        // leader, for ever.
+        // The joiner that replaces this leader comes last. Otherwise, when all members are being replaced, each leader would pass
+        // the change on to the next, for ever.
         let mut next = self.with_those_abreast(core, |replacing| replacing != Some(core.id()));
         if next == *configuration {
             next = self.with_those_abreast(core, |_| true);
@@ -168,13 +166,13 @@ impl Leader {
         ((all_heard || is_safer) && self.hears_majority(core, &next)).then_some(next)
     }
 
-    /// The newest configuration in which those who have caught up vote, of the joiners that `may` enter by whom they replace.
+    /// The newest configuration with the caught-up joiners promoted. `may` selects joiners by the member that they replace.
     fn with_those_abreast(&self, core: &Core, may: impl Fn(Option<NodeId>) -> bool) -> Configuration {
         let configuration = core.configuration();
         let mut next = configuration.clone();
         for (id, member) in &configuration.members {
             let Role::Joining { replacing } = member.role else { continue };
-            // One that another joiner has just replaced replaces nobody: two could take each other out.
+            // Skip a joiner that another joiner has just replaced: otherwise two joiners could remove each other.
             if !next.members.contains_key(id) || !may(replacing) || !self.is_abreast(core, *id) {
                 continue;
             }
@@ -186,20 +184,19 @@ impl Leader {
         next
     }
 
-    /// Whether a member holds so much that its vote would not be missed for long: what was committed at the
-    /// last look at the quorum, and the newest configuration.
+    /// Whether a member has caught up enough to vote: it has the newest configuration, and the commit index of the last quorum
+    /// check.
     pub(in crate::raft) fn is_abreast(&self, core: &Core, id: NodeId) -> bool {
         let enough = self.looked_at.max(core.configurations.newest().0);
         self.peers.get(&id).is_some_and(|peer| peer.heard_lately() && peer.counted() >= enough)
     }
 
-    /// Whether all majorities that this configuration needs were heard lately: without them it could neither be left
-    /// nor taken back.
+    /// Whether every quorum of this configuration responded recently. Otherwise it could be neither completed nor rolled back.
     fn hears_majority(&self, core: &Core, configuration: &Configuration) -> bool {
         configuration.agrees(self.of_each(core, true, Progress::heard_lately))
     }
 
-    /// How many more voters may fail, of those that a configuration has from then on.
+    /// How many more of the configuration's incoming voters may fail.
     fn can_spare(&self, core: &Core, configuration: &Configuration) -> usize {
         let voters: Vec<Incarnation> = configuration.voters().collect();
         let heard = self.of_each(core, true, Progress::heard_lately);
@@ -208,7 +205,7 @@ impl Leader {
     }
 }
 
-/// Configurations above `committed`.
+/// Checks the invariants on uncommitted configurations.
 pub(in crate::raft) fn check_invariants(core: &Core, first: Index) {
     let mut uncommitted = core.configurations.iter().filter(|(index, _)| *index > core.committed);
     let newest = uncommitted.next_back();

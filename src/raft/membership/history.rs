@@ -1,5 +1,5 @@
-//! The configurations of one log, by the index of their entries. The newest counts, committed or not; if its entry
-//! is cut, the one before it counts again.
+//! The configurations of one log, by entry index. The newest is in effect, committed or not. If its entry is truncated, the
+//! previous one takes effect again.
 
 use std::sync::Arc;
 
@@ -10,19 +10,19 @@ use super::configuration::Configuration;
 /// The configuration at the log's beginning, and those in its entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configurations {
-    /// In force where the log begins: committed, so never cut.
+    /// In effect at the start of the log. It is committed, so it is never truncated.
     first: (Index, Arc<Configuration>),
-    /// Above it, in order.
+    /// The later configurations, in order.
     later: Vec<(Index, Arc<Configuration>)>,
 }
 
 impl Configurations {
-    /// Of a log that begins behind `base`, where `configuration` is in force.
+    /// The history of a log that starts after `base`, with `configuration` in effect there.
     pub fn new(base: Index, configuration: Arc<Configuration>) -> Self {
         Self { first: (base, configuration), later: Vec::new() }
     }
 
-    /// The configuration that counts, and the index of its entry.
+    /// The configuration in effect, and the index of its entry.
     pub fn newest(&self) -> (Index, &Arc<Configuration>) {
         let (index, configuration) = self.later.last().unwrap_or(&self.first);
         (*index, configuration)
@@ -33,13 +33,13 @@ impl Configurations {
         self.iter().rev().find(|(at, _)| *at <= index).map(|(_, configuration)| configuration)
     }
 
-    /// The newest configuration that cannot be taken back, of a log that is committed through `committed`: a leader
-    /// appends none before the one before it is committed.
+    /// The newest configuration that cannot be rolled back, given the commit index. Every configuration but the last qualifies: a
+    /// leader appends one only after its predecessor is committed.
     pub fn settled(&self, committed: Index) -> &Arc<Configuration> {
         &self.settled_at(committed).1
     }
 
-    /// The same, with the index of its entry.
+    /// Like [`Self::settled`], with the index of its entry.
     pub fn settled_at(&self, committed: Index) -> &(Index, Arc<Configuration>) {
         let through = committed.max(self.newest().0.prev());
         self.later.iter().rfind(|(at, _)| *at <= through).unwrap_or(&self.first)
@@ -50,18 +50,18 @@ impl Configurations {
         [&self.first].into_iter().chain(&self.later)
     }
 
-    /// An entry with a configuration was appended.
+    /// Records an appended configuration entry.
     pub fn append(&mut self, index: Index, configuration: Arc<Configuration>) {
-        assert!(index > self.newest().0, "configuration at {index} behind one at {}", self.newest().0);
+        assert!(index > self.newest().0, "configuration at {index} after one at {}", self.newest().0);
         self.later.push((index, configuration));
     }
 
-    /// `last` is the log's new end.
+    /// Drops the configurations above `last`.
     pub fn truncate(&mut self, last: Index) {
         self.later.retain(|(index, _)| *index <= last);
     }
 
-    /// A snapshot stands for everything up to `snapshot`: of the configurations up to there the one in force stays.
+    /// Drops the configurations up to `snapshot`, except the one in effect there.
     pub fn compact(&mut self, snapshot: Index) {
         let gone = self.later.partition_point(|(index, _)| *index <= snapshot);
         if let Some(first) = self.later.drain(..gone).next_back() {
@@ -69,18 +69,18 @@ impl Configurations {
         }
     }
 
-    /// A leader's snapshot takes the place of the log up to `snapshot`, and what stands behind it stays.
+    /// Installs the configuration of a leader's snapshot at `snapshot`, and keeps the configurations after it.
     pub fn install(&mut self, snapshot: Index, configuration: Arc<Configuration>) {
         self.later.retain(|(index, _)| *index > snapshot);
         self.first = (snapshot, configuration);
     }
 
-    /// A leader's snapshot takes the place of the whole log.
+    /// Replaces the whole history with the configuration of a leader's snapshot.
     pub fn reset(&mut self, snapshot: Index, configuration: Arc<Configuration>) {
         *self = Self::new(snapshot, configuration);
     }
 
-    /// Panics when a configuration may not follow the one before it, or stands behind the log's end.
+    /// Panics if a configuration is not a valid successor of the previous one, or lies after the end of the log.
     pub(in crate::raft) fn check_invariants(&self, last: Index) {
         let mut before = &self.first.1;
         for (index, configuration) in &self.later {

@@ -1,7 +1,7 @@
-//! What people and new members ask of a leader about its members, and what it answers.
+//! Admin requests, which operators and joining nodes send to the leader, and their errors.
 //!
-//! A wish is a state that somebody wants, not a step towards it: it may be asked for again and again, also of
-//! the next leader, and is granted once it is true and committed.
+//! A request describes a desired state, not a step towards it. It is idempotent: it may be repeated, also to the next leader, and
+//! succeeds once that state is reached and committed.
 
 use raftmap_storage::types::{DiskId, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -9,117 +9,117 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::configuration::{Address, Incarnation};
 use crate::raft::Version;
 
-/// What shall be true of the members.
+/// A desired state of the cluster's membership or settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
-    /// A disk that the configuration does not name wants a seat.
+    /// An incarnation that is not in the configuration becomes a member.
     Join(Joiner),
-    /// The node is out, and comes back only after [`AdminRequest::Allow`].
+    /// The node is removed, and can rejoin only after [`AdminRequest::Allow`].
     Remove(NodeId),
     /// The node may join again after it was removed.
     Allow(NodeId),
-    /// This node leads; `None`: any other than the one that does.
+    /// Leadership is transferred to this node; `None`: to any other node.
     Lead(Option<NodeId>),
-    /// The key of a certificate is believed no more.
+    /// The key of a certificate is revoked.
     Revoke([u8; 32]),
-    /// The map has this quota in bytes; `None`: the one that follows from the voters' memory.
+    /// The map has this quota in bytes; `None`: the automatic quota, derived from the voters' memory.
     Quota(Option<u64>),
 }
 
-/// Who wants a seat.
+/// A node that requests membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joiner {
-    /// The node on its disk.
+    /// Its node id and disk id.
     pub incarnation: Incarnation,
-    /// The newest level that it understands.
+    /// The newest protocol version that it supports.
     pub max_protocol: Version,
-    /// Where others reach it.
+    /// The address that it advertises.
     pub address: Address,
-    /// What it wants to be.
+    /// The role that it requests.
     pub wanted_role: WantedRole,
-    /// The origin of the log on its disk: of the newest configuration there. `None`: the log is empty.
+    /// The origin in the newest configuration of its log. `None`: the log is empty.
     pub origin: Option<[u8; 32]>,
 }
 
-/// What a joiner wants to be.
+/// The role that a joiner requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WantedRole {
-    /// A voter, once it holds enough.
+    /// A voter, once it has caught up.
     Vote {
-        /// The voter that leaves when this one enters.
+        /// The voter that is removed when the joiner is promoted.
         replacing: Option<NodeId>,
     },
-    /// A copy of the log without a vote.
+    /// A learner: it replicates the log and has no vote.
     Copy,
 }
 
-/// Why a wish is not granted, or not yet. Each variant is what to do next.
+/// Why an admin request has not succeeded, or not yet. Each variant says what to do next.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AdminError {
     /// Ask the leader.
     #[error("not the leader")]
     NotLeader {
-        /// Who is, as far as this node knows.
+        /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// It is begun, or another change comes first: ask again.
+    /// The change is in progress, or another change comes first: repeat the request.
     #[error("not final yet: waiting for {waits_for}")]
     UnderWay {
-        /// What has to happen first, in words.
+        /// What has to happen first, as text.
         #[serde(deserialize_with = "text")]
         waits_for: String,
     },
-    /// The change could be neither ended nor taken back: start voters, or remove or replace those that are lost.
+    /// The change could be neither completed nor rolled back: start the voters that are down, or remove or replace lost ones.
     #[error(
-        "no majority of the voters before and after answers, only {}: start or remove others",
+        "no quorum: the change needs a majority of both the old and the new voters, and only {} responded: start or remove others",
         nodes(heard)
     )]
     NoMajority {
-        /// The voters that were heard.
+        /// The voters that responded.
         heard: Vec<NodeId>,
     },
-    /// Nobody would be left.
+    /// The change would leave no voter.
     #[error("the last voter cannot be removed: add another one first")]
     LastVoter,
-    /// Upgrade these first.
+    /// Some members run an old version: upgrade them first.
     #[error("too old for a change of members: upgrade {} first", nodes(ids))]
     Older {
-        /// Members that do not understand it.
+        /// The members that do not support membership changes.
         ids: Vec<NodeId>,
     },
-    /// Two machines have one id: stop the wrong one.
+    /// Two machines use one node id: stop the wrong one.
     #[error(
-        "this node lives on another disk, at {address}, heard {heard_ms} ms ago: stop one of the two machines"
+        "this node id is in use with another data directory, at {address}, heard {heard_ms} ms ago: stop one of the two machines"
     )]
     Taken {
-        /// Where the other one is.
+        /// The address of the other machine.
         #[serde(deserialize_with = "text")]
         address: String,
         /// How long ago it was heard.
         heard_ms: u64,
     },
-    /// The disk had a seat and lost it: empty the directory to use the machine again.
-    #[error("disk {disk} of this node was replaced: to use this machine again empty its directory")]
+    /// This incarnation was replaced: empty the data directory to use the machine again.
+    #[error("this node's data directory (disk id {disk}) was replaced: empty it to reuse this machine")]
     Retired {
-        /// The disk that is out.
+        /// The id of the replaced data directory.
         disk: DiskId,
     },
-    /// A person has removed the node, and a person lets it in.
-    #[error("node {id} was removed by hand: allow it first, if it shall come back")]
+    /// An operator removed the node, and must allow it before it can rejoin.
+    #[error("node {id} was removed by hand: to let it rejoin, run `raftmap member allow {id}`")]
     Closed {
         /// The node.
         id: NodeId,
     },
-    /// The disk has another cluster's log: the wrong directory, or the wrong addresses.
-    #[error("this directory belongs to another cluster: it is the wrong one, or the addresses are")]
+    /// The data directory has another cluster's log: either the directory or the addresses are wrong.
+    #[error("this data directory belongs to another cluster: check its path and the peer addresses")]
     Foreign,
-    /// Never possible as asked.
+    /// The request can never succeed in this form.
     #[error("{0}")]
     Refused(#[serde(deserialize_with = "text")] String),
 }
 
 impl AdminError {
-    /// Whether a node that asked for a seat need not ask again: a person has to do something.
+    /// Whether a joiner should stop retrying, because an operator has to act.
     pub fn is_final(&self) -> bool {
         match self {
             Self::Retired { .. } | Self::Closed { .. } | Self::Foreign => true,
@@ -134,7 +134,7 @@ impl AdminError {
     }
 }
 
-/// Borrowed, then copied once: no memory is given for a length that is only claimed.
+/// Borrows the string, then copies it, so that a forged length cannot cause an allocation.
 fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     <&'de str>::deserialize(deserializer).map(str::to_owned)
 }

@@ -1,7 +1,7 @@
 //! Versions: the one place that knows what each of them allows.
 //!
 //! A member has a range of protocol versions. A cluster has one cluster version, which its leader raises once all members support
-//! the next one, and which never falls. The two count alike: cluster version 2 needs protocol version 2.
+//! the next one, and which never decreases. The two share their numbering: cluster version 2 needs protocol version 2.
 
 use std::fmt;
 
@@ -34,7 +34,7 @@ impl Version {
         self >= Self::V2
     }
 
-    /// The number in the two bytes that configurations and [`Members`](crate::Members) have for it.
+    /// The version as the `u16` that configurations and [`Members`](crate::Members) store.
     pub fn short(self) -> u16 {
         u16::try_from(self.0).unwrap_or(u16::MAX)
     }

@@ -1,7 +1,7 @@
-//! Asking for votes: first whether there would be any (PreVote, thesis 9.6), then for real (Raft paper 5.2).
+//! Leader election: first the pre-vote (thesis 9.6), then the real vote (Raft paper 5.2).
 //!
-//! Both rounds are one struct. Nothing of the first is durable and nobody's term changes by it, so a member
-//! that was cut off comes back without disturbing the leader it could not hear.
+//! One struct serves both rounds. A pre-vote persists nothing and changes no node's term, so a partitioned member rejoins without
+//! disrupting the leader.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +16,12 @@ use crate::raft::timer::Timer;
 #[derive(Debug)]
 pub(in crate::raft) struct Campaign {
     timer: Timer,
-    /// Who answered, and whether with a vote; our own is among them.
+    /// The voters that responded, including this node, and whether each granted its vote.
     votes: BTreeMap<NodeId, bool>,
 }
 
 impl Campaign {
-    /// Asks everybody whether they would vote for us in the next term.
+    /// Starts a pre-vote for the next term.
     pub(in crate::raft) fn ask(core: &mut Core) -> Self {
         let (last, term) = (core.log.last(), core.term().next());
         for other in core.other_voters() {
@@ -30,9 +30,9 @@ impl Campaign {
         Self::begin(core)
     }
 
-    /// Enters the next term, votes for ourselves and asks for votes. The requests leave after our own vote is
-    /// durable, so it is counted here already. With `transfer`, the leader asked for this election: others
-    /// vote although they hear it.
+    /// Enters the next term, votes for this node and requests votes. The requests are sent after our own vote is durable, so it
+    /// can be counted already. With `transfer`, the leader asked for this election, and voters grant it even if they hear that
+    /// leader.
     pub(in crate::raft) fn run(core: &mut Core, transfer: bool) -> Self {
         core.set_hard_state(core.term().next(), Some(core.id()));
         let last = core.log.last();
@@ -46,7 +46,7 @@ impl Campaign {
         Self { timer: core.new_timer(None), votes: BTreeMap::from([(core.id(), true)]) }
     }
 
-    /// When the time is up: begin again, asking first.
+    /// On a timeout, starts again with a pre-vote.
     pub(in crate::raft) fn tick(&mut self, core: &Core) -> Next {
         if !self.timer.tick() {
             return Next::Stay;
@@ -57,13 +57,13 @@ impl Campaign {
         Next::PreCampaign
     }
 
-    /// Counts an answer; the first one of each voter stands.
+    /// Counts a response. Only each voter's first response counts.
     pub(in crate::raft) fn on_answer(&mut self, core: &Core, from: NodeId, granted: bool, won: Next) -> Next {
         self.votes.entry(from).or_insert(granted);
         self.outcome(core, won)
     }
 
-    /// `won` where a majority agrees; back to waiting where it can no longer come about.
+    /// Returns `won` if a quorum granted its votes, and reverts to follower if a quorum is no longer possible.
     pub(in crate::raft) fn outcome(&self, core: &Core, won: Next) -> Next {
         match core.configuration().tally(|incarnation| self.votes.get(&incarnation.id).copied()) {
             Tally::Won => won,

@@ -1,4 +1,4 @@
-//! A follower: keeps its log equal to the leader's until it hears none (Raft paper 5.2, 5.3, 7).
+//! The follower role: replicates the leader's log until the election timeout fires (Raft paper 5.2, 5.3, 7).
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ pub(in crate::raft) struct Follower {
     pub(in crate::raft) timed_out: bool,
     /// Our log is known to equal the leader's up to here.
     verified: Index,
-    /// Entries were left out for want of room, and the leader waits to hear that there is some.
+    /// Entries were skipped for lack of space, and the leader waits to be told that there is room again.
     left_out: bool,
 }
 
@@ -52,17 +52,18 @@ impl Follower {
         Next::PreCampaign
     }
 
-    /// In how many ticks the next one does something.
+    /// Ticks until the election timeout fires.
     pub(in crate::raft) fn acts_in(&self) -> u32 {
         self.timer.left()
     }
 
-    /// Our leader hands over: to campaign for anybody else would only disturb (thesis 3.10).
+    /// Campaigns for a leadership transfer, but only at the request of our own leader: any other would be disruptive (thesis
+    /// 3.10).
     pub(in crate::raft) fn on_timeout_now(&self, core: &Core, from: NodeId) -> Next {
         if self.leader == Some(from) && core.may_campaign() { Next::TakeOver } else { Next::Stay }
     }
 
-    /// Whether the leader was heard so lately that nobody else gets our vote (thesis 4.2.3).
+    /// Whether the leader was heard so recently that vote requests are refused (thesis 4.2.3).
     pub(in crate::raft) fn hears_leader(&self, core: &Core) -> bool {
         self.leader.is_some() && !self.timed_out && self.timer.elapsed() < core.config.patience()
     }
@@ -72,7 +73,7 @@ impl Follower {
         if !core.has_begun() {
             return core.send(from, Body::AppendReply(AppendOutcome::NOTHING));
         }
-        // Only up to `verified`: behind it a damaged disk may have left other entries than the leader's.
+        // Commit only up to `verified`: after it, a damaged disk may have left entries that differ from the leader's.
         if commit > self.verified {
             sometimes!("a follower was told of a commit beyond what it had verified");
         }
@@ -89,7 +90,7 @@ impl Follower {
         let commit = append.commit;
         if core.disk.awaits_reset() {
             sometimes!("an append came while a log was being replaced");
-            // The leader sends it again; in the batch of the reset there is no place behind the snapshot.
+            // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.
             return;
         }
         let outcome = match accept(core, append) {
@@ -113,7 +114,7 @@ impl Follower {
         core.send_after_sync(from, Body::AppendReply(outcome));
     }
 
-    /// Tells a leader whose entries were left out that there is room again, before its next heartbeat asks.
+    /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
     pub(in crate::raft) fn room_again(&mut self, core: &mut Core) {
         let Some(leader) = self.leader.filter(|_| self.left_out && core.has_room()) else { return };
         sometimes!("a follower said that it has room again");
@@ -133,7 +134,7 @@ impl Follower {
         configuration: Arc<Configuration>,
     ) {
         self.restart_timer(core);
-        // A snapshot is committed, and terms never go back within one history.
+        // A snapshot is committed, and terms never decrease within one history.
         let (committed, shown) = (core.committed_position(), snapshot.position);
         if shown.index > committed.index && shown.term < committed.term {
             core.dropped += 1;
@@ -144,7 +145,7 @@ impl Follower {
             core.install(snapshot, configuration);
             self.verified = self.verified.max(snapshot.position.index);
         }
-        // Committed is equal everywhere, so this is true also of a snapshot that came too late to be of use.
+        // Committed entries are identical on all nodes, so this also holds for a snapshot that came too late to be installed.
         let matched = core.committed;
         core.send_after_sync(from, Body::AppendReply(AppendOutcome::Accepted { matched, full: false }));
     }
@@ -153,10 +154,10 @@ impl Follower {
 /// Appends the entries that are new here.
 ///
 /// # Errors
-/// The place at which the append contradicts what is committed: no leader of this log sends that.
+/// The position at which the append contradicts a committed entry. No legitimate leader of this log sends such an append.
 fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
     let Append { number, prev, commit, entries } = append;
-    // Committed entries are in every leader's log (Leader Completeness), also those that ours has let go.
+    // Committed entries are in every leader's log (Leader Completeness), including those that we have compacted.
     agrees_with_commit(core, prev)?;
     if prev.index > core.committed && !core.log.holds(prev) {
         return Ok(refuse(core, number, prev.index));
@@ -168,7 +169,7 @@ fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
         let known = position.index <= core.committed || core.log.holds(position);
         if !known {
             if core.log.last().index >= position.index {
-                // A real conflict is the only reason to cut. A short or late append is none (Raft paper 5.3).
+                // Truncate only on a real conflict. A short or late append is not a conflict (Raft paper 5.3).
                 let last = core.log.position_at(position.index.prev()).ok_or(position)?;
                 core.truncate(last);
             }
@@ -180,12 +181,12 @@ fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
         }
         matched = position.index;
     }
-    // An append that ends below the commit says nothing new; what is committed is equal all the same.
+    // An append that ends below the commit index adds nothing, but committed entries match in any case.
     Ok(AppendOutcome::Accepted { matched, full: false })
 }
 
-/// Fails where another entry than this one is committed at its index. Below the log's beginning only the term
-/// can show that: terms never go back, so none there is above that of the commit.
+/// Fails if a different entry is committed at this index. Below the start of the log only the term can show that: terms never
+/// decrease, so no term there is above the term at the commit index.
 fn agrees_with_commit(core: &Core, position: Position) -> Result<(), Position> {
     let committed = core.committed_position();
     let agrees = match core.log.term_at(position.index) {
@@ -196,8 +197,7 @@ fn agrees_with_commit(core: &Core, position: Position) -> Result<(), Position> {
     if agrees { Ok(()) } else { Err(position) }
 }
 
-/// Why the append behind `prev` cannot be taken, with what the leader needs to go back a whole term at once
-/// (Raft paper 5.3, last paragraph).
+/// Rejects the append after `prev`, with the hint that lets the leader skip a whole term (Raft paper 5.3, last paragraph).
 fn refuse(core: &Core, number: u64, prev: Index) -> AppendOutcome {
     let conflict = core.log.term_at(prev).and_then(|term| {
         let first = core.log.first_of_term(prev)?;

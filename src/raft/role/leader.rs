@@ -1,4 +1,4 @@
-//! A leader: makes entries, sends them, counts copies, proves that it leads (Raft paper 5.3; thesis 6.4).
+//! The leader role: appends, replicates and commits entries, and confirms its leadership for reads (Raft paper 5.3; thesis 6.4).
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use crate::raft::{EvictedEntries, Next, ProposeError, ReadError, ReadIndexError}
 
 #[derive(Debug)]
 pub(in crate::raft) struct Leader {
-    /// Everybody else whom the newest configuration names.
+    /// The progress of every other node in the newest configuration.
     pub(in crate::raft) peers: BTreeMap<NodeId, Progress>,
     reads: Reads,
-    /// The no-op that began this reign: what counts as "committed in this term".
+    /// The index of this term's no-op. Once it commits, the leader has "committed in its term".
     pub(in crate::raft) first: Index,
     /// Payload bytes above the commit index.
     uncommitted_bytes: u64,
@@ -30,20 +30,18 @@ pub(in crate::raft) struct Leader {
     quorum_elapsed: u32,
     /// The commit index at the last tick.
     ticked: Index,
-    /// The commit index at the last look at the quorum.
+    /// The commit index at the last quorum check.
     pub(in crate::raft) looked_at: Index,
-    /// The tick at which this reign began.
+    /// The tick at which this node became leader.
     pub(in crate::raft) began: u64,
-    /// The round that voters are to answer before a change of voters begins, and its tick.
+    /// The heartbeat round that a quorum must answer before a change of voters starts, and the tick at which it was sent.
     pub(in crate::raft) asked: Option<(u64, u64)>,
-    /// Set while this leader hands over to another member.
     transfer_leadership: Option<LeadershipTransfer>,
 }
 
 impl Leader {
-    /// Begins the reign with a no-op: with it, entries of earlier terms can commit (thesis 3.6.2), and reads
-    /// know the commit index (thesis 6.4). It is exempt from every bound, or a full log could never commit
-    /// and shrink again.
+    /// Starts the term with a no-op, which lets entries of earlier terms commit (thesis 3.6.2) and gives reads a valid commit
+    /// index (thesis 6.4). The no-op is exempt from every limit: otherwise a full log could never commit and be compacted.
     pub(in crate::raft) fn new(core: &mut Core) -> Self {
         let last = core.log.last().index;
         let mut leader = Self {
@@ -60,7 +58,7 @@ impl Leader {
             transfer_leadership: None,
         };
         leader.keep_to_configuration(core);
-        // Where the others are, their first answers say.
+        // Keep all entries until the followers' first responses show what they need.
         core.log.await_from(Some(Index(0)));
         leader.append(core, entry::no_op());
         leader
@@ -89,7 +87,7 @@ impl Leader {
             sometimes!("a proposal was refused for a full log");
             return Err(ProposeError::LogFull { bytes: core.raft_state_bytes(), max });
         }
-        // Where the others' disks are faster, entries commit that still wait for ours.
+        // If the followers' disks are faster, committed entries may still be waiting for our disk.
         let bytes = self.uncommitted_bytes.max(core.disk.in_flight_bytes());
         let max = core.config.uncommitted_bytes_max;
         if bytes > 0 && bytes.saturating_add(payload.len() as u64) > max {
@@ -104,7 +102,7 @@ impl Leader {
     }
 
     pub(in crate::raft) fn read_index(&mut self, core: &mut Core) -> Result<ReadId, ReadIndexError> {
-        // Until our no-op commits, the commit index may be behind earlier leaders' answers (thesis 6.4).
+        // Until our no-op commits, the commit index may lag what earlier leaders have acknowledged (thesis 6.4).
         if core.committed < self.first {
             sometimes!("a read waited for its leader's first entry");
             return Err(ReadIndexError::NotReady);
@@ -118,8 +116,7 @@ impl Leader {
     }
 
     pub(in crate::raft) fn tick(&mut self, core: &mut Core) -> Next {
-        // With a disk that hangs this leader cannot count its own copies, or cannot apply: another member
-        // would lead better.
+        // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
         if core.is_unfit_to_lead() {
             sometimes!("a leader with a stuck disk made way");
             return Next::WatchRequest { term: core.term(), leader: None };
@@ -133,8 +130,8 @@ impl Leader {
             }
             self.looked_at = core.committed;
             self.keep_what_is_awaited(core);
-            // A disk that hangs shows when something is written. Where nothing may be, because there is no
-            // room or too much waits for followers, or where the disk is only being read, it is asked.
+            // A hung disk is detected by writing to it. Probe it if writes may have stopped: there is no room, too much is
+            // waiting for followers, or the disk is only being read.
             if !core.has_room() || core.committed < core.log.last().index || core.awaits_older.is_some() {
                 core.ask_disk();
             }
@@ -143,8 +140,7 @@ impl Leader {
             .take_if(|transfer_leadership| transfer_leadership.is_in_vain(core.now, &core.config));
         self.retry_snapshots(core);
         self.tend_members(core);
-        // Most commits are told by the next entries: a word of its own is for those that a whole tick has
-        // left untold.
+        // The next append usually carries the commit index. Send an extra heartbeat only if a whole tick has passed without one.
         let before = std::mem::replace(&mut self.ticked, core.vouches_for(core.committed));
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
         if self.heartbeat_elapsed >= core.config.heartbeat_ticks {
@@ -157,7 +153,7 @@ impl Leader {
         Next::Stay
     }
 
-    /// In how many ticks the next one does something: while all is committed and told, that is a heartbeat.
+    /// Ticks until the next tick that has an effect. If all is committed and the followers know it, that is the next heartbeat.
     pub(in crate::raft) fn acts_in(&self, core: &Core) -> u32 {
         let last = core.log.last().index;
         let is_told = |peer: &Progress| peer.counted() == last && !peer.untold(last);
@@ -167,7 +163,7 @@ impl Leader {
         core.config.heartbeat_ticks.saturating_sub(self.heartbeat_elapsed)
     }
 
-    /// What to count of each voter: `own` of ourselves, and `value_of` what is known of the others.
+    /// Maps each voter to the value to count: `own` for this node, and `value_of` its progress for the others.
     pub(in crate::raft) fn of_each<T: Copy + Default>(
         &self,
         core: &Core,
@@ -184,17 +180,16 @@ impl Leader {
         }
     }
 
-    /// Whether a majority, ourselves included, was heard since the last look (thesis 6.2). Followers with a
-    /// stuck disk do not count as heard: with them alone nothing commits.
+    /// Whether a quorum, including this node, responded since the last check (CheckQuorum, thesis 6.2). Followers with a stuck
+    /// disk do not count, because they cannot help to commit.
     fn check_quorum(&mut self, core: &Core) -> bool {
         let heard = core.configuration().agrees(self.of_each(core, true, |peer| peer.recent_active));
         self.peers.values_mut().for_each(Progress::looked_at);
         heard
     }
 
-    /// The log keeps the entries that followers need behind the snapshot that they are being sent. Without
-    /// them a follower would need another snapshot by then, and another, as long as enough is written. On a
-    /// full disk there is no room for them.
+    /// Keeps the entries that followers will need after the snapshot that they are being sent. Otherwise, under enough write
+    /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
     fn keep_what_is_awaited(&self, core: &mut Core) {
         let awaited = self.peers.values().filter_map(Progress::awaits).min();
         core.log.await_from(awaited.filter(|_| !core.no_space));
@@ -233,7 +228,7 @@ impl Leader {
         peer.heard(incarnation.disk, core.now);
         peer.stuck = stuck;
         peer.recent_active |= !stuck;
-        // A stuck disk does not keep a follower from knowing its term, which is all that a read asks about.
+        // A follower with a stuck disk still knows its term, which is all that a read needs to confirm.
         peer.round = peer.round.max(round);
         peer.alive(core.now, core.config.election_ticks.1);
         self.confirm_reads(core);
@@ -245,14 +240,14 @@ impl Leader {
         }
     }
 
-    /// Asks everybody whether they follow, and returns the round by which their answers are known.
+    /// Sends a new round of heartbeats to all followers, and returns the round number that their responses will carry.
     pub(in crate::raft) fn next_round(&mut self, core: &mut Core) -> u64 {
         let round = self.reads.skip();
         self.send_heartbeats(core, |_| true);
         round
     }
 
-    /// Begins to hand over, `to` one voter or to any. `false` where there is nobody else.
+    /// Starts a leadership transfer `to` one voter, or to any. Returns `false` if there is no other member.
     pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
         if self.transfer_leadership.is_none() && !self.peers.is_empty() {
             self.transfer_leadership = Some(LeadershipTransfer::new(core.now, to));
@@ -265,7 +260,7 @@ impl Leader {
         self.transfer_leadership.is_some()
     }
 
-    /// While handing over, once all is committed: asks a member that holds the whole log to campaign.
+    /// During a leadership transfer, once all entries are committed, sends `TimeoutNow` to a voter that has the whole log.
     pub(in crate::raft) fn ask_successor(&mut self, core: &mut Core) {
         let last = core.log.last().index;
         let Some(transfer_leadership) = self.transfer_leadership.as_mut().filter(|_| core.committed == last)
@@ -326,7 +321,7 @@ impl Leader {
         }
     }
 
-    /// A member was connected, and may have been started again: what it holds it says anew.
+    /// Resets the progress of a member that has connected: it may have restarted, so it must show again what it holds.
     pub(in crate::raft) fn begin_anew(&mut self, core: &Core, incarnation: Incarnation) {
         if !core.configuration().names(incarnation) {
             return;
@@ -336,15 +331,15 @@ impl Leader {
         peer.called(incarnation.disk, core.now);
     }
 
-    /// What each disk that follows has shown to hold since it called, also one that is in doubt now.
+    /// The index that each follower has acknowledged since its `Call`, even if the follower is now suspected of data loss.
     pub(in crate::raft) fn shown(&self) -> impl Iterator<Item = (Incarnation, Index)> {
         self.peers
             .iter()
             .filter_map(|(id, peer)| Some((Incarnation { id: *id, disk: peer.answers()? }, peer.matched())))
     }
 
-    /// A member's log is empty: a snapshot fills it. Not of a configuration that may still be cut, or it would have a
-    /// log and no seat; and not before configurations name disks, or its log could mean another one by its node.
+    /// Sends a snapshot to a member with an empty log. Not while the newest configuration is uncommitted, or the node could end
+    /// up with a log but no membership; and not at cluster version 1, where the log's node id could refer to another incarnation.
     fn fill(&mut self, core: &mut Core, incarnation: Incarnation) {
         let (index, configuration) = core.configurations.newest();
         if configuration.cluster_version.has_static_membership() || core.committed < index {
@@ -362,11 +357,11 @@ impl Leader {
         }
     }
 
-    /// Commits what a majority has on disk, ourselves up to what is durable here.
+    /// Commits what is durable on a quorum. This node counts only up to its own durable index.
     pub(in crate::raft) fn advance_commit(&mut self, core: &mut Core) {
         let index = core.configuration().reached(self.of_each(core, core.disk.durable(), Progress::counted));
-        // Copies alone do not commit an entry of an older term: a later leader may still overwrite it. It
-        // commits with the first entry of our own term above it (thesis 3.6.2; Raft paper, Figure 8).
+        // Counting replicas does not commit an entry of an earlier term: a later leader may still overwrite it. It commits with
+        // the first entry of our own term above it (thesis 3.6.2; Raft paper, Figure 8).
         if index <= core.committed {
             return;
         }
@@ -379,7 +374,8 @@ impl Leader {
         core.commit(index);
     }
 
-    /// What became of a snapshot for `incarnation`. That of a disk which has left says nothing of the next one.
+    /// Records the result of a snapshot transfer. The result for a removed incarnation is ignored: it says nothing about the next
+    /// one.
     pub(in crate::raft) fn snapshot_sent(
         &mut self,
         core: &Core,
@@ -407,7 +403,7 @@ impl Leader {
     ) -> Result<(), ReadError> {
         if self.reads.begin(core.committed) {
             self.send_heartbeats(core, |_| true);
-            self.confirm_reads(core); // where we are our own majority
+            self.confirm_reads(core); // in case this node alone is a quorum
         }
         for (id, peer) in &mut self.peers {
             while peer.may_send(end_for(core, peer)) {
@@ -419,7 +415,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Entries were read back from the disk: followers that wait for some may be sent to again.
+    /// Resumes sending to the followers that were waiting for evicted entries to be read back.
     pub(in crate::raft) fn evicted_arrived(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.awaits_older = false);
     }
@@ -433,7 +429,7 @@ impl Leader {
         &self.peers
     }
 
-    /// Panics when a rule of a leader is broken.
+    /// Panics if a leader invariant is broken.
     pub(in crate::raft) fn check_invariants(&self, core: &Core) {
         let last = core.log.last().index;
         let bytes = core.log.payload_bytes(core.committed.next(), last);
@@ -452,7 +448,7 @@ impl Leader {
     }
 }
 
-/// What may be on its way to one follower.
+/// The limits on the appends in flight to one follower.
 pub(in crate::raft) fn window(core: &Core) -> Limits {
     Limits { count_max: core.config.inflight_appends_max, bytes_max: core.config.inflight_bytes_max }
 }
@@ -469,8 +465,7 @@ fn ask_for_snapshot(core: &mut Core, to: NodeId, peer: &mut Progress) {
     core.ready.snapshots_wanted.push(Incarnation { id: to, disk });
 }
 
-/// Sends the next append. `false` where there is none for now: the peer needs a snapshot instead, or its
-/// entries are being read from the disk.
+/// Sends the next append. Returns `false` if the peer needs a snapshot instead, or its entries are being read from disk.
 fn send_append(
     core: &mut Core,
     to: NodeId,
@@ -505,8 +500,8 @@ fn send_append(
     Ok(true)
 }
 
-/// Where to try next after a refusal: behind the follower's end, or before the whole term that we do not
-/// share (Raft paper 5.3, last paragraph).
+/// The next index to try after a rejection: after the follower's last entry, or before the whole conflicting term (Raft paper
+/// 5.3, last paragraph).
 fn next_to_try(core: &Core, last: Index, conflict: Option<Position>) -> Index {
     let Some(conflict) = conflict else { return last.next() };
     let ours = core.log.last_not_above(conflict.term);

@@ -1,8 +1,8 @@
-//! What a leader knows of one follower, and how fast it may send to it (thesis 10.2.1; Raft paper 5.3).
+//! A leader's replication progress and flow control for one follower (thesis 10.2.1; Raft paper 5.3).
 //!
-//! A follower is probed with one append at a time until one matches, then sent to ahead of its answers within
-//! a window; where the entries it needs are gone, it waits for a snapshot. Every answer is a claim about an
-//! append that may be long past, so each is first asked whether it can be about the present.
+//! A follower is probed with one append at a time until one matches. Then appends are pipelined within a window. If the entries
+//! that it needs are compacted, it waits for a snapshot. Any response may be stale, so each is first checked against the current
+//! state.
 
 use std::collections::VecDeque;
 
@@ -11,67 +11,67 @@ use raftmap_storage::types::{DiskId, Index, Position};
 use crate::raft::config::Config;
 use crate::raft::log::Limits;
 
-/// The rest after a failed snapshot doubles up to so many times.
+/// The backoff after a failed snapshot transfer doubles at most this many times.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// Looks at the quorum, one each election timeout, after which a silent follower is no longer waited for.
+/// Quorum checks, one per election timeout, after which entries are no longer kept for an unresponsive follower.
 const SILENT_LOOKS_MAX: u32 = 4;
 
-/// How a follower is sent to.
+/// The replication mode for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum Sending {
-    /// Where the logs agree is unknown: one append, then wait.
+    /// The point where the logs match is unknown: send one append, then wait.
     Probe {
-        /// A probe is on its way.
+        /// A probe is in flight.
         waiting: bool,
     },
-    /// The logs agree up to what was sent: send ahead.
+    /// The logs match up to what was sent: pipeline appends.
     Replicate,
-    /// The next entry is gone.
+    /// The next entry has been compacted.
     Snapshot(Transfer),
 }
 
-/// Where a snapshot to a follower is.
+/// The state of a snapshot transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum Transfer {
-    /// The host was asked, and will report.
+    /// The host was asked to send a snapshot, and will report the result.
     Asked,
-    /// Handed over whole at this tick; the follower's acknowledgement is to come.
+    /// The snapshot was sent completely; the follower has yet to acknowledge it.
     Sent {
         /// The tick of the report.
         at: u64,
     },
-    /// Failed at this tick.
+    /// The transfer failed.
     Failed {
         /// The tick of the report.
         at: u64,
     },
 }
 
-/// Whether a follower's acknowledgements are believed.
+/// Whether a follower's acknowledgements are trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
     Sound,
-    /// One answer showed less than was acknowledged. It may be a late one, and so may the next ones, so the
-    /// follower is asked again, and only the answer to that is believed.
+    /// One response showed less than was acknowledged. It may be stale, and so may the next ones, so the follower is probed
+    /// again, and only the response to that probe is trusted.
     Doubted {
-        /// The number of the newest append that had left by then.
+        /// The number of the newest append sent by then.
         asked: u64,
     },
-    /// The follower showed the loss again when asked: its disk lost acknowledged entries (thesis 3.8). It
-    /// counts again when it holds `acknowledged`. Another loss until then is believed as the first one was.
+    /// The probe confirmed that the follower's disk lost acknowledged entries (thesis 3.8). The follower counts again once it
+    /// holds `acknowledged`. A further loss before then is confirmed in the same way.
     Regressed {
         acknowledged: Index,
-        /// The newest append sent when the loss was last seen: only answers to later ones count.
+        /// The newest append sent when the loss was last seen: only responses to later appends count.
         asked: u64,
         doubted: bool,
     },
 }
 
-/// What a refusal turned out to mean.
+/// The leader's interpretation of a rejected append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum Rejection {
-    /// An answer to something that no longer matters.
+    /// A stale response.
     Late,
     /// Try further back.
     BackUp,
@@ -86,11 +86,11 @@ pub(in crate::raft) enum Rejection {
 
 #[derive(Debug)]
 pub(in crate::raft) struct Progress {
-    /// The disk that was heard last, and the tick of that.
+    /// The disk id that was heard last, and the tick.
     heard: Option<(DiskId, u64)>,
-    /// The tick from which on it could have been heard.
+    /// The tick at which tracking started.
     began: u64,
-    /// It has answered, and not only called.
+    /// The follower has sent a response, not only a `Call`.
     answers: bool,
     /// Appends sent in this term.
     appends: u64,
@@ -98,36 +98,35 @@ pub(in crate::raft) struct Progress {
     matched: Index,
     /// First index to send next: `matched < next`.
     next: Index,
-    /// Highest index in any append or snapshot of this term: nobody can acknowledge more.
+    /// Highest index in any append or snapshot of this term: the follower cannot acknowledge more.
     sent: Index,
     sending: Sending,
-    /// Snapshots on end that did not arrive.
+    /// Consecutive failed snapshot transfers.
     failed_transfers: u32,
     standing: Standing,
     inflight: Inflight,
-    /// It votes. Others are sent only what is committed: with more they might refuse their votes to everybody
-    /// who could win.
+    /// Non-voters are sent only committed entries: with more, they might refuse their vote to every candidate that could win.
     pub(in crate::raft) has_vote: bool,
     /// Its next entries are being read from the disk.
     pub(in crate::raft) awaits_older: bool,
-    /// Heard since the last look at the quorum.
+    /// Heard since the last quorum check.
     pub(in crate::raft) recent_active: bool,
-    /// Looks at the quorum since the follower was heard.
+    /// Quorum checks since the follower was last heard.
     silent_looks: u32,
     /// The newest read round that the follower has confirmed.
     pub(in crate::raft) round: u64,
-    /// The follower's latest answer to a heartbeat reported a stuck disk.
+    /// The follower's latest heartbeat response reported a stuck disk.
     pub(in crate::raft) stuck: bool,
-    /// The follower has connected since it last acknowledged `matched`. It may have restarted with less, which
-    /// neither a level 1 configuration nor an answer to a heartbeat would show.
+    /// The follower has connected since it last acknowledged `matched`. It may have restarted with a shorter log, which neither a
+    /// version 1 configuration nor a heartbeat response would reveal.
     pub(in crate::raft) reconnected: bool,
     /// The commit index that the follower was last told and can act on.
     told: Index,
-    /// An answer to an append came since the last heartbeat.
+    /// An append response arrived since the last heartbeat.
     answered: bool,
-    /// Nothing came for a heartbeat's time though something was due: the next sign of life sends it again.
+    /// An expected response did not arrive within a heartbeat interval: resend when the follower is next heard.
     overdue: bool,
-    /// Send an append now, empty if need be: its answer will say where the follower stands.
+    /// Send an append now, even an empty one, to learn the follower's position.
     ask: bool,
 }
 
@@ -159,34 +158,33 @@ impl Progress {
         }
     }
 
-    /// Forgets what the follower has shown. Appends are numbered on: a late refusal of an earlier one must not pass
-    /// for the answer to a new one.
+    /// Resets the progress. Append numbers continue, so that a late rejection is not mistaken for the response to a new append.
     pub(in crate::raft) fn begin_anew(&mut self, last: Index, window: Limits, now: u64) {
         *self = Self { appends: self.appends, has_vote: self.has_vote, ..Self::new(last, window, now) };
     }
 
-    /// An answer came from the member on `disk`.
+    /// Records a response from the incarnation with this disk id.
     pub(in crate::raft) fn heard(&mut self, disk: DiskId, now: u64) {
         self.called(disk, now);
         self.answers = true;
     }
 
-    /// The member called, from `disk`.
+    /// Records a `Call` from the incarnation with this disk id.
     pub(in crate::raft) fn called(&mut self, disk: DiskId, now: u64) {
         self.heard = Some((disk, now));
     }
 
-    /// The disk that answers, if one does.
+    /// The follower's disk id, if it has sent a response.
     pub(in crate::raft) fn answers(&self) -> Option<DiskId> {
         self.disk().filter(|_| self.answers)
     }
 
-    /// The disk that was heard last.
+    /// The disk id that was heard last.
     pub(in crate::raft) fn disk(&self) -> Option<DiskId> {
         self.heard.map(|(disk, _)| disk)
     }
 
-    /// The tick at which the member was heard last; `None`: never in this reign.
+    /// The tick at which the member was heard last; `None`: never in this term.
     pub(in crate::raft) fn heard_at(&self) -> Option<u64> {
         self.heard.map(|(_, at)| at)
     }
@@ -208,7 +206,7 @@ impl Progress {
         self.sending
     }
 
-    /// What counts towards a commit: nothing while in doubt.
+    /// The index that counts towards a commit: 0 while data loss is suspected or confirmed.
     pub(in crate::raft) fn counted(&self) -> Index {
         match self.standing {
             Standing::Sound => self.matched,
@@ -229,12 +227,12 @@ impl Progress {
         self.round >= round && !self.stuck && !self.reconnected && self.counted() >= index
     }
 
-    /// Has an append sent, empty if need be, to a follower that has reconnected: its answer shows what it holds.
+    /// Schedules an append, even an empty one, to a follower that has reconnected: the response shows what it holds.
     pub(in crate::raft) fn verify_if_reconnected(&mut self) {
         self.ask |= self.reconnected && self.sending == Sending::Replicate;
     }
 
-    /// Whether an append may leave now, where the log ends at `last`.
+    /// Whether an append may be sent now, given that the log ends at `last`.
     pub(in crate::raft) fn may_send(&self, last: Index) -> bool {
         match self.sending {
             Sending::Probe { waiting } => !waiting && !self.awaits_older,
@@ -248,7 +246,7 @@ impl Progress {
         self.sending == Sending::Replicate && (self.inflight.is_full() || self.awaits_older)
     }
 
-    /// An append up to `through` with `bytes` of payload leaves, telling `commit`. Returns its number.
+    /// Records an append up to `through`, with `bytes` of payload and the commit index `commit`. Returns its number.
     pub(in crate::raft) fn sent(&mut self, through: Index, bytes: usize, commit: Index) -> u64 {
         self.appends += 1;
         self.sent = self.sent.max(through);
@@ -270,7 +268,7 @@ impl Progress {
         self.told < self.commit_for(committed)
     }
 
-    /// What a heartbeat may say: never more than the follower is known to hold (Raft paper, Figure 2).
+    /// The commit index for a heartbeat: never more than the follower is known to hold (Raft paper, Figure 2).
     pub(in crate::raft) fn commit_for(&self, committed: Index) -> Index {
         committed.min(self.matched)
     }
@@ -279,7 +277,7 @@ impl Progress {
         self.told = self.told.max(commit);
     }
 
-    /// A heartbeat's time is over.
+    /// Ends a heartbeat interval, and notes whether a response is overdue.
     pub(in crate::raft) fn heartbeat_due(&mut self) {
         self.overdue = match self.sending {
             Sending::Probe { waiting } => waiting,
@@ -289,8 +287,8 @@ impl Progress {
         self.answered = false;
     }
 
-    /// A sign of life: what was overdue may be sent again. A snapshot that was handed over more than
-    /// `patience` ticks ago and never acknowledged is asked about.
+    /// The follower was heard, so overdue appends may be resent. If a snapshot was sent more than `patience` ticks ago and never
+    /// acknowledged, the follower is probed.
     pub(in crate::raft) fn alive(&mut self, now: u64, patience: u32) {
         if !std::mem::take(&mut self.overdue) {
             return;
@@ -313,9 +311,8 @@ impl Progress {
         self.sending = Sending::Probe { waiting: false };
     }
 
-    /// The follower holds everything up to `matched`. `false` where that answers nothing that was sent.
-    ///
-    /// `base` is the entry before the first one that can be sent.
+    /// Records that the follower holds everything up to `matched`. Returns `false` if that is more than was ever sent. `base` is
+    /// the entry before the first one that can be sent.
     pub(in crate::raft) fn accepted(
         &mut self,
         matched: Index,
@@ -323,7 +320,7 @@ impl Progress {
         base: Index,
         committed: Index,
     ) -> bool {
-        // Can it answer what was sent? A snapshot's answer may overtake the host's report of its sending.
+        // The acknowledgement of a snapshot may arrive before the host reports that the snapshot was sent.
         let sent = match self.sending {
             Sending::Snapshot(_) => self.sent.max(committed),
             Sending::Probe { .. } | Sending::Replicate => self.sent,
@@ -335,10 +332,9 @@ impl Progress {
         self.recent_active = true;
         self.answered = true;
         if matched < self.matched {
-            return true; // overtaken by a later answer
+            return true; // superseded by a later response
         }
-        // What it proves: these entries are on the follower's disk, and those that it once lost are back when
-        // it holds as many.
+        // These entries are durable on the follower. A follower that lost entries has recovered once it holds as many as before.
         let advanced = matched > self.matched;
         self.matched = matched;
         self.next = self.next.max(matched.next());
@@ -351,7 +347,7 @@ impl Progress {
                 Standing::Regressed { acknowledged, asked, doubted: false }
             }
         };
-        // How to go on: from a common entry, ahead of the answers.
+        // The logs share an entry, so pipeline from there.
         match self.sending {
             Sending::Probe { .. } => self.replicate(),
             Sending::Snapshot(_) if matched >= base => self.replicate(),
@@ -361,7 +357,7 @@ impl Progress {
         }
         if full && self.sending == Sending::Replicate {
             self.probe(matched.next());
-            // Until it says that it has room again, or a heartbeat's time is over.
+            // Pause until the follower reports that it has room again, or a heartbeat interval has passed.
             self.sending = Sending::Probe { waiting: true };
         }
         true
@@ -374,7 +370,7 @@ impl Progress {
         self.sending = Sending::Replicate;
     }
 
-    /// The follower has nothing, or something else, at `prev`. `hint` is the first index worth sending next.
+    /// Handles a rejection: the follower has no matching entry at `prev`. `hint` is the first index worth sending next.
     pub(in crate::raft) fn rejected(
         &mut self,
         number: u64,
@@ -385,8 +381,8 @@ impl Progress {
     ) -> Rejection {
         self.recent_active = true;
         self.answered = true;
-        // A late answer is about an append that no longer matters: while probing, only the latest probe
-        // counts; otherwise every append since `matched` was acknowledged has its `prev` at or above it.
+        // Detect stale responses. While probing, only the latest probe counts. Otherwise every append sent since `matched` was
+        // acknowledged has its `prev` at or above `matched`.
         let probed = match self.sending {
             Sending::Probe { .. } => prev == self.next.prev(),
             Sending::Replicate => prev >= self.matched && prev <= self.sent,
@@ -396,7 +392,7 @@ impl Progress {
             return Rejection::Late;
         }
         let shown = conflict.map_or(last, |conflict| conflict.index.prev()).min(last);
-        // The follower acknowledged `matched` and shows less: a loss, unless this answer was long on its way.
+        // The follower acknowledged `matched` and now shows less: data loss, unless this response is stale.
         if self.matched > Index(0) && (last < self.matched || prev == self.matched) {
             return self.shown_less(number, shown.min(self.matched.prev()));
         }
@@ -405,8 +401,8 @@ impl Progress {
         Rejection::BackUp
     }
 
-    /// A loss is believed when an append that left after its first sign is refused alike: the follower had
-    /// acknowledged `matched` before it was asked.
+    /// Data loss is confirmed when an append sent after its first sign is rejected too: the follower had acknowledged `matched`
+    /// before that append was sent.
     fn shown_less(&mut self, number: u64, shown: Index) -> Rejection {
         let asked = self.appends;
         let acknowledged = match self.standing {
@@ -426,7 +422,7 @@ impl Progress {
         Rejection::Regressed { acknowledged, shown }
     }
 
-    /// A first sign: the follower is asked again.
+    /// Handles the first sign of data loss by probing the follower again.
     fn doubt(&mut self, standing: Standing) -> Rejection {
         sometimes!("a refusal raised a doubt");
         self.standing = standing;
@@ -434,24 +430,23 @@ impl Progress {
         Rejection::BackUp
     }
 
-    /// The quorum is looked at.
+    /// Records a quorum check.
     pub(in crate::raft) fn looked_at(&mut self) {
         self.silent_looks = if self.recent_active { 0 } else { self.silent_looks.saturating_add(1) };
         self.recent_active = false;
     }
 
-    /// The member says that it has nothing. That is no sign of a voter's life, but what it will need behind
-    /// its snapshot is kept.
+    /// The member reports an empty log. That does not count as a voter's activity, but the entries after its snapshot are kept.
     pub(in crate::raft) fn has_nothing(&mut self) {
         self.silent_looks = self.silent_looks.min(1);
     }
 
-    /// Heard since the last look at the quorum or the one before.
+    /// Whether the follower was heard in the current or the previous quorum check interval.
     pub(in crate::raft) fn heard_lately(&self) -> bool {
         self.recent_active || self.silent_looks == 0
     }
 
-    /// The first entry that it is still to be sent, as far as it is there to take it.
+    /// The first entry that the follower still needs; `None` if it has been unresponsive for too long.
     pub(in crate::raft) fn awaits(&self) -> Option<Index> {
         let first = match self.sending {
             Sending::Snapshot(_) => self.next,
@@ -460,15 +455,14 @@ impl Progress {
         (self.silent_looks < SILENT_LOOKS_MAX).then_some(first)
     }
 
-    /// The next entry is gone, and the host is being asked for a snapshot, which holds everything up to
-    /// `snapshot` at least.
+    /// Records that the host is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
     pub(in crate::raft) fn snapshot_asked(&mut self, snapshot: Index) {
         self.next = snapshot.max(self.matched).next();
         self.inflight.clear();
         self.sending = Sending::Snapshot(Transfer::Asked);
     }
 
-    /// The host says what became of a snapshot. Ignored where none was asked for.
+    /// Records the result of a snapshot transfer. Ignored if none was requested.
     pub(in crate::raft) fn snapshot_reported(&mut self, result: Result<Index, ()>, now: u64) {
         if !matches!(self.sending, Sending::Snapshot(_)) {
             return;
@@ -484,8 +478,7 @@ impl Progress {
         };
     }
 
-    /// Whether a snapshot is on its way, or was handed over and may be acknowledged any moment: within
-    /// `patience` ticks.
+    /// Whether a snapshot is being sent, or was sent within the last `patience` ticks and is not yet acknowledged.
     pub(in crate::raft) fn awaits_snapshot(&self, now: u64, patience: u32) -> bool {
         match self.sending {
             Sending::Snapshot(Transfer::Asked) => true,
@@ -494,8 +487,8 @@ impl Progress {
         }
     }
 
-    /// Whether a failed transfer has rested for `ticks`, twice as long after each further one, and the
-    /// follower has shown life since: each try may send the whole file.
+    /// Whether to retry a failed transfer: the backoff of `ticks`, doubled for each further failure, has passed, and the follower
+    /// is active. Each attempt may send the whole file.
     pub(in crate::raft) fn wants_snapshot_again(&self, now: u64, ticks: u32) -> bool {
         match self.sending {
             Sending::Snapshot(Transfer::Failed { at }) => {
@@ -507,8 +500,8 @@ impl Progress {
         }
     }
 
-    /// Whether a member that says it has nothing is to be sent a snapshot now: none is on its way, and it has
-    /// acknowledged none, so that it did not say so before it came.
+    /// Whether to send a snapshot now to a member that reports an empty log: no transfer is in progress, and the member has
+    /// acknowledged nothing, so its report does not predate an installed snapshot.
     pub(in crate::raft) fn is_to_be_filled(&self, now: u64, config: &Config) -> bool {
         match self.sending {
             Sending::Probe { .. } | Sending::Replicate => self.matched == Index(0),
@@ -522,7 +515,7 @@ impl Progress {
         }
     }
 
-    /// Whether `since` a failed transfer enough time has passed: twice as much after each further one.
+    /// Whether the backoff after a failed transfer has passed. It doubles with each further failure.
     fn has_rested(&self, since: u64, ticks: u32) -> bool {
         since >= u64::from(ticks) << self.failed_transfers.saturating_sub(1).min(DOUBLINGS_MAX)
     }
@@ -536,7 +529,7 @@ impl Progress {
     }
 }
 
-/// Appends without an answer, within a window of entries and bytes.
+/// The unacknowledged appends, limited by count and by bytes.
 #[derive(Debug)]
 struct Inflight {
     count_max: usize,

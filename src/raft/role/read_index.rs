@@ -1,19 +1,19 @@
-//! Reads that wait for proof that this leader still leads (ReadIndex, thesis 6.4).
+//! Linearizable reads that wait for a quorum to confirm the leader (ReadIndex, thesis 6.4).
 //!
-//! One round of heartbeats confirms every read that had arrived when the round began; reads that arrive while
-//! it runs begin the next one. Rounds count from 1 within a leader's term, and an answer names the newest
-//! round its sender had heard of: it confirms that one and all before.
+//! One round of heartbeats confirms every read that had arrived when the round began. Reads that arrive while it runs go into the
+//! next round. Rounds count from 1 within a leader's term. A response carries the newest round that its sender has seen, and
+//! confirms that round and all earlier ones.
 
 use raftmap_storage::types::Index;
 
 use crate::raft::ready::ReadId;
 
-/// Reads that wait here at most; a caller beyond it is told to come back.
+/// Limit on pending reads. Further callers are told to retry.
 pub(in crate::raft) const READS_MAX: usize = 65_536;
 
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Reads {
-    /// Arrived since the round began.
+    /// Reads that arrived after the current round began.
     waiting: Vec<ReadId>,
     /// The newest round, running or done; 0 before the first.
     round: u64,
@@ -43,19 +43,17 @@ impl Reads {
         self.round
     }
 
-    /// Begins a round that no read waits for; its heartbeats must be made after this. A running one is not
-    /// prolonged by it.
+    /// Begins a round that no read waits for. Its heartbeats must be built after this call. It does not delay a running round.
     pub(in crate::raft) fn skip(&mut self) -> u64 {
         self.round += 1;
         self.round
     }
 
-    /// Whether a round could begin now.
     pub(in crate::raft) fn can_begin(&self) -> bool {
         self.running.is_none() && !self.waiting.is_empty()
     }
 
-    /// Begins a round where one can; its heartbeats must be made after this.
+    /// Begins a round if possible. Its heartbeats must be built after this call.
     pub(in crate::raft) fn begin(&mut self, committed: Index) -> bool {
         if !self.can_begin() {
             return false;
@@ -66,18 +64,17 @@ impl Reads {
         true
     }
 
-    /// A majority has confirmed every round up to `round`: the reads that this answers, each with its index.
+    /// A quorum has confirmed every round up to `round`. Returns the confirmed reads, each with its read index.
     pub(in crate::raft) fn confirm(&mut self, round: u64) -> Vec<(ReadId, Index)> {
         let Some(running) = self.running.take_if(|running| running.round <= round) else { return Vec::new() };
         running.ids.into_iter().map(|id| (id, running.index)).collect()
     }
 
-    /// Whether a round is running.
     pub(in crate::raft) fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Every read that is not confirmed, as the leader steps down.
+    /// Returns every unconfirmed read, when the leader steps down.
     pub(in crate::raft) fn abandon(self) -> impl Iterator<Item = ReadId> {
         self.running.into_iter().flat_map(|running| running.ids).chain(self.waiting)
     }

@@ -1,9 +1,9 @@
 //! How many more voters may fail: the leader counts them with a round of heartbeats.
 //!
-//! An operator who reads "one voter may fail" destroys a disk next, so an answer from before the question is no
-//! evidence. A voter counts only if it
+//! An operator who reads "one voter may fail" may destroy a disk next, so responses from before the check are no evidence. A
+//! voter counts only if it
 //!
-//! - has answered a heartbeat that was sent after the check began, from the disk that the configuration names,
+//! - has answered a heartbeat that was sent after the check began, with the disk id that the configuration records,
 //! - has not reported a stuck disk in its latest answer, and
 //! - has acknowledged everything that was committed when the check began, and the newest configuration.
 //!

@@ -1,9 +1,8 @@
-//! A leader that is about to go names the next one, so that nobody has to notice its silence (thesis 3.10).
+//! Leadership transfer: the leader picks its successor, so that the cluster need not wait for an election timeout (thesis 3.10).
 //!
-//! The leader takes no more proposals, lets everything commit, and then asks a member that answers and holds
-//! the whole log to campaign at once. Until somebody is elected it leads on. A member that does not campaign
-//! within a heartbeat's time may be of a version that does not know how: another one is asked. Once all were
-//! asked in vain, the leader gives up.
+//! The leader refuses proposals, waits until all entries are committed, and then sends `TimeoutNow` to a responsive member that
+//! has the whole log. It keeps leading until another node is elected. A member that does not campaign within a heartbeat interval
+//! may run a version without `TimeoutNow`, so the leader tries another. When all have been tried, the leader gives up.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +14,9 @@ use crate::raft::config::Config;
 pub(in crate::raft) struct LeadershipTransfer {
     /// The tick at which it began.
     began: u64,
-    /// Who is to lead; `None`: whoever can.
+    /// The target; `None`: any eligible member.
     to: Option<NodeId>,
-    /// Members that have answered since: one whose log is complete may have gone by now.
+    /// Members that have responded since the transfer began. A member with a complete log may be down by now.
     alive: BTreeSet<NodeId>,
     /// Members that were asked to campaign.
     asked: BTreeSet<NodeId>,
@@ -30,12 +29,11 @@ impl LeadershipTransfer {
         Self { began: now, to, alive: BTreeSet::new(), asked: BTreeSet::new(), asked_at: 0 }
     }
 
-    /// Whether nobody is going to take over: every member that answers was asked and had its time, or an
-    /// election timeout is over.
+    /// Whether to give up: every responsive member was asked and had time to campaign, or an election timeout has passed.
     pub(in crate::raft) fn is_in_vain(&self, now: u64, config: &Config) -> bool {
         let heartbeat = u64::from(config.heartbeat_ticks);
         let lasted = now.saturating_sub(self.began);
-        // A member whose first answer was lost has the next heartbeat to answer.
+        // A member whose first response was lost gets the next heartbeat to respond to.
         let all_asked =
             lasted >= 2 * heartbeat && !self.asked.is_empty() && self.alive.is_subset(&self.asked);
         let had_time = now.saturating_sub(self.asked_at) >= heartbeat;
@@ -48,15 +46,14 @@ impl LeadershipTransfer {
         }
     }
 
-    /// The next member to ask among those that hold everything; `None` while the one asked last has its
-    /// `patience` ticks.
+    /// The next member to ask, among those with the whole log. `None` until the member asked last has had `timeout` ticks.
     pub(in crate::raft) fn next(
         &mut self,
         now: u64,
-        patience: u32,
+        timeout: u32,
         holds_all: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        if !self.asked.is_empty() && now.saturating_sub(self.asked_at) < u64::from(patience) {
+        if !self.asked.is_empty() && now.saturating_sub(self.asked_at) < u64::from(timeout) {
             return None;
         }
         let next = self.alive.difference(&self.asked).copied().find(|member| holds_all(*member))?;

@@ -1,6 +1,6 @@
-//! Greetings: whenever two members are connected each calls the other, and is greeted with what that one knows
-//! of its disk. Who cannot show as much runs from an older copy, or its disk has lost something: it says
-//! nothing more.
+//! Greetings detect stale data directories. Whenever two members connect, each sends the other a `Call`, and gets a `Greeting`
+//! with what the peer remembers of the caller's data directory. A node that has less than the peer remembers runs from a stale
+//! copy or has lost data, and stops participating.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,34 +16,34 @@ use crate::raft::message::Body;
 use crate::raft::ready::Forgot;
 use crate::raft::{Next, Raft, Role};
 
-/// The answer to a call.
+/// The response to a `Call`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Greeting {
-    /// Who has called: other starts of that disk do not listen.
+    /// The run that sent the `Call`. Other runs from the same data directory ignore this greeting.
     pub to: Start,
-    /// The last entry of the greeter's log.
+    /// The last entry of the sender's log.
     pub last: Position,
-    /// Who votes by its newest configuration, and who does still.
+    /// The incoming and outgoing voters in the sender's newest configuration.
     pub voters: Vec<Incarnation>,
-    /// What it knows of the caller's disk, where that could be filled anew.
+    /// What the sender remembers of the caller's data directory. Set only if the cluster version allows rebuilding it.
     pub known: Option<Known>,
 }
 
-/// What a core knows from greetings, and for those that it gives.
+/// A core's state for receiving and sending greetings.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Greetings {
-    /// The roll call of this start, for as long as it matters.
+    /// This run's startup check, for as long as it restricts the node.
     startup_check: Option<StartupCheck>,
-    /// In terms up to here this disk may have given a vote that it does not know of.
+    /// In terms up to this one, the node may have cast a vote that its data directory has lost.
     spent: Term,
-    /// Who was called and has not greeted yet; at most as many as were met.
+    /// Peers that were sent a `Call` and have not responded yet; a subset of the peers met.
     called: BTreeSet<NodeId>,
-    /// What the others' disks have shown.
+    /// What this node remembers of its peers' data directories.
     pub(in crate::raft) others: Memories,
 }
 
 impl Core {
-    /// Only who speaks the second protocol can be greeted, and a node alone has nobody to ask.
+    /// Skips the check if this node is limited to protocol 1, which has no greetings, has an empty log, or is the only voter.
     pub(in crate::raft) fn begin_roll_call(&mut self) {
         let asks = self.config.max_protocol.has_dynamic_membership()
             && self.has_begun()
@@ -51,22 +51,22 @@ impl Core {
         self.greetings.startup_check = asks.then(|| StartupCheck::new(self.config.startup_check()));
     }
 
-    /// Whether others are still to tell what this disk may have forgotten: until then it says nothing else.
+    /// Whether the startup check is still waiting for greetings. Until it ends, the node ignores all other Raft messages.
     pub(in crate::raft) fn is_in_startup_check(&self) -> bool {
         self.greetings.startup_check.as_ref().is_some_and(|call| call.is_open)
     }
 
-    /// Whether a log that ends in `last` has all that this disk may have lost.
+    /// Whether a log that ends in `last` has every entry that this node may have lost.
     pub(in crate::raft) fn supports(&self, last: Position) -> bool {
         self.greetings.startup_check.as_ref().is_none_or(|call| call.supports(last))
     }
 
-    /// Whether this disk can know for whom it has voted in its term.
+    /// Whether this node can be sure of how it voted in its current term.
     pub(in crate::raft) fn knows_its_vote(&self) -> bool {
         self.term() > self.greetings.spent
     }
 
-    /// This log equals a leader's up to `matched`, and everything up to `commit` is committed.
+    /// Lifts the startup check's restriction once this log matches the leader's up to `commit`, an entry of the current term.
     pub(in crate::raft) fn holds_all(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
             && commit <= matched
@@ -76,7 +76,7 @@ impl Core {
         }
     }
 
-    /// How far heartbeats tell of commits. Followers remember that of this disk, so it must be on it.
+    /// The commit index to put in heartbeats. Followers remember it as held by this node, so it must be durable here.
     pub(in crate::raft) fn vouches_for(&self, committed: Index) -> Index {
         if self.config.max_protocol.has_dynamic_membership() {
             committed.min(self.disk.durable())
@@ -85,14 +85,14 @@ impl Core {
         }
     }
 
-    /// A leader's heartbeat has told of `commit`. At the first level it may be one that does not vouch for that.
+    /// Remembers the commit index of a leader's heartbeat. Not at cluster version 1, where it may not be durable on the leader.
     pub(in crate::raft) fn remember_leader(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.settled(self.committed).cluster_version.has_dynamic_membership() {
             self.memories_with(leader).led(leader, commit);
         }
     }
 
-    /// A disk that was empty when it was connected has never called.
+    /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `Call`.
     fn memories_with(&mut self, incarnation: Incarnation) -> &mut Memories {
         let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
         if !others.knows(incarnation) {
@@ -101,7 +101,7 @@ impl Core {
         others
     }
 
-    /// Whether a member is still to tell what it knows of this disk: before that its other words are not heard.
+    /// Whether a peer's greeting is outstanding. Its other messages are ignored until the greeting arrives.
     pub(in crate::raft) fn awaits_greeting(&self, from: NodeId) -> bool {
         self.greetings.called.contains(&from)
     }
@@ -111,18 +111,18 @@ impl Core {
         self.send(other, Body::Call { start: self.config.start });
     }
 
-    /// Whether a node greets those who call it.
+    /// Whether a node's protocol version supports greetings.
     fn greets(&self, id: NodeId) -> bool {
         self.met.get(&id).is_none_or(|met| met.max_protocol.has_dynamic_membership())
     }
 }
 
 impl Raft {
-    /// A member has said hello from this disk, connected at `address`, and speaks protocols up to `max_protocol`.
-    /// Before all voters speak another level than the first, no configuration names disks.
+    /// Records a hello from `incarnation`, which is connected from `address` and supports protocol versions up to `max_protocol`.
+    /// No configuration has disk ids until all voters support version 2.
     ///
-    /// No [`Body::Call`] of an earlier connection may be stepped after this. Starts on a full disk count alike, so
-    /// a dead one's call would pass for a copy's, and the living one would be filled anew for nothing.
+    /// No [`Body::Call`] of an earlier connection may be stepped after this. On a full disk the boot counter cannot be raised, so
+    /// a dead process's call would be mistaken for a clone's, and the running member would be rebuilt needlessly.
     pub fn met(&mut self, incarnation: Incarnation, max_protocol: Version, address: SocketAddr) {
         self.remember_followers();
         if let Role::Leader(leader) = &mut self.role
@@ -142,12 +142,12 @@ impl Raft {
         }
     }
 
-    /// Whether this start still waits for voters' greetings.
+    /// Whether the startup check is still waiting for voters' greetings.
     pub fn is_in_startup_check(&self) -> bool {
         self.core.is_in_startup_check()
     }
 
-    /// Who runs from this disk since `start` calls.
+    /// Responds to a `Call` from the run `start` of `from`.
     pub(in crate::raft) fn greet(&mut self, from: Incarnation, start: Start) {
         self.remember_followers();
         let core = &mut self.core;
@@ -159,13 +159,13 @@ impl Raft {
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
         let greeting = Greeting { to: start, last: core.log.last(), voters, known };
         core.send(from.id, Body::Greeting(Box::new(greeting)));
-        // Elsewhere nobody else notices what a disk has lost.
+        // At cluster version 1 the leader keeps the progress, because nothing else would detect a follower's data loss.
         if can_be_filled && let Role::Leader(leader) = &mut self.role {
             leader.begin_anew(core, from);
         }
     }
 
-    /// What a leader's followers have shown stays known after its reign.
+    /// Copies the followers' progress into the memories, which outlast this leader's term.
     pub(in crate::raft) fn remember_followers(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let (term, committed) = (self.core.term(), self.core.committed);
@@ -174,11 +174,11 @@ impl Raft {
         }
     }
 
-    /// The answer to our call.
+    /// Handles the response to our `Call`.
     pub(in crate::raft) fn greeted(&mut self, by: Incarnation, term: Term, greeting: &Greeting) {
         let core = &mut self.core;
         if greeting.to != core.config.start {
-            return; // it was for another start
+            return; // addressed to another run of this node
         }
         core.greetings.called.remove(&by.id);
         let shown = Shown { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
@@ -193,7 +193,7 @@ impl Raft {
         self.end_roll_call();
     }
 
-    /// Once a tick.
+    /// Repeats unanswered calls and expires the startup check. Called once per tick.
     pub(in crate::raft) fn tend_greetings(&mut self) {
         let core = &mut self.core;
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
@@ -211,7 +211,7 @@ impl Raft {
         }
     }
 
-    /// Takes part from now on, if every voter has greeted this node or had its time.
+    /// Ends the wait if every voter has sent its greeting or the timeout has passed. The node then takes part in Raft.
     fn end_roll_call(&mut self) {
         let core = &mut self.core;
         let Some(call) = core.greetings.startup_check.as_ref().filter(|call| call.is_open) else { return };

@@ -1,7 +1,6 @@
-//! What a node remembers of the others' disks for as long as it runs, to tell them when they start again.
+//! What a running node remembers of its peers' data directories, to tell each peer when it restarts.
 //!
-//! All of it was on such a disk before it was said, and none of it is ever taken back: a disk that is what it
-//! was can show as much.
+//! The peer had made all of it durable before reporting it, and none of it is ever undone, so an intact directory still has it.
 
 use std::collections::BTreeMap;
 
@@ -10,69 +9,69 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::membership::configuration::{Incarnation, MEMBERS_MAX};
 
-/// One start of a node from its disk.
+/// Identifies one run of a node from its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
-    /// How often it was started from there by then.
+    /// The boot counter: how many times the node has been started from this directory.
     pub count: u64,
-    /// Drawn at random, for a copy of the directory counts alike.
+    /// Drawn at random, because a copy of the directory has the same boot counter.
     pub mark: u16,
 }
 
-/// What one node knows of another one's disk.
+/// What a node remembers of a peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
-    /// A later start than the caller's has taken part.
+    /// A later run than the caller has taken part in the cluster.
     pub followed: bool,
-    /// The highest term in which it answered.
+    /// The highest term in which the peer responded.
     pub term: Term,
-    /// The latest term in which it voted for the one who knows this.
+    /// The latest term in which the peer voted for the remembering node.
     pub voted: Term,
-    /// The highest committed index that it acknowledged, or vouched for as a leader.
+    /// The highest committed index that the peer acknowledged, or announced as leader.
     pub held: Index,
 }
 
-/// What a disk lacks that others know of it: it is an older copy, or has lost something.
+/// What a data directory lacks although a peer remembers it. The directory is a stale copy, or has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
-    /// Of two processes that run from one directory and its copy the later one stays.
-    #[error("another process has taken part from a copy of it since")]
+    /// Two processes run from a directory and its copy. The later one stays.
+    #[error("another process has since taken part in the cluster from a copy of it")]
     WatchResponse,
-    /// Committed entries.
+    /// Committed entries are missing.
     #[error("it had acknowledged entry {held}, and its log ends at {last}")]
     Entries {
-        /// What it acknowledged.
+        /// The highest index that the node acknowledged.
         held: Index,
-        /// What it shows.
+        /// The last index of its log.
         last: Index,
     },
-    /// A term, with the vote in it.
-    #[error("it had taken part in term {had}, and knows of none above {has}")]
+    /// A term is missing, with any vote in it.
+    #[error("it had taken part in term {had}, but its stored term is {has}")]
     Term {
-        /// In which it answered.
+        /// The term in which the node responded.
         had: Term,
-        /// Its own.
+        /// The term in its data directory.
         has: Term,
     },
-    /// A vote.
-    #[error("it had voted in term {term}, and does not know for whom")]
+    /// A vote is missing.
+    #[error("it had voted in term {term}, but has no record of that vote")]
     Vote {
         /// The term.
         term: Term,
     },
 }
 
-/// What a disk shows of itself.
+/// The state that a data directory actually has.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Shown {
     pub(in crate::raft) term: Term,
-    /// For whom it voted in that term.
+    /// The vote cast in that term.
     pub(in crate::raft) vote: Option<NodeId>,
     pub(in crate::raft) last: Position,
 }
 
 impl Known {
-    /// What `shown` lacks of what node `by` knows.
+    /// What `shown` lacks of what node `by` remembers.
     pub(in crate::raft) fn missing(&self, by: NodeId, shown: Shown) -> Option<Loss> {
         let Shown { term, vote, last } = shown;
         if self.followed {
@@ -89,23 +88,23 @@ impl Known {
     }
 }
 
-/// The others' disks, by node.
+/// What this node remembers of each peer's data directory.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Memories(BTreeMap<NodeId, Memory>);
 
 #[derive(Debug)]
 struct Memory {
     disk: DiskId,
-    /// The start that has called on the newest connection.
+    /// The run that sent a `Call` on the newest connection.
     calls: Option<Start>,
-    /// The latest one of which more was heard, and the one before it.
+    /// The latest run that took part beyond its `Call`, and the run before that.
     took_part: Option<Start>,
     before: Option<Start>,
     known: Known,
 }
 
 impl Memories {
-    /// A disk calls. `is_member`: who is worth remembering.
+    /// Records a `Call`. When the table is full, only the nodes for which `is_member` is true are kept.
     pub(in crate::raft) fn called(
         &mut self,
         from: Incarnation,
@@ -129,30 +128,30 @@ impl Memories {
         met.calls = Some(start);
     }
 
-    /// A disk is connected anew, perhaps from another process. Its answers may outrun its call, and must not pass for
-    /// those of a copy that has called before.
+    /// Records a new connection, perhaps from another process. Its responses may arrive before its `Call`, and must not be
+    /// attributed to a copy that called earlier.
     pub(in crate::raft) fn connected(&mut self, incarnation: Incarnation) {
         if let Some(met) = self.0.get_mut(&incarnation.id).filter(|met| met.disk == incarnation.disk) {
             met.calls = None;
         }
     }
 
-    /// Whether this disk has called.
+    /// Whether there is a record of this incarnation.
     pub(in crate::raft) fn knows(&self, incarnation: Incarnation) -> bool {
         self.0.get(&incarnation.id).is_some_and(|met| met.disk == incarnation.disk)
     }
 
-    /// It gave its vote in this term.
+    /// Records that the peer voted for this node in `term`.
     pub(in crate::raft) fn voted(&mut self, from: Incarnation, term: Term) {
         self.note(from, Known { term, voted: term, ..Known::default() });
     }
 
-    /// It answered in this term, and holds all up to `held`, which is committed.
+    /// Records that the peer responded in `term`, and holds the committed entries up to `held`.
     pub(in crate::raft) fn followed(&mut self, from: Incarnation, term: Term, held: Index) {
         self.note(from, Known { term, held, ..Known::default() });
     }
 
-    /// It leads, and holds all up to `held`, which is committed.
+    /// Records that the peer leads, and holds the committed entries up to `held`.
     pub(in crate::raft) fn led(&mut self, from: Incarnation, held: Index) {
         if let Some(met) = self.0.get_mut(&from.id).filter(|met| met.disk == from.disk) {
             met.known.held = met.known.held.max(held);
@@ -172,10 +171,10 @@ impl Memories {
         known.held = known.held.max(news.held);
     }
 
-    /// What is known of this disk, for one start of it.
+    /// What to tell the run `start` of this incarnation.
     pub(in crate::raft) fn of(&self, incarnation: Incarnation, start: Start) -> Option<Known> {
         let met = self.0.get(&incarnation.id).filter(|met| met.disk == incarnation.disk)?;
-        // Where two count alike, who is back after another one has come is no longer alone.
+        // With equal boot counters, a run that returns after another has taken part shows that there are two processes.
         let is_back = met.before == Some(start) && met.took_part != Some(start);
         let followed = is_back || met.took_part.is_some_and(|last| last.count > start.count);
         Some(Known { followed, ..met.known })

@@ -1,13 +1,11 @@
-//! What a node waits for when it starts again. Its disk may have lost something since it last spoke, or be an
-//! older copy, and nothing on it says so: only the others can.
+//! The restrictions on a restarted node. Its data directory may have lost data or be a stale copy, which only its peers can tell.
 //!
-//! 1. Before every voter has greeted it, it neither votes nor campaigns nor answers a leader. One that is down
-//!    is waited for no longer than [`Config::startup_check`](crate::raft::config::Config::startup_check).
-//! 2. The highest term that it was greeted in becomes its own, and it gives no vote in that one: it may have
-//!    given it before.
-//! 3. It votes and campaigns for no log behind the longest that it was greeted with, until it holds all that a
-//!    leader has committed in its own term: what it has lost may be on the disk of that one voter alone. Who
-//!    has the longest log may have died since, so that without a leader this ends after
+//! 1. Until every voter has greeted it, the node does not vote, campaign or respond to a leader. It waits for a voter that is
+//!    down no longer than [`Config::startup_check`](crate::raft::config::Config::startup_check).
+//! 2. The node adopts the highest term of any greeting, and casts no vote in that term: it may have voted already.
+//! 3. The node neither votes nor campaigns for a log that is less up to date than the longest log in any greeting, until it holds
+//!    all that a leader has committed in that leader's term: the entries that it lost may survive on that one voter alone. That
+//!    voter may have died since, so without a leader this restriction expires after
 //!    [`Config::longest_log_counts`](crate::raft::config::Config::longest_log_counts).
 
 use std::collections::BTreeSet;
@@ -16,20 +14,20 @@ use raftmap_storage::types::{Index, NodeId, Position, Term};
 
 use crate::raft::membership::configuration::{ANY_DISK, Configuration, Incarnation};
 
-/// A roll call that is under way, or what came of it.
+/// A startup check in progress, or its result.
 #[derive(Debug)]
 pub(in crate::raft) struct StartupCheck {
-    /// Whose greeting has come.
+    /// The peers whose greetings have arrived.
     greeted: BTreeSet<Incarnation>,
-    /// Who votes by the configurations of those: ours may be an old one.
+    /// The voters in those peers' configurations: ours may be outdated.
     voters: BTreeSet<Incarnation>,
     /// The highest term of a greeting.
     pub(in crate::raft) term: Term,
     /// The last entry of the longest log.
     longest: Position,
-    /// Whether voters are still waited for.
+    /// Whether the check is still waiting for voters.
     pub(in crate::raft) is_open: bool,
-    /// The tick at which that ends, or what came of it no longer counts.
+    /// The tick at which the wait ends or, after that, the result expires.
     pub(in crate::raft) until: u64,
 }
 
@@ -45,7 +43,7 @@ impl StartupCheck {
         }
     }
 
-    /// A node in `term`, whose log ends in `last`, has greeted us. These vote by its newest configuration.
+    /// Records a greeting from a node in `term`, whose log ends in `last` and whose newest configuration has `voters`.
     pub(in crate::raft) fn greeted(
         &mut self,
         by: Incarnation,
@@ -61,8 +59,8 @@ impl StartupCheck {
         }
     }
 
-    /// Whether a voter is still to greet us: by our own newest configuration, or by one that we heard of. `greets`:
-    /// whether a node does so at all.
+    /// Whether a greeting is outstanding from a voter of our newest configuration or a peer's. `greets`: whether a node supports
+    /// greetings.
     pub(in crate::raft) fn waits(
         &self,
         own: Incarnation,
@@ -79,13 +77,13 @@ impl StartupCheck {
             .any(|voter| !self.greeted.iter().any(|incarnation| is(voter, incarnation)))
     }
 
-    /// Whether a log that ends in `last` is not behind the longest one.
+    /// Whether a log that ends in `last` is at least as up to date as the longest one.
     pub(in crate::raft) fn supports(&self, last: Position) -> bool {
         end(last) >= end(self.longest)
     }
 }
 
-/// What logs are compared by in elections (Raft paper 5.4.1).
+/// The key by which elections compare logs (Raft paper 5.4.1).
 fn end(last: Position) -> (Term, Index) {
     (last.term, last.index)
 }

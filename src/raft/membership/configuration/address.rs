@@ -1,4 +1,4 @@
-//! Where a node is reached, as people write it.
+//! The network address of a node, in text form.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,36 +7,35 @@ use std::str::FromStr;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Bytes of an address.
 const BYTES_MAX: usize = 255;
 
-/// `host:port` or `ip:port`. A name is resolved before each dial: the machine behind it may change.
+/// `host:port` or `ip:port`. A host name is resolved before each dial, because it may move to another machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(transparent)]
 pub struct Address(String);
 
-/// Why words are not an address.
+/// Why a text is not an [`Address`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddressError {
-    /// Longer than any name.
+    /// The text is too long; holds its length in bytes.
     #[error("an address of {0} bytes: at most {BYTES_MAX} are supported")]
     Long(usize),
-    /// No host, or what no host is called.
+    /// The host is missing or invalid.
     #[error("no host before the port: write it as host:port, an IPv6 address in brackets")]
     Host,
-    /// No port that can be dialed.
-    #[error("no port from 1 to 65535 behind the last colon: write it as host:port")]
+    /// The port is missing or invalid.
+    #[error("no port from 1 to 65535 after the last colon: write it as host:port")]
     Port,
 }
 
 impl Address {
-    /// As it was written.
+    /// The address as it was written.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// As a member has written it, who may listen where nobody can call it.
+    /// Parses an address that a member wrote. Also accepts listen addresses that cannot be dialed, such as port 0.
     pub(crate) fn written(words: &str) -> Result<Self, AddressError> {
         match words.parse::<SocketAddr>() {
             Ok(_) => Ok(Self(words.into())),
@@ -44,14 +43,13 @@ impl Address {
         }
     }
 
-    /// The same in numbers, where it has no name.
+    /// The socket address, unless the host is a name.
     pub fn socket(&self) -> Option<SocketAddr> {
         self.0.parse().ok()
     }
 }
 
-/// Where something listens is not always where it can be called: port 0 and unspecified addresses are taken as
-/// they are.
+/// Port 0 and unspecified addresses are accepted unchanged, although they cannot be dialed.
 impl From<SocketAddr> for Address {
     fn from(address: SocketAddr) -> Self {
         Self(address.to_string())

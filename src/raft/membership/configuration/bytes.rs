@@ -1,18 +1,18 @@
-//! A configuration's bytes, in its entry and in snapshots. Integers are little-endian, and ids and keys rise.
+//! The encoding of a configuration, in log entries and snapshots. Integers are little-endian; ids and keys are ascending.
 //!
-//! | part               | bytes                                                     |
-//! |--------------------|-----------------------------------------------------------|
-//! | kind, version      | 3; 1, or 2 where there is a quota                         |
-//! | level, era, origin | 2, 4, 32                                                  |
-//! | members            | how many (2); the fields below for each                   |
-//! | … id, role         | 8, 1 (1 voter, 2 learner, 3 joining)                      |
-//! | … instead of, disk | 8 (0: nobody), 16                                         |
-//! | … address          | its length (1), its text                                  |
-//! | outgoing voters    | how many (2); of each its id (8), and if it is no member: |
-//! | … disk, address    | 16; its length (1), its text                              |
-//! | closed ids         | how many (2); 8 each                                      |
-//! | revoked keys       | how many (2); 32 each                                     |
-//! | quota              | 8, in version 2 alone                                     |
+//! | part                                   | bytes                                                       |
+//! |----------------------------------------|-------------------------------------------------------------|
+//! | kind, format version                   | 3; 1, or 2 if there is a quota                              |
+//! | cluster version, restore epoch, origin | 2, 4, 32                                                    |
+//! | members                                | count (2); the fields below for each                        |
+//! | … id, role                             | 8, 1 (1 voter, 2 learner, 3 joining)                        |
+//! | … member to replace, disk id           | 8 (0: none), 16                                             |
+//! | … address                              | its length (1), its text                                    |
+//! | outgoing voters                        | count (2); for each its id (8), and if it is not a member:  |
+//! | … disk id, address                     | 16; its length (1), its text                                |
+//! | closed ids                             | count (2); 8 each                                           |
+//! | revoked keys                           | count (2); 32 each                                          |
+//! | quota                                  | 8, only in format version 2                                 |
 //!
 //! Nothing follows. Equal configurations have equal bytes.
 
@@ -34,13 +34,13 @@ const VOTER: u8 = 1;
 const LEARNER: u8 = 2;
 const JOINING: u8 = 3;
 
-/// Why bytes are not a configuration, or a configuration cannot be written.
+/// Why a configuration cannot be decoded or encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
     /// A later version wrote it.
     #[error("configuration of version {0}: this node reads {VERSION}, upgrade it")]
     Version(u8),
-    /// No version writes this.
+    /// The configuration is invalid in every version.
     #[error("not a configuration: {0}")]
     Malformed(&'static str),
 }
@@ -48,10 +48,10 @@ pub enum ConfigurationError {
 use ConfigurationError::Malformed;
 
 impl Configuration {
-    /// The payload of its entry.
+    /// Encodes the configuration as an entry's payload.
     ///
     /// # Errors
-    /// When no such configuration may be written.
+    /// If the configuration is invalid.
     pub fn encode(&self) -> Result<Bytes, ConfigurationError> {
         self.check()?;
         let mut bytes = BytesMut::new();
@@ -86,7 +86,7 @@ impl Configuration {
         Ok(bytes.freeze())
     }
 
-    /// Reads a payload back.
+    /// Decodes a payload.
     ///
     /// # Errors
     /// When the bytes are not exactly what [`Self::encode`] writes.
@@ -114,13 +114,13 @@ impl Configuration {
             quota: (version == VERSION).then(|| input.array().map(u64::from_le_bytes)).transpose()?,
         };
         if !input.0.is_empty() {
-            return Err(Malformed("bytes behind its end"));
+            return Err(Malformed("bytes after its end"));
         }
         configuration.check()?;
         Ok(configuration)
     }
 
-    /// What holds of every configuration that is written, whatever stood before it.
+    /// Checks the rules that hold for every configuration, independent of its predecessor.
     fn check(&self) -> Result<(), ConfigurationError> {
         let ids = || self.members.keys().chain(self.outgoing.keys()).chain(&self.closed);
         let named = || self.named().map(|(_, member)| member);
@@ -128,18 +128,18 @@ impl Configuration {
             voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
         };
         let rules = [
-            (self.cluster_version.has_dynamic_membership(), "the first level has its bootstrap entry alone"),
+            (self.cluster_version.has_dynamic_membership(), "cluster version 1 has only a bootstrap entry"),
             (named().count() <= MEMBERS_MAX, "more nodes than can be members"),
             (
                 self.closed.len() <= BARRED_MAX && self.revoked.len() <= BARRED_MAX,
-                "more is barred than there is room for",
+                "too many removed nodes or revoked keys",
             ),
-            (self.voters().next().is_some(), "nobody votes"),
+            (self.voters().next().is_some(), "no voters"),
             (ids().all(|id| *id != NodeId(0)), "a node without an id"),
-            (named().all(|member| member.disk != ANY_DISK), "a member without a disk"),
+            (named().all(|member| member.disk != ANY_DISK), "a member without a disk id"),
             (named().all(|member| member.address.is_some()), "a member without an address"),
-            (self.outgoing.iter().all(is_unchanged), "an outgoing voter that is something else besides"),
-            (self.closed.iter().all(|id| !self.members.contains_key(id)), "a closed id that is a member"),
+            (self.outgoing.iter().all(is_unchanged), "an outgoing voter differs from its member entry"),
+            (self.closed.iter().all(|id| !self.members.contains_key(id)), "a removed node that is a member"),
         ];
         match rules.into_iter().find(|(holds, _)| !holds) {
             Some((_, broken)) => Err(Malformed(broken)),
@@ -152,7 +152,7 @@ fn put_count(bytes: &mut BytesMut, count: usize) {
     bytes.put_u16_le(count as u16); // at most BARRED_MAX
 }
 
-/// A member's disk and address.
+/// Writes a member's disk id and address.
 fn put_place(bytes: &mut BytesMut, member: &Member) {
     let address = member.address.as_ref().map_or("", Address::as_str);
     bytes.put_slice(&member.disk.0);
@@ -160,7 +160,7 @@ fn put_place(bytes: &mut BytesMut, member: &Member) {
     bytes.put_slice(address.as_bytes());
 }
 
-/// What is left to read.
+/// The bytes not yet decoded.
 struct Input<'a>(&'a [u8]);
 
 impl Input<'_> {
@@ -194,7 +194,7 @@ impl Input<'_> {
         Ok((id, members.get(&id).cloned().map_or_else(|| self.place(Role::Voter), Ok)?))
     }
 
-    /// The disk and the address of a member with this role.
+    /// Reads the disk id and address of a member with this role.
     fn place(&mut self, role: Role) -> Result<Member, ConfigurationError> {
         let disk = DiskId(self.array()?);
         let [length] = self.array()?;
@@ -205,7 +205,7 @@ impl Input<'_> {
         Ok(Member { disk, role, address: Some(address.ok_or(Malformed("no address"))?) })
     }
 
-    /// So many pairs as the next two bytes say, whose keys rise.
+    /// Reads a two-byte count, then that many pairs with ascending keys.
     fn rising<K: Ord, V>(
         &mut self,
         count_max: usize,
@@ -213,7 +213,7 @@ impl Input<'_> {
     ) -> Result<BTreeMap<K, V>, ConfigurationError> {
         let count = usize::from(u16::from_le_bytes(self.array()?));
         if count > count_max {
-            return Err(Malformed("a list longer than any"));
+            return Err(Malformed("a list is too long"));
         }
         let mut pairs = BTreeMap::new();
         for _ in 0..count {
@@ -300,7 +300,7 @@ mod tests {
             );
         }
         let longer = [&bytes[..], &[0]].concat();
-        assert_eq!(Configuration::decode(&longer), Err(Malformed("bytes behind its end")));
+        assert_eq!(Configuration::decode(&longer), Err(Malformed("bytes after its end")));
     }
 
     #[test]
@@ -325,13 +325,13 @@ mod tests {
         };
         check(
             |configuration| configuration.cluster_version = Version::V1,
-            "the first level has its bootstrap entry alone",
+            "cluster version 1 has only a bootstrap entry",
         );
         check(
             |configuration| {
                 configuration.members.remove(&NodeId(1));
             },
-            "nobody votes",
+            "no voters",
         );
         check(
             |configuration| {
@@ -343,19 +343,19 @@ mod tests {
             |configuration| {
                 configuration.closed.insert(NodeId(2));
             },
-            "a closed id that is a member",
+            "a removed node that is a member",
         );
         check(
             |configuration| {
                 configuration.outgoing.insert(NodeId(1), member(9, Role::Voter, "a:1"));
             },
-            "an outgoing voter that is something else besides",
+            "an outgoing voter differs from its member entry",
         );
         check(
             |configuration| {
                 configuration.outgoing.insert(NodeId(5), member(0, Role::Voter, "e:5"));
             },
-            "a member without a disk",
+            "a member without a disk id",
         );
         check(
             |configuration| configuration.members.values_mut().for_each(|member| member.address = None),
@@ -363,7 +363,7 @@ mod tests {
         );
         check(
             |configuration| configuration.closed = (5..5 + 257).map(NodeId).collect(),
-            "more is barred than there is room for",
+            "too many removed nodes or revoked keys",
         );
         check(
             |configuration| {
@@ -376,7 +376,7 @@ mod tests {
         cluster_version[2] = 1;
         assert_eq!(
             Configuration::decode(&cluster_version),
-            Err(Malformed("the first level has its bootstrap entry alone"))
+            Err(Malformed("cluster version 1 has only a bootstrap entry"))
         );
         cluster_version[1] = 3;
         assert_eq!(Configuration::decode(&cluster_version), Err(ConfigurationError::Version(3)));

@@ -1,4 +1,4 @@
-//! The cluster id: what tells one history of writes from every other.
+//! The cluster id, which distinguishes one history of writes from every other.
 
 use std::fmt;
 use std::str::FromStr;
@@ -43,7 +43,7 @@ impl ClusterUuid {
         Self(std::array::from_fn(|at| origin[at]))
     }
 
-    /// The origin of a cluster with this id: the id, and then that of the cluster it was restored from, or zeros.
+    /// The origin of a cluster with this id: the id, then the id of the cluster it was restored from, or zeros.
     pub(crate) fn origin(self, parent: Option<Self>) -> [u8; 32] {
         let mut origin = [0; 32];
         origin[..16].copy_from_slice(&self.0);
@@ -76,7 +76,7 @@ impl FromStr for ClusterUuid {
 }
 
 impl Configuration {
-    /// The cluster id in this configuration. At level 1 a configuration has none: the id is in a log entry.
+    /// The cluster id in this configuration. `None` at cluster version 1, where the id is in a log entry.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         (self.cluster_version.has_dynamic_membership()).then(|| ClusterUuid::of_origin(&self.origin))
     }
@@ -86,7 +86,7 @@ impl Configuration {
         self.second_half().filter(|_| self.era > 0)
     }
 
-    /// Whether a leader drew the origin without knowing the id that the cluster had at level 1, as version 0.2.0 does.
+    /// Whether a leader drew the origin at random, unaware of the id from cluster version 1, as release 0.2.0 does.
     pub fn replaces_cluster_id(&self) -> bool {
         self.era == 0 && self.second_half().is_some()
     }

@@ -1,9 +1,8 @@
-//! The voters: a configuration says which disks vote, which only hold the log, and each node's address (thesis 4).
+//! The cluster configuration: which members vote, which only replicate the log, and each node's address (thesis 4).
 //!
-//! A vote belongs to a disk, not to a name, so a [`Incarnation`] is a node on one disk: a node with a new disk has
-//! promised nothing, and nothing that the old disk acknowledged is true of the new one. Voters change in two
-//! steps: in between, a majority of the voters before is needed as well as one of the new ones (joint
-//! consensus, thesis 4.3). The newest configuration of a log counts from where it was appended, committed or not.
+//! A vote belongs to an [`Incarnation`], a node id plus a disk id: a node with a new data directory has promised nothing, and has
+//! none of what the old directory acknowledged. Voters change by joint consensus (thesis 4.3), in two steps: in between, a quorum
+//! needs a majority of both the old and the new voters. A configuration takes effect when it is appended, committed or not.
 
 mod address;
 mod bytes;
@@ -22,42 +21,42 @@ pub use self::address::{Address, AddressError};
 pub use self::bytes::{CONFIGURATION_BYTES_MAX, ConfigurationError};
 pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 
-/// Nodes that a configuration names at most, the outgoing voters among them.
+/// Maximum number of nodes in a configuration, including the outgoing voters.
 pub const MEMBERS_MAX: usize = VOTERS_MAX;
-/// Closed ids, and revoked keys, that a configuration names at most.
+/// Maximum number of closed ids, and of revoked keys, in a configuration.
 pub const BARRED_MAX: usize = 256;
 
-/// Stands for whatever disk a node has, in configurations of [`Version::V1`] alone.
+/// A wildcard that matches any disk id. Only in configurations of [`Version::V1`].
 pub const ANY_DISK: DiskId = DiskId([0; 16]);
-/// Stands for the disk of a node that was lost before anybody named it: nobody has this one.
+/// The disk id of a member that was lost before its real id was recorded. No data directory has this id.
 pub const GONE: DiskId = DiskId([0xFF; 16]);
 
-/// A node on one disk: what has a vote.
+/// A node id with the id of one data directory. Votes belong to incarnations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation {
     /// The node.
     pub id: NodeId,
-    /// Its disk.
+    /// The id of its data directory.
     pub disk: DiskId,
 }
 
-/// Everything that members must agree on about each other.
+/// The cluster configuration: the membership, and the settings that all members must agree on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
-    /// What every member must understand. Never goes back.
+    /// The protocol version that every member must support. Never decreases.
     pub cluster_version: Version,
-    /// Counts the times that the cluster was restored from a copy.
+    /// The restore epoch: how many times the cluster was restored from a copy.
     #[doc(alias("epoch"))]
     pub era: u32,
-    /// Drawn at random for each era: logs of different origins have nothing in common.
+    /// The history id, drawn at random for each restore epoch. Logs with different origins are unrelated.
     pub origin: [u8; 32],
-    /// Who holds the log.
+    /// The nodes that replicate the log.
     pub members: BTreeMap<NodeId, Member>,
-    /// The voters before, while the voters are being changed; else empty.
+    /// The old voters during joint consensus; otherwise empty.
     pub outgoing: BTreeMap<NodeId, Member>,
-    /// Nodes that were removed by hand: they are not let in again unasked.
+    /// Nodes that an operator removed. They cannot rejoin until an operator allows it.
     pub closed: BTreeSet<NodeId>,
-    /// Keys of certificates that are no longer believed.
+    /// The keys of revoked certificates.
     pub revoked: BTreeSet<[u8; 32]>,
     /// The quota of the map in bytes, if an operator has set one. Version 0.2.0 cannot read a configuration that has it.
     pub quota: Option<u64>,
@@ -66,40 +65,40 @@ pub struct Configuration {
 /// One node of a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The disk that has the seat.
+    /// The id of the member's data directory.
     pub disk: DiskId,
     /// Whether it votes.
     pub role: Role,
-    /// Where it is reached; unknown in configurations of [`Version::V1`] alone.
+    /// Its address; `None` only in configurations of [`Version::V1`].
     pub address: Option<Address>,
 }
 
-/// What a member is there for.
+/// A member's role in the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Its vote and its copies count.
+    /// Counts towards election and commit quorums.
     Voter,
-    /// Holds what is committed, and has no vote.
+    /// Replicates committed entries, and has no vote.
     Learner,
-    /// A learner that is to have a vote once it holds enough.
+    /// A learner that is promoted to voter once it has caught up.
     Joining {
-        /// The voter that leaves when this one enters.
+        /// The voter that is removed when this member is promoted.
         replacing: Option<NodeId>,
     },
 }
 
-/// How a vote stands.
+/// The state of an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tally {
-    /// Every majority that is needed agrees.
+    /// A quorum granted its votes.
     Won,
-    /// No answer that is still to come could change that it failed.
+    /// The outstanding responses can no longer form a quorum.
     Lost,
-    /// Neither.
+    /// Undecided.
     Open,
 }
 
-/// Counting.
+/// Quorums.
 impl Configuration {
     /// The configuration of a log whose bootstrap entry names these voters.
     pub fn first(voters: &BTreeSet<NodeId>) -> Self {
@@ -116,44 +115,44 @@ impl Configuration {
         }
     }
 
-    /// The voters from this configuration on, as snapshots of [`Version::V1`] name them.
+    /// The incoming voters, in the form that snapshots of [`Version::V1`] store.
     pub fn membership(&self) -> Membership {
         Membership { voters: self.voter_ids() }
     }
 
-    /// The voters from this configuration on, in order of their ids.
+    /// The incoming voters, ordered by id. Outside joint consensus these are all the voters.
     pub fn voters(&self) -> impl Iterator<Item = Incarnation> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
         voters.map(|(id, member)| Incarnation { id: *id, disk: member.disk })
     }
 
-    /// The voters before, while the voters are being changed.
+    /// The old voters during joint consensus.
     pub fn outgoing(&self) -> impl Iterator<Item = Incarnation> {
         self.outgoing.iter().map(|(id, member)| Incarnation { id: *id, disk: member.disk })
     }
 
-    /// The voters from this configuration on, as one that changes them has them as outgoing.
+    /// The incoming voters, in the form that a following joint configuration stores as `outgoing`.
     pub fn voting(&self) -> BTreeMap<NodeId, Member> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
         voters.map(|(id, member)| (*id, member.clone())).collect()
     }
 
-    /// The outgoing voters that are members no more.
+    /// The outgoing voters that are no longer members.
     pub fn leaving(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
         self.outgoing.iter().filter(|(id, _)| !self.members.contains_key(id))
     }
 
-    /// The members, and the voters that leave: their votes are needed until they have.
+    /// The members, plus the leaving voters, whose votes are needed until joint consensus ends.
     pub fn named(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
         self.members.iter().chain(self.leaving())
     }
 
-    /// Whether the voters are being changed.
+    /// Whether this is a joint configuration.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// The highest value that a majority has reached; in a change of voters, one of the outgoing ones too.
+    /// The highest value that a majority of the voters has reached; in joint consensus, a majority of the outgoing voters too.
     pub fn reached<T: Ord + Copy + Default>(&self, value_of: impl Fn(Incarnation) -> T) -> T {
         let entering = quorum::reached(self.voters().map(&value_of).collect());
         if !self.is_joint() {
@@ -162,13 +161,13 @@ impl Configuration {
         entering.min(quorum::reached(self.outgoing().map(value_of).collect()))
     }
 
-    /// Whether `says` is true of a majority; in a change of voters, of one of the outgoing ones too.
+    /// Whether `says` is true of a majority of the voters; in joint consensus, of a majority of the outgoing voters too.
     pub fn agrees(&self, says: impl Fn(Incarnation) -> bool) -> bool {
         quorum::agrees(self.voters().map(&says))
             && (!self.is_joint() || quorum::agrees(self.outgoing().map(says)))
     }
 
-    /// How a vote stands in which `vote_of` has answered with yes or no, or not at all.
+    /// The state of an election. `vote_of` gives each voter's response, or `None` if it has not responded.
     pub fn tally(&self, vote_of: impl Fn(Incarnation) -> Option<bool>) -> Tally {
         if self.agrees(|incarnation| vote_of(incarnation) == Some(true)) {
             Tally::Won
@@ -180,35 +179,35 @@ impl Configuration {
     }
 }
 
-/// What may follow.
+/// Lookups and valid transitions.
 impl Configuration {
-    /// The disk by which this configuration names a node.
+    /// The disk id that this configuration records for a node.
     pub fn disk_of(&self, id: NodeId) -> Option<DiskId> {
         self.member(id).map(|member| member.disk)
     }
 
-    /// A member, or a voter that leaves.
+    /// A member, or a leaving voter.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.get(&id).or_else(|| self.outgoing.get(&id))
     }
 
-    /// Whether this very disk is named, as a voter or not.
+    /// Whether this incarnation is in the configuration, in any role.
     pub fn names(&self, incarnation: Incarnation) -> bool {
         self.disk_of(incarnation.id).is_some_and(|disk| disk == incarnation.disk || disk == ANY_DISK)
     }
 
-    /// Whether this disk votes, from this configuration on or still.
+    /// Whether this incarnation is an incoming or outgoing voter.
     pub fn has_vote(&self, incarnation: Incarnation) -> bool {
         let votes = |id| self.members.get(&id).is_some_and(|member| member.role == Role::Voter);
         self.names(incarnation) && (votes(incarnation.id) || self.outgoing.contains_key(&incarnation.id))
     }
 
-    /// The configuration that ends this change of voters: those before have left.
+    /// The configuration that ends joint consensus: this one without the outgoing voters.
     pub fn left(&self) -> Self {
         Self { outgoing: BTreeMap::new(), ..self.clone() }
     }
 
-    /// Whether a leader may append this configuration behind `before`, once that is committed.
+    /// Checks that a leader may append this configuration after `before`, once `before` is committed.
     ///
     /// # Errors
     /// The rule that it breaks.
@@ -227,9 +226,9 @@ impl Configuration {
     }
 
     fn stays_this_cluster(&self, before: &Self) -> Result<(), &'static str> {
-        let is_first = before.cluster_version.has_static_membership(); // the configuration that follows is the first to have an origin
+        let is_first = before.cluster_version.has_static_membership(); // `self` is the first with an origin
         if self.cluster_version < before.cluster_version {
-            Err("the level goes back")
+            Err("the cluster version cannot decrease")
         } else if self.era != before.era || self.origin != before.origin && !is_first {
             Err("another cluster's configuration")
         } else {
@@ -237,7 +236,7 @@ impl Configuration {
         }
     }
 
-    /// Late answers from a node's old disk would count for its new one.
+    /// A node must not change its disk id in one step: late responses from the old incarnation would count for the new one.
     fn keeps_disks(&self, before: &Self) -> Result<(), &'static str> {
         let stays = |(id, member): (&NodeId, &Member)| {
             before.disk_of(*id).is_none_or(|disk| disk == member.disk || disk == ANY_DISK)
@@ -245,7 +244,7 @@ impl Configuration {
         if self.members.iter().all(stays) {
             Ok(())
         } else {
-            Err("a node's old disk must leave before its new one comes")
+            Err("a node must be removed before its disk id changes")
         }
     }
 
@@ -255,15 +254,15 @@ impl Configuration {
             return Err("the last voter cannot leave");
         }
         if now == then {
-            return if self.is_joint() { Err("nobody leaves") } else { Ok(()) };
+            return if self.is_joint() { Err("joint, but no voter changes") } else { Ok(()) };
         }
         if self.cluster_version != before.cluster_version {
-            return Err("the level changes without the voters");
+            return Err("version and voters cannot change together");
         }
         if self.outgoing != before.voting() {
-            return Err("voters change only beside those before them");
+            return Err("voters change only by joint consensus");
         }
-        // As a learner it may hold entries that never committed, and later vote for nobody without them.
+        // A demoted voter may hold entries that never committed, and would later refuse its vote to every candidate without them.
         if then.iter().any(|id| !now.contains(id) && self.members.contains_key(id)) {
             return Err("a voter is removed, not made a learner");
         }
