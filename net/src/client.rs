@@ -1,4 +1,4 @@
-//! A client's end of the wire: one UDP socket for all its connections, and one stream on each.
+//! The client side of the transport: all connections share a UDP socket, and each has one QUIC stream.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,54 +20,53 @@ use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame, writ
 use crate::supervise::{Tasks, lock};
 use crate::tls::{self, AdmitError, Alpn, TlsError};
 
-/// Takes what comes on one connection. Runs on a transport task: its calls must not block.
+/// Receives the replies of one connection. Runs on a transport task, so its methods must not block.
 pub trait ReplyHandler: Send + 'static {
-    /// A reply came. `payload` is a slice of a larger buffer: copy what is to be kept for long.
+    /// Handles one reply. `payload` is a slice of a larger buffer: copy it if it is kept for long.
     fn reply(&mut self, payload: Bytes);
 
-    /// The connection is gone, and with it whatever was under way; nothing follows. Called exactly once.
+    /// The connection has closed, and everything in flight is lost. Called exactly once, as the last call.
     fn closed(&mut self, reason: String);
 }
 
-/// Why a node was not reached.
+/// Why a connection to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// No answer in time. Try another node, or again.
+    /// The node did not respond in time. Retry, or try another node.
     #[error(
         "no answer from {addr} within {timeout:?}: is a node up there, and does UDP pass, in packets of 1,200 bytes?"
     )]
     Timeout {
-        /// Who was asked.
+        /// The address that was dialled.
         addr: SocketAddr,
-        /// How long.
+        /// The timeout that elapsed.
         timeout: Duration,
     },
-    /// The node refused, or broke off. Where one side does not trust the other's certificate, the reason says
-    /// so.
+    /// The node refused or closed the connection. If either side does not trust the other's certificate, the reason says so.
     #[error("{addr} refused: {reason}")]
     Refused {
-        /// Who was asked.
+        /// The address that was dialled.
         addr: SocketAddr,
-        /// Its words.
+        /// The reason, as text.
         reason: String,
     },
-    /// Somebody else answers than a node of this client's cluster. Check addresses and identity.
-    #[error("{addr} is not one of ours: {refusal}{}", advice(.refusal))]
+    /// The server is not a node of this client's cluster. Check the addresses and the identity.
+    #[error("{addr} is not a node of this cluster: {refusal}{}", advice(.refusal))]
     Stranger {
-        /// Who was asked.
+        /// The address that was dialled.
         addr: SocketAddr,
-        /// What does not fit.
+        /// Why the server was rejected.
         refusal: AdmitError,
     },
-    /// The identity is not to be used there.
+    /// The development identity cannot be used with a non-loopback address.
     #[error(transparent)]
     OutOfReach(#[from] OutOfReach),
     /// No socket could be opened.
     #[error("cannot open a socket towards {addr}")]
     Socket {
-        /// Who was to be asked.
+        /// The address that was to be dialled.
         addr: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// The transport panicked and takes no more connections. Make a new [`ClientEndpoint`].
@@ -76,8 +75,8 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether the two sides' identities do not go together, so that no later attempt with them ends
-    /// otherwise: who answers is no node of this identity's cluster, or the identity is not to be used there.
+    /// Whether the error is an identity mismatch, which no retry can fix: the server is not a node of this identity's cluster, or
+    /// the identity may not be used with that address.
     pub fn is_about_identity(&self) -> bool {
         match self {
             Self::Stranger { .. } | Self::OutOfReach(_) => true,
@@ -91,20 +90,20 @@ fn advice(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
             "; name an identity of its cluster with --identity DIR or RAFTMAP_IDENTITY, and where it runs on a development \
-             identity, ask as the same user, or with that user's RAFTMAP_DEV_DIR"
+             identity, run as the same user, or with that user's RAFTMAP_DEV_DIR"
         }
         AdmitError::Role { .. } | AdmitError::Name(_) | AdmitError::Protocol => "",
     }
 }
 
-/// Why a request or reply was not queued. It was not sent, in either case.
+/// Why a request or reply was not queued. In either case it was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The connection is gone. Connect again.
     #[error("connection is closed")]
     Closed,
-    /// Too much waits to be sent, or it exceeds the largest frame. Send less, or later.
-    #[error("too many bytes wait to be sent")]
+    /// The send queue is full, or the message exceeds the frame size limit. Send less, or retry later.
+    #[error("the send queue is full, or the message is too large")]
     Busy,
 }
 
@@ -117,25 +116,24 @@ impl From<Rejected> for SendError {
     }
 }
 
-/// One process's way to the nodes. Cheap to clone; the last clone dropped closes all its connections.
+/// The QUIC endpoint that connects a client process to nodes. Cheap to clone; dropping the last clone closes its connections.
 #[derive(Clone, Debug)]
 pub struct ClientEndpoint(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// The one that it was made with. A renewed one has the same name and may be shown to the same addresses.
+    /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     identity: Identity,
     limits: Limits,
-    /// Read at each dial.
     configs: Mutex<Configs>,
     tasks: Tasks,
     dead: Arc<AtomicBool>,
-    /// One socket for each family, made at first need.
+    /// One socket per address family, opened on first use.
     v4: Mutex<Option<Endpoint>>,
     v6: Mutex<Option<Endpoint>>,
 }
 
-/// How to dial within this machine, and beyond it.
+/// QUIC settings for loopback and for remote addresses.
 #[derive(Debug)]
 struct Configs {
     local: ClientConfig,
@@ -154,11 +152,11 @@ impl Configs {
 }
 
 impl ClientEndpoint {
-    /// An endpoint that shows `identity`: a client's, or a node's that acts as one. Sockets are opened when
-    /// needed. `runtime` has I/O and time enabled.
+    /// Creates an endpoint that presents `identity`, which is a client's or a node's. Sockets are opened on first use. `runtime`
+    /// must have I/O and time enabled.
     ///
     /// # Errors
-    /// [`TlsError`] when the identity's parts do not fit together.
+    /// [`TlsError`] if the identity's certificate, key and CAs do not match.
     pub fn new(identity: Identity, limits: Limits, runtime: &Handle) -> Result<Self, TlsError> {
         let dead = Arc::new(AtomicBool::new(false));
         let on_dead = {
@@ -176,24 +174,23 @@ impl ClientEndpoint {
         })))
     }
 
-    /// Whether it can still connect: not once its transport has panicked.
+    /// Whether the endpoint can still connect: `false` once a transport task has panicked.
     pub fn is_sound(&self) -> bool {
         !self.0.dead.load(Ordering::SeqCst)
     }
 
-    /// Shows `identity` in every handshake from now on, and believes whom it trusts. Connections that stand
-    /// stay. It is one that [`Identity::renewed`] gave for the identity in use.
+    /// Presents `identity` and trusts its CAs in all later handshakes. Open connections are kept. `identity` must come from
+    /// [`Identity::renewed`], called on the identity in use.
     ///
     /// # Errors
-    /// [`TlsError`] when its parts do not fit together; nothing changes then.
+    /// [`TlsError`] if its certificate, key and CAs do not match; nothing is changed.
     pub fn renew(&self, identity: &Identity) -> Result<(), TlsError> {
         *lock(&self.0.configs) = Configs::new(identity, &self.0.limits)?;
         Ok(())
     }
 
-    /// Connects to the node at `addr`, says `hello` (at most 16 KiB) and waits for its answer, all within
-    /// `timeout`. From then on `handler` gets the replies. `handler` hears nothing when this fails. Needs no
-    /// particular executor around it.
+    /// Connects to the node at `addr`, sends `hello` (at most 16 KiB) and waits for the response, all within `timeout`. `handler`
+    /// then receives the replies; it is never called if connecting fails. Can be awaited on any executor.
     ///
     /// # Errors
     /// [`ConnectError`].
@@ -211,7 +208,7 @@ impl ClientEndpoint {
             Ok(this.0.carry(greeted, Box::new(handler)))
         };
         let tasks = &self.0.tasks;
-        // An error of the task itself is a panic or a runtime that is gone.
+        // A join error means that the task panicked or the runtime has shut down.
         tasks.handle().spawn(tasks.guard("connect", connecting)).await.unwrap_or(Err(ConnectError::Dead))
     }
 
@@ -229,7 +226,7 @@ impl ClientEndpoint {
             }
             None => refused(stream::reason(&error)),
         })?;
-        // Closes the connection on every way out but the last: a greeting given up is no connection.
+        // Closes the connection on every early return, and when the hello exchange is cancelled.
         let guard = CloseUnlessKept(Some(connection.clone()));
         let node = tls::admit(&connection, &self.0.identity)
             .and_then(|(_, certified)| tls::require_node(&certified, None))
@@ -301,7 +298,7 @@ impl Inner {
         let writer = {
             let queue = queue.clone();
             async move {
-                // The reader hears of the connection's end and says so; here it only ends the writing.
+                // The reader task reports the closed connection; here an error only stops the writer.
                 let _ = write_queue(&mut send, &queue).await;
             }
         };
@@ -328,7 +325,7 @@ async fn read(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) -> Strea
     }
 }
 
-/// Says that the connection is gone, whichever way its task ends.
+/// Calls [`ReplyHandler::closed`] on drop, however the reader task ends.
 struct ClosedOnce {
     handler: Box<dyn ReplyHandler>,
     connection: quinn::Connection,
@@ -371,31 +368,31 @@ struct Open {
 }
 
 impl ClientConnection {
-    /// Queues one request; its payload is `parts`, one behind the other. Never blocks, may be called from any
-    /// thread. A queued request may still be lost with its connection.
+    /// Queues one request, whose payload is the concatenation of `parts`. Never blocks, and may be called from any thread. A
+    /// queued request is still lost if the connection fails.
     ///
     /// # Errors
-    /// [`SendError`]; the request was not sent then.
+    /// [`SendError`]; the request was not sent.
     pub fn send(&self, parts: &[Bytes]) -> Result<(), SendError> {
         Ok(self.0.queue.push(REQUEST, parts)?)
     }
 
-    /// Which node this leads to, by its certificate.
+    /// The id of the connected node, from its certificate.
     pub fn node(&self) -> u64 {
         self.0.node
     }
 
-    /// What the node answered to the hello.
+    /// The node's response to the hello.
     pub fn hello(&self) -> &Bytes {
         &self.0.answer
     }
 
-    /// Whether the connection still stands, as far as this side knows.
+    /// Whether the connection is still open, as far as this side knows.
     pub fn is_open(&self) -> bool {
         self.0.connection.close_reason().is_none()
     }
 
-    /// Closes the connection now; its handler hears of it.
+    /// Closes the connection immediately and notifies its handler.
     pub fn close(&self) {
         stream::close(&self.0.connection, CloseCode::Done, "done");
     }

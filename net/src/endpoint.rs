@@ -1,4 +1,4 @@
-//! A UDP socket with QUIC on it.
+//! Binds a UDP socket and opens a QUIC endpoint on it.
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, UdpSocket};
@@ -12,13 +12,13 @@ use crate::limits::Limits;
 use crate::supervise::{Supervised, Tasks};
 use crate::tls;
 
-/// How long an address may still be held by a transport of this process that is just ending.
-const BIND_PATIENCE: Duration = Duration::from_millis(1000);
+/// How long to wait for an address that a stopping transport of this process may still hold.
+const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
 const PAUSE: Duration = Duration::from_millis(10);
-/// Packets that are dropped at most: more than a socket's buffer holds.
+/// Limit on the stale packets to drop: more than a socket buffer holds.
 const STALE_MAX: usize = 65_536;
 
-/// A bound socket, and the size of its buffer where that is smaller than wanted.
+/// A bound socket, with its actual buffer size if that is smaller than requested.
 #[derive(Debug)]
 pub(crate) struct Bound {
     socket: UdpSocket,
@@ -30,9 +30,9 @@ impl Bound {
         tls::bind(addr, buffer).map(|(socket, short)| Self { socket, short })
     }
 
-    /// Blocks its thread while the address is in use, for a second at most.
+    /// Binds, blocking the thread for up to a second while the address is in use.
     pub(crate) fn blocking(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
-        let until = Instant::now() + BIND_PATIENCE;
+        let until = Instant::now() + BIND_TIMEOUT;
         loop {
             match Self::new(addr, buffer) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < until => {
@@ -43,10 +43,10 @@ impl Bound {
         }
     }
 
-    /// Waits while the address is in use, for `patience` at most. The runtime goes on meanwhile: whoever has
-    /// the address may need it to end.
-    pub(crate) async fn patiently(addr: SocketAddr, buffer: usize, patience: Duration) -> io::Result<Self> {
-        let until = Instant::now() + patience;
+    /// Binds, waiting up to `timeout` while the address is in use. Does not block the runtime, which the current holder of the
+    /// address may need in order to shut down.
+    pub(crate) async fn patiently(addr: SocketAddr, buffer: usize, timeout: Duration) -> io::Result<Self> {
+        let until = Instant::now() + timeout;
         loop {
             match Self::new(addr, buffer) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < until => {
@@ -57,7 +57,7 @@ impl Bound {
         }
     }
 
-    /// The same, after the runtime has shown that it can listen on it and keep time.
+    /// Checks that the current runtime has a timer and can register the socket.
     pub(crate) fn proven(self) -> io::Result<Self> {
         drop(tokio::time::sleep(Duration::ZERO));
         self.socket.set_nonblocking(true)?;
@@ -65,13 +65,11 @@ impl Bound {
         Ok(Self { socket, ..self })
     }
 
-    /// Drops packets that came before the endpoint listens: their senders have given up, and others would
-    /// wait behind them.
+    /// Drops packets that arrived before the endpoint listened: their senders have given up, and they would delay new ones.
     pub(crate) fn forget_stale(&self) -> io::Result<()> {
         self.socket.set_nonblocking(true)?;
         let mut byte = [0; 1];
-        // An error means that the buffer is empty, or that an earlier packet was returned. A dead socket
-        // shows again later.
+        // An error means an empty buffer, or that an earlier packet bounced. A broken socket fails again later.
         let _dropped = (0..STALE_MAX).take_while(|_| self.socket.recv_from(&mut byte).is_ok()).count();
         Ok(())
     }

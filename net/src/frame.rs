@@ -1,4 +1,4 @@
-//! One frame on a stream: its bytes, and how they are checked on the way in.
+//! The wire format of a frame, and the checks on received frames.
 //!
 //! | offset | bytes  | field    | note                                             |
 //! |--------|--------|----------|--------------------------------------------------|
@@ -10,16 +10,16 @@
 //! | 12     | 4      | crc      | CRC-32 of bytes 0 to 11 and the payload, little-endian |
 //! | 16     | length | payload  |                                                  |
 //!
-//! TLS already protects the bytes on the way; the CRC finds what goes wrong in memory on either side of it. A
-//! stream on which one frame is malformed has no next frame: the connection is closed.
+//! TLS protects the bytes in transit; the CRC detects memory corruption on either side. A stream cannot recover from a malformed
+//! frame, so the connection is closed.
 
 use std::ops::RangeInclusive;
 
 use bytes::{Bytes, BytesMut};
 
-/// Bytes in front of every payload.
+/// Size of the frame header in bytes.
 pub const HEADER_LEN: usize = 16;
-/// The first kind that a user of the transport may give a frame; up to 255 they are the user's.
+/// The first frame kind available to users of the transport. All kinds from here to 255 are theirs.
 pub const FIRST_USER_KIND: u8 = 16;
 
 pub(crate) const HELLO: u8 = 1;
@@ -33,19 +33,19 @@ pub(crate) const SNAPSHOT_DONE: u8 = 7;
 const MAGIC: [u8; 4] = *b"rmap";
 const VERSION: u8 = 1;
 
-/// What is wrong with a frame. There is nothing to do but to close the connection it came on.
+/// Why a frame is malformed. The only remedy is to close its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The first four bytes are not ours.
+    /// The first four bytes are not the magic number.
     #[error("frame starts with {0:02x?}, not with the magic")]
     Magic([u8; 4]),
-    /// The other side speaks a version that this side does not.
-    #[error("frame has version {0}, this side speaks {VERSION}")]
+    /// The frame version is not supported by this side.
+    #[error("frame has version {0}, this side supports {VERSION}")]
     Version(u8),
-    /// A kind that has no place on this stream.
-    #[error("frame of kind {0} has no place on this stream")]
+    /// The frame kind is not allowed on this stream.
+    #[error("frame of kind {0} is not allowed on this stream")]
     Kind(u8),
-    /// The reserved bytes are in use.
+    /// The reserved bytes are not zero.
     #[error("frame has {0:#06x} in its reserved bytes")]
     Reserved(u16),
     /// The claimed length is over the limit of the stream.
@@ -58,14 +58,14 @@ pub enum FrameError {
         /// The most that is accepted, in bytes.
         limit: usize,
     },
-    /// The checksum does not hold.
+    /// The checksum does not match.
     #[error("frame of kind {kind} has checksum {found:08x}, its header says {claimed:08x}")]
     Checksum {
         /// The frame's kind.
         kind: u8,
-        /// What the bytes give.
+        /// The checksum computed from the received bytes.
         found: u32,
-        /// What the header says.
+        /// The checksum in the header.
         claimed: u32,
     },
     /// The stream ended inside a frame.
@@ -76,13 +76,13 @@ pub enum FrameError {
 /// A frame that passed its checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What it is; see [`FIRST_USER_KIND`].
+    /// The frame type; see [`FIRST_USER_KIND`].
     pub kind: u8,
-    /// What it carries. A slice of the receive buffer: copy what is to be kept for long.
+    /// The payload, a slice of the receive buffer: copy it if it is kept for long.
     pub payload: Bytes,
 }
 
-/// The header of a frame whose payload is `parts`, one behind the other. `None` when they exceed a `u32`.
+/// The header of a frame whose payload is the concatenation of `parts`. `None` if the length exceeds a `u32`.
 pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
     let length: usize = parts.iter().map(Bytes::len).sum();
     let mut header = [0; HEADER_LEN];
@@ -98,9 +98,9 @@ pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
     Some(header)
 }
 
-/// Takes a stream's bytes as they come and gives whole, checked frames.
+/// An incremental decoder that turns a stream's bytes into complete, checked frames.
 ///
-/// Memory follows the bytes that arrived, never the length that a header claims.
+/// Memory use depends on the bytes received, never on the length that a header claims.
 #[derive(Debug)]
 pub struct Decoder {
     kinds: RangeInclusive<u8>,
@@ -121,7 +121,7 @@ impl Decoder {
         Decoder { kinds, limit, buffer: BytesMut::new() }
     }
 
-    /// Changes what is accepted from the next frame on.
+    /// Changes the accepted kinds and size limit, from the next frame on.
     pub fn accept(&mut self, kinds: RangeInclusive<u8>, limit: usize) {
         self.kinds = kinds;
         self.limit = limit;
@@ -135,7 +135,7 @@ impl Decoder {
     /// The next whole frame, or `None` when more bytes are needed.
     ///
     /// # Errors
-    /// [`FrameError`] as soon as the bytes show it: a bad header is refused without waiting for its payload.
+    /// [`FrameError`], as early as possible: a bad header is rejected without waiting for its payload.
     #[expect(
         clippy::should_implement_trait,
         reason = "a failed decoder has no next item, so it is no iterator"
@@ -156,7 +156,7 @@ impl Decoder {
         }
     }
 
-    /// Payload bytes of the frame that has begun and is not whole; `None` before its header is.
+    /// The payload length of the partly received frame; `None` until its header is complete.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -164,7 +164,7 @@ impl Decoder {
         Ok(self.claim()?.map(|claim| claim.length))
     }
 
-    /// Says whether the stream may end here.
+    /// Checks that the stream is at a frame boundary, where it may end.
     ///
     /// # Errors
     /// [`FrameError::Truncated`] when it ended inside a frame.

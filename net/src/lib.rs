@@ -1,8 +1,8 @@
-//! Frames between authenticated addresses over QUIC. Knows no Raft and no disk.
+//! raftmap's transport: framed messages over QUIC with mTLS. Independent of Raft and of storage.
 //!
-//! A node runs [`Peers`]: one UDP port for its peers and its clients. A client runs a [`ClientEndpoint`]. Both show an
-//! [`Identity`], and nothing is said before both certificates are checked. What goes to and fro is opaque here: bytes
-//! with a kind, in the frames that [`frame`] describes.
+//! A node runs [`Peers`]: one UDP port for its peers and its clients. A client runs a [`ClientEndpoint`]. Both present an
+//! [`Identity`], and no data is exchanged before both certificates are verified. Messages are opaque to this crate: a kind and a
+//! payload, in the format that [`frame`] describes.
 //!
 //! ```no_run
 //! # use std::{sync::Arc, net::SocketAddr};
@@ -51,6 +51,6 @@ pub use server::{ClientService, ClientSession, ReplySender};
 pub use stats::Stats;
 pub use stream::Credit;
 pub use supervise::OnDead;
-/// The name that version 0.1.0 had for it.
+/// The name of [`AdmitError`] in version 0.1.0.
 pub use tls::AdmitError as Refusal;
 pub use tls::{AdmitError, TlsError};

@@ -1,24 +1,23 @@
-//! Every number of the wire in one place: sizes in bytes, waits as durations, and what happens at each bound.
+//! The transport's size limits and timeouts, and what happens when each is reached.
 
 use std::time::Duration;
 
-/// What the transport may use. [`Limits::default`] suits three to seven nodes in one building.
+/// The transport's limits; sizes are in bytes. [`Limits::default`] suits three to seven nodes on a local network.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// A TLS handshake together with the hello must end within this, or the connection is given up.
+    /// Timeout for the TLS handshake together with the hello exchange.
     pub handshake: Duration,
-    /// A connection on which nothing was heard for this long is dead. Above `keep_alive`.
+    /// Idle timeout: a connection that receives nothing for this long is closed. Must exceed `keep_alive`.
     pub idle: Duration,
-    /// How often the dialling side shows a sign of life on a quiet connection. About a third of `idle`.
+    /// Interval of the dialling side's keep-alives on a quiet connection. About a third of `idle`.
     pub keep_alive: Duration,
-    /// First wait before dialling again; doubles, with jitter, up to `backoff_max`.
+    /// Initial backoff before dialling again; doubles, with jitter, up to `backoff_max`.
     pub backoff_min: Duration,
-    /// Longest wait before dialling again.
+    /// Maximum backoff before dialling again.
     pub backoff_max: Duration,
-    /// Bytes queued to one peer as [`Class::Urgent`](crate::Class); a frame above that is dropped and
-    /// counted.
+    /// Bytes queued to one peer as [`Class::Urgent`](crate::Class); a frame that does not fit is dropped and counted.
     pub urgent_queue: usize,
-    /// Bytes queued to one peer as [`Class::Log`](crate::Class); a frame above that is dropped and counted.
+    /// Bytes queued to one peer as [`Class::Log`](crate::Class); a frame that does not fit is dropped and counted.
     pub log_queue: usize,
     /// Largest payload of an urgent frame. At most `urgent_queue` with its header.
     pub urgent_frame: usize,
@@ -28,34 +27,33 @@ pub struct Limits {
     pub request_frame: usize,
     /// Largest payload of a reply to a client.
     pub reply_frame: usize,
-    /// Request bytes queued on one client connection (client side); above it `send` says so.
+    /// Request bytes queued on one client connection (client side); above it `send` returns an error.
     pub request_queue: usize,
     /// Reply bytes queued for one client; above it the reader is too slow and the connection is closed.
     pub reply_queue: usize,
-    /// Request bytes of one connection handed over and not yet released; above it reading pauses.
+    /// Request bytes of one connection that are delivered and not yet released; above it reading pauses (backpressure).
     pub request_credit: usize,
-    /// Request bytes of all connections handed over and not yet released; above it reading pauses.
+    /// Request bytes of all connections that are delivered and not yet released; above it reading pauses.
     pub all_requests_credit: usize,
-    /// A client's request that has begun must go on within this, and end within this and the time that its
-    /// length takes at `request_pace`; otherwise its connection is closed.
+    /// Read timeout within a client request. A partly received request must make progress within this time, and complete within
+    /// this time plus its length divided by `request_pace`; otherwise its connection is closed.
     pub request_patience: Duration,
-    /// Least speed of a request that has begun, in bytes a second.
+    /// Minimum transfer rate of a partly received request, in bytes per second.
     pub request_pace: usize,
-    /// Bytes of all clients' requests above 64 KiB that are on their way in; above it reading pauses.
+    /// Total bytes of partly received client requests larger than 64 KiB; above it reading pauses.
     pub large_requests: usize,
-    /// Client connections at a time; one more is refused.
+    /// Limit on concurrent client connections; further ones are refused.
     pub clients: usize,
-    /// Handshakes at a time; from a quarter of it on addresses must prove themselves, above it they are
-    /// refused.
+    /// Limit on concurrent handshakes; further ones are refused. Above a quarter of it, a QUIC retry validates addresses.
     pub handshakes: usize,
-    /// Wanted size of each socket buffer. Less is warned about, not refused.
+    /// Requested size of each socket buffer. A smaller buffer causes a warning, not an error.
     pub socket_buffer: usize,
     /// Hand the kernel several packets in one call. Off for network cards that mishandle it.
     pub segmentation_offload: bool,
-    /// A snapshot transfer that moves nothing for this long has failed.
+    /// A snapshot transfer fails if it makes no progress for this long.
     pub snapshot_stall: Duration,
-    /// How long the receiver of a whole snapshot may take to accept it: reading a large map takes minutes. A
-    /// receiver that has gone is noticed by the connection's end.
+    /// How long the receiver of a complete snapshot may take to accept it: loading a large map takes minutes. A dead receiver is
+    /// detected when its connection closes.
     pub snapshot_verdict: Duration,
 }
 
@@ -105,10 +103,10 @@ pub struct LimitsError {
 }
 
 impl Limits {
-    /// Checks each limit against its neighbours.
+    /// Checks that the limits are consistent with each other.
     ///
     /// # Errors
-    /// The first pair that contradicts itself, with both numbers.
+    /// The first inconsistent pair, with both values.
     pub fn validate(&self) -> Result<(), LimitsError> {
         let below = |low, low_value: Duration, high, high_value: Duration| {
             check(

@@ -1,7 +1,6 @@
-//! Frames that wait for a stream: bounded in bytes, never blocking the sender, handed over many at a time.
+//! The send queue of a stream: bounded in bytes, never blocking the sender, and drained in batches.
 //!
-//! Small parts are copied behind one another as they come, so that a hundred small frames cost one write;
-//! large parts go as they are.
+//! Small parts are copied into one buffer, so that a hundred small frames cost one write. Large parts are not copied.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -18,22 +17,21 @@ const COPY_MAX: usize = 4 * 1024;
 /// Why a frame was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejected {
-    /// Nothing is sent at the moment.
+    /// The queue is closed: there is no connection.
     Closed,
-    /// It would exceed the queue's bytes, or its own limit.
+    /// The frame would exceed the queue's byte limit or the frame size limit.
     Full,
 }
 
-/// What a queue takes, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// Of all frames that wait, with their headers.
+    /// Limit on the bytes of all queued frames, including headers.
     pub(crate) queue: usize,
-    /// Of one frame's payload.
+    /// Limit on the payload bytes of one frame.
     pub(crate) frame: usize,
 }
 
-/// Encoded frames in the order in which they came.
+/// A FIFO queue of encoded frames.
 #[derive(Debug)]
 pub(crate) struct SendQueue {
     bounds: Bounds,
@@ -44,41 +42,40 @@ pub(crate) struct SendQueue {
 #[derive(Debug, Default)]
 struct State {
     open: bool,
-    /// Of `chunks` and `tail`.
+    /// Bytes in `chunks` and `tail`.
     queued: usize,
-    /// Taken by the writer and perhaps not yet written: still counts.
+    /// Bytes taken by the writer and perhaps not yet written. They still count towards the limit.
     taken: usize,
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
 }
 
 impl SendQueue {
-    /// Closed.
+    /// Creates a closed queue.
     pub(crate) fn new(bounds: Bounds) -> Self {
         SendQueue { bounds, state: Mutex::default(), ready: Notify::new() }
     }
 
-    /// Takes frames from now on, for a new stream: whatever was left for an older one is gone.
+    /// Opens the queue for a new stream, discarding frames left from the previous stream.
     pub(crate) fn open(&self) {
         *lock(&self.state) = State { open: true, ..State::default() };
     }
 
-    /// Takes no frames from now on, and forgets those it has.
+    /// Rejects frames from now on, and discards the queued ones.
     pub(crate) fn close(&self) {
         *lock(&self.state) = State::default();
     }
 
-    /// Bytes that there is room for in all.
     pub(crate) fn limit(&self) -> usize {
         self.bounds.queue
     }
 
-    /// Adds one frame whose payload is `parts`, one behind the other.
+    /// Adds one frame whose payload is the concatenation of `parts`.
     pub(crate) fn push(&self, kind: u8, parts: &[Bytes]) -> Result<(), Rejected> {
         self.push_leaving(0, kind, parts)
     }
 
-    /// As `push`, if `spare` bytes stay free behind it; an empty queue takes it in any case.
+    /// As `push`, but only if `spare` bytes stay free afterwards. An empty queue ignores `spare`.
     pub(crate) fn push_leaving(&self, spare: usize, kind: u8, parts: &[Bytes]) -> Result<(), Rejected> {
         let length: usize = parts.iter().map(Bytes::len).sum();
         if length > self.bounds.frame {
@@ -104,13 +101,13 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Waits for frames and takes all there are. What was taken before counts as written.
+    /// Waits for frames and takes all of them. The previous batch now counts as written.
     pub(crate) async fn take(&self) -> Vec<Bytes> {
         self.take_up_to(usize::MAX).await
     }
 
-    /// As `take`, but no more than `most` bytes, which may end within a frame. What is taken counts until all of it is
-    /// written, so on a slow way a writer that takes everything halves the queue.
+    /// As `take`, but at most `most` bytes, which may end inside a frame. A batch counts towards the limit until all of it is
+    /// written, so on a slow network a writer that takes everything halves the queue's capacity.
     pub(crate) async fn take_up_to(&self, most: usize) -> Vec<Bytes> {
         loop {
             if let Some(chunks) = lock(&self.state).take(most) {

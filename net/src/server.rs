@@ -1,4 +1,4 @@
-//! A node's end of its clients' connections: one stream each, with many requests and replies on it at a time.
+//! The node side of client connections: one stream each, multiplexing many requests and replies.
 
 use std::sync::Arc;
 
@@ -15,20 +15,19 @@ use crate::stats::Counters;
 use crate::stream::{self, CloseCode, Credit, FrameReader, Pace, StreamError, write_frame, write_queue};
 use crate::tls;
 
-/// Largest hello of a client, and of its answer, in bytes.
+/// Size limit in bytes of a client's hello and of the response to it.
 pub(crate) const HELLO_MAX: usize = 16 * 1024;
 
-/// Requests up to this take up no room while they come: a connection's window bounds them.
+/// Requests up to this size do not count against `large_requests`: the connection's receive window bounds them.
 const SMALL_REQUEST: usize = 64 * 1024;
 
-/// The node behind the wire, as its clients meet it.
+/// The callback that a node implements to accept clients.
 pub trait ClientService: Send + Sync + 'static {
-    /// Takes a new client in, whose certificate was checked. `hello` is what it said first, at most 16 KiB.
-    /// Must not block. Returns what is answered to the hello (at most 16 KiB) and who takes this connection's
-    /// requests.
+    /// Admits a new client, whose certificate is verified. `hello` is its first message, at most 16 KiB. Must not block. Returns
+    /// the response to the hello (at most 16 KiB) and the session that handles this connection's requests.
     ///
     /// # Errors
-    /// Why it may not come in, in words for the client.
+    /// Why the client is refused, as text for the client.
     fn connected(
         &self,
         client: Certified,
@@ -37,12 +36,10 @@ pub trait ClientService: Send + Sync + 'static {
     ) -> Result<(Bytes, Box<dyn ClientSession>), String>;
 }
 
-/// Takes the requests of one client connection, in the order in which they came. Dropped when the connection
-/// ends.
+/// Handles the requests of one client connection, in arrival order. Dropped when the connection closes.
 pub trait ClientSession: Send {
-    /// Takes one request. Runs on a transport task: must not block, and a panic in it ends the transport.
-    /// `payload` is a slice of a larger buffer; `credit` is the room it takes up, to be dropped when the
-    /// request is done with.
+    /// Handles one request. Runs on a transport task: it must not block, and a panic stops the transport. `payload` is a slice of
+    /// a larger buffer. Drop `credit`, its flow-control credit, once the request is processed.
     fn request(&mut self, payload: Bytes, credit: Credit);
 }
 
@@ -58,11 +55,10 @@ struct Replies {
 }
 
 impl ReplySender {
-    /// Queues one reply; its payload is `parts`, one behind the other. Never blocks. Returns whether it was
-    /// queued: it may still be lost with the connection.
+    /// Queues one reply, whose payload is the concatenation of `parts`. Never blocks. Returns whether the reply was queued; it is
+    /// still lost if the connection fails.
     ///
-    /// A client that lets its replies pile up beyond the limit is disconnected: it must ask again elsewhere
-    /// or later.
+    /// A client whose unread replies exceed the queue limit is disconnected, and must retry elsewhere or later.
     pub fn send(&self, parts: &[Bytes]) -> bool {
         match self.0.queue.push(REPLY, parts) {
             Ok(()) => true,
@@ -84,17 +80,16 @@ impl ReplySender {
         }
     }
 
-    /// Queues one reply that may also be withheld, such as a large one that can be asked for again: it leaves
-    /// a quarter of the queue to those that [`send`](Self::send) brings. Never blocks; closes nothing.
+    /// Queues a reply that may be dropped, such as a large one that the client can request again. A quarter of the queue stays
+    /// reserved for [`send`](Self::send). Never blocks, and never closes the connection.
     ///
     /// # Errors
-    /// [`SendError::Busy`] where it does not fit at the moment, [`SendError::Closed`] where the connection is
-    /// gone.
+    /// [`SendError::Busy`] if the reply does not fit at the moment, [`SendError::Closed`] if the connection is closed.
     pub fn try_send(&self, parts: &[Bytes]) -> Result<(), SendError> {
         Ok(self.0.queue.push_leaving(self.0.queue.limit() / 4, REPLY, parts)?)
     }
 
-    /// Whether the connection still stands.
+    /// Whether the connection is still open.
     pub fn is_open(&self) -> bool {
         self.0.connection.close_reason().is_none()
     }
@@ -110,7 +105,7 @@ pub(crate) struct Greeted {
     _slot: OwnedSemaphorePermit,
 }
 
-/// Takes a client in, or closes its connection with the reason.
+/// Admits a client, or closes its connection with the reason.
 pub(crate) async fn greet(
     shared: &Arc<Shared>,
     connection: Connection,
@@ -151,7 +146,7 @@ async fn exchange_hello(
         connection: connection.clone(),
         shared: Arc::downgrade(shared),
     }));
-    // Open before the service knows of it: what it sends at once is not lost, but leaves behind the hello.
+    // Open the queue first, so that replies sent from within `connected` are not lost. They follow the hello response.
     replies.0.queue.open();
     let (answer, session) = shared.clients.connected(client, hello, replies.clone())?;
     write_frame(&mut send, HELLO, answer).await.map_err(|error| error.to_string())?;
@@ -159,10 +154,10 @@ async fn exchange_hello(
     Ok(Greeted { connection: connection.clone(), send, frames, session, replies, _slot: slot })
 }
 
-/// Carries requests and replies until the connection ends.
+/// Serves requests and replies until the connection closes.
 pub(crate) async fn serve(shared: &Arc<Shared>, greeted: Greeted) {
     let Greeted { connection, mut send, mut frames, mut session, replies, _slot } = greeted;
-    // Writer and reader are tasks of their own, so that a burst of one does not keep the other waiting.
+    // Writer and reader are separate tasks, so that a burst on one does not delay the other.
     let writer = tokio::spawn(shared.tasks.guard("reply writer", {
         let replies = replies.clone();
         async move { write_queue(&mut send, &replies.0.queue).await }

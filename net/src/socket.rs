@@ -1,4 +1,4 @@
-//! A UDP socket that counts what it sends: each packet costs both ends more than the bytes in it.
+//! A UDP socket that counts sent packets: the per-packet cost at both ends exceeds that of the bytes.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -10,7 +10,6 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-/// Another socket, and where its packets are counted.
 #[derive(Debug)]
 pub(crate) struct CountingSocket {
     pub(crate) inner: Arc<dyn AsyncUdpSocket>,

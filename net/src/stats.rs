@@ -1,15 +1,14 @@
-//! What the transport counts, so that silence and loss can be told apart.
+//! The transport's counters, which tell an idle link from one that loses frames.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One line makes a counter. Programs may take [`Stats`] apart, so its `fields` stay as they are: a new
-/// counter is one of the `named`.
+/// Declares one counter per line. Programs may destructure [`Stats`], so `fields` is frozen: add new counters to `named`.
 macro_rules! counters {
     (
         fields { $($(#[$doc:meta])* $name:ident,)* }
         named { $($(#[$named_doc:meta])* $named:ident,)* }
     ) => {
-        /// Counted since the start; every field only grows.
+        /// The transport's counters since it started. Every field is monotonic.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Stats { $($(#[$doc])* pub $name: u64,)* }
 
@@ -24,7 +23,7 @@ macro_rules! counters {
                 Stats { $($name: self.$name.get(),)* }
             }
 
-            /// Each with its name, which begins with `net_`.
+            /// Every counter with its name, prefixed with `net_`.
             pub(crate) fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![
                     $((concat!("net_", stringify!($name)), self.$name.get()),)*
@@ -37,35 +36,35 @@ macro_rules! counters {
 
 counters! {
     fields {
-        /// Connections to peers that got as far as their hello.
+        /// Peer connections that completed the hello exchange.
         peer_connections,
-        /// Of these, replaced by a newer one from the same node.
+        /// Peer connections replaced by a newer one from the same node.
         peer_replaced,
         /// Attempts to reach a peer that failed.
         dials_failed,
-        /// Connections refused for who they are or what their hello says.
+        /// Connections refused because of their certificate or hello.
         refused,
-        /// Handshakes not begun because too many were under way.
+        /// Handshakes ignored because too many were in progress.
         handshakes_turned_away,
-        /// Frames for peers dropped because nothing was connected.
+        /// Frames dropped because their peer was not connected.
         dropped_unconnected,
         /// Frames for peers dropped because their queue was full.
         dropped_full,
         /// Connections closed for a malformed frame.
         malformed,
-        /// Client connections that got as far as their hello.
+        /// Client connections that completed the hello exchange.
         client_connections,
         /// Client connections refused because there were too many.
         clients_turned_away,
         /// Client connections closed because their replies were not read.
         slow_readers,
-        /// Client connections closed because a request that had begun came too slowly.
+        /// Client connections closed because a partly received request arrived too slowly.
         slow_senders,
-        /// Snapshots whose receiver had all of it and said so.
+        /// Snapshots that were sent completely and acknowledged.
         snapshots_sent,
-        /// Snapshots that a peer offered and that were not taken, offers that broke off among them.
+        /// Snapshots offered by a peer and not accepted, including interrupted offers.
         snapshots_refused,
-        /// Snapshots received whole and kept.
+        /// Snapshots received completely and stored.
         snapshots_received,
     }
     named {
@@ -86,8 +85,7 @@ impl Counter {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts, and says whether it is worth a line in the log: the 1st, 2nd, 4th, 8th ... time it is, so that
-    /// nobody can fill the log by doing it again and again.
+    /// Increments, and returns whether to log: only the 1st, 2nd, 4th, 8th ... time, so that a peer cannot flood the log.
     pub(crate) fn add_one_worth_a_line(&self) -> bool {
         (self.0.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
     }

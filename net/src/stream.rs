@@ -1,4 +1,4 @@
-//! Frames out of and into one QUIC stream, and the words with which a connection is closed.
+//! Reads and writes frames on a QUIC stream, and defines the close codes and reasons of connections.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::frame::{self, Decoder, Frame, FrameError};
 use crate::queue::SendQueue;
 
-/// Why a connection was closed, as a number that the other side sees.
+/// The QUIC application error code with which a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseCode {
     Stopping = 1,
@@ -24,10 +24,10 @@ pub(crate) enum CloseCode {
     SlowSender = 7,
 }
 
-/// Bytes of a closing reason: more than any of ours has, and too few for a peer to fill the log with.
+/// Byte limit of a close reason: enough for all of raftmap's reasons, and too small for a peer to flood the log.
 const REASON_MAX: usize = 300;
 
-/// Closes a connection, unless it is closed already: the first reason is the one to tell.
+/// Closes a connection unless it is already closed, so that the first reason is the one reported.
 pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
     if connection.close_reason().is_some() {
         return;
@@ -35,29 +35,29 @@ pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &st
     connection.close(VarInt::from_u32(code as u32), reason.get(..REASON_MAX).unwrap_or(reason).as_bytes());
 }
 
-/// Whether the other side closed it for a newer one of the same node.
+/// Whether the other side closed the connection in favour of a newer one from the same node.
 pub(crate) fn was_replaced(connection: &quinn::Connection) -> bool {
     let replaced = VarInt::from_u32(CloseCode::Replaced as u32);
     matches!(connection.close_reason(), Some(ConnectionError::ApplicationClosed(close)) if close.error_code == replaced)
 }
 
-/// The words for a connection that the other side closes for this reason.
+/// Formats a close reason received from the other side, escaped and truncated.
 pub(crate) fn closed_for(reason: &[u8]) -> String {
     let text = String::from_utf8_lossy(reason);
     format!("closed by the other side: {}", text.escape_debug().take(REASON_MAX).collect::<String>())
 }
 
-/// The other side's reason in words, without what would disturb a log.
+/// Describes a connection error as text that is safe to log.
 pub(crate) fn reason(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) => closed_for(&close.reason),
-        ConnectionError::TimedOut => "nothing was heard for too long: is it up, and does UDP pass?".into(),
+        ConnectionError::TimedOut => "the connection timed out: is it up, and does UDP pass?".into(),
         ConnectionError::ConnectionClosed(close)
             if close.error_code
                 == quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into()) =>
         {
             format!(
-                "the authority of this side's certificate was dropped there, or is not in its ca.pem; a new certificate is made by: raftmap cert ({close})"
+                "the CA of this side's certificate was dropped there, or is not in its ca.pem; issue a new certificate with: raftmap cert ({close})"
             )
         }
         other => other.to_string(),
@@ -69,13 +69,13 @@ pub(crate) fn reason(error: &ConnectionError) -> String {
 pub(crate) enum StreamError {
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// A sound frame whose receiver refused its content.
+    /// A well-formed frame whose content the receiver rejected.
     #[error("{0}")]
     Content(String),
-    /// A frame that was begun does not go on, or not as fast as it must.
+    /// A partly received frame stalled, or arrived below the minimum rate.
     #[error("a frame of {0} bytes came too slowly")]
     Slow(usize),
-    /// The same of a header.
+    /// A partly received header stalled.
     #[error("a frame's header came too slowly")]
     SlowHeader,
     #[error("stream ended")]
@@ -86,18 +86,18 @@ pub(crate) enum StreamError {
     Write(#[from] WriteError),
 }
 
-/// How fast a frame must come once it has begun.
+/// The timeout and minimum rate for a partly received frame.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
-    /// The longest silence within a frame, and the least time that a frame gets.
+    /// The longest gap within a frame, and the minimum time allowed for a frame.
     pub(crate) patience: Duration,
-    /// A frame gets a second more for so many bytes.
+    /// A frame is allowed one more second for each this many bytes.
     pub(crate) bytes_a_second: usize,
-    /// Frames of up to so many payload bytes take up no room.
+    /// Frames with at most this many payload bytes need no credit while they arrive.
     pub(crate) small: usize,
 }
 
-/// Reads frames. Its futures may be dropped and made again without loss.
+/// Reads frames. Its futures are cancel safe.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     stream: RecvStream,
@@ -109,7 +109,7 @@ impl FrameReader {
         FrameReader { stream, decoder: Decoder::new(kinds, limit) }
     }
 
-    /// Changes what is accepted from the next frame on.
+    /// Changes the accepted kinds and size limit, from the next frame on.
     pub(crate) fn accept(&mut self, kinds: RangeInclusive<u8>, limit: usize) {
         self.decoder.accept(kinds, limit);
     }
@@ -123,9 +123,8 @@ impl FrameReader {
         }
     }
 
-    /// As [`FrameReader::next`], from a sender who may begin frames and never end them. A frame must come at
-    /// its pace. While a large one comes, it takes up room in `large`, and `widen` opens the connection's
-    /// window for it.
+    /// As [`FrameReader::next`], for a sender that may never finish a frame. The frame must arrive at `pace`. A large frame holds
+    /// credit from `large` while it arrives, and `widen` enlarges the connection's receive window for it.
     pub(crate) async fn next_at(
         &mut self,
         pace: Pace,
@@ -144,7 +143,7 @@ impl FrameReader {
                 }
                 Some(length) if length <= pace.small => return self.rest(length, pace).await,
                 Some(length) => {
-                    // Until there is room, what comes waits in the usual window.
+                    // Until credit is available, the default receive window bounds the incoming bytes.
                     let _room = Credit::take(large, None, length).await;
                     widen(length);
                     return self.rest(length, pace).await;
@@ -178,10 +177,10 @@ impl FrameReader {
         Ok(())
     }
 
-    /// The stream itself, for what comes behind the frames.
+    /// Returns the underlying stream, to read the raw bytes after the frames.
     ///
     /// # Errors
-    /// When more than the frames came already.
+    /// If bytes beyond the last frame are already buffered.
     pub(crate) fn into_stream(self) -> Result<RecvStream, StreamError> {
         self.decoder.finish()?;
         Ok(self.stream)
@@ -203,24 +202,23 @@ pub(crate) async fn write_frame(
     Ok(())
 }
 
-/// Writes what the queue has, for as long as the stream lives.
+/// Drains the queue into the stream until the stream fails.
 pub(crate) async fn write_queue(stream: &mut SendStream, queue: &SendQueue) -> Result<(), StreamError> {
     loop {
         stream.write_all_chunks(&mut queue.take().await).await?;
     }
 }
 
-/// Room that a received frame takes up until this is dropped; while too much is taken up, its stream is not
-/// read.
+/// The flow-control credit of a received frame, released on drop. A stream is not read while too much credit is held.
 ///
-/// Keep it with the frame for as long as the frame waits, and drop it when the frame is done with.
+/// Keep it with the frame, and drop it once the frame is processed.
 #[derive(Debug, Default)]
 pub struct Credit {
     _room: Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
 }
 
 impl Credit {
-    /// Waits for room for `bytes` (and a header) in `own`, then in `shared`.
+    /// Acquires credit for `bytes` plus a header, first from `own`, then from `shared`.
     pub(crate) async fn take(own: &Arc<Semaphore>, shared: Option<&Arc<Semaphore>>, bytes: usize) -> Self {
         // Limits are checked to fit a u32, and a frame to fit its credit.
         let bytes = u32::try_from(bytes + frame::HEADER_LEN).unwrap_or(u32::MAX);

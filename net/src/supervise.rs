@@ -1,4 +1,4 @@
-//! Tasks that nobody can lose: a panic in any of them is reported, so that no node lives on that cannot hear.
+//! Supervised tasks: a panic in any transport task is reported, so that a node never keeps running with a dead transport.
 
 use std::fmt;
 use std::future::Future;
@@ -15,16 +15,15 @@ use tokio::sync::watch;
 
 use crate::socket::CountingSocket;
 
-/// Called once, with the reason in words, when the transport can no longer be trusted to work.
+/// Called once, with the reason, when the transport has failed.
 pub type OnDead = Box<dyn FnOnce(String) + Send>;
 
-/// Locks, also after a panic elsewhere: what our mutexes guard is whole at every step, and the panic is
-/// reported.
+/// Locks, ignoring poisoning: the guarded data is consistent at every step, and the panic is reported separately.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Spawns tasks, hears of their panics, and tells them when to stop. Cheap to clone.
+/// Spawns tasks, reports their panics, and signals them to stop. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Tasks(Arc<Inner>);
 
@@ -70,7 +69,7 @@ impl Tasks {
         });
     }
 
-    /// `future`, whose panic is reported.
+    /// Wraps `future` so that a panic in it is reported.
     pub(crate) fn guard<F: Future>(
         &self,
         name: &'static str,
@@ -83,12 +82,11 @@ impl Tasks {
         }
     }
 
-    /// Reports the panic that drops it.
     pub(crate) fn alarm(&self, name: &'static str) -> Alarm {
         Alarm { name, inner: self.0.clone() }
     }
 
-    /// The transport is no longer to be trusted.
+    /// Reports that the transport has failed.
     pub(crate) fn report(&self, reason: String) {
         self.0.report(reason);
     }
@@ -108,7 +106,7 @@ impl Tasks {
 
     /// Returns when [`stop`](Self::stop) was called.
     pub(crate) async fn stopping(&self) {
-        // An error means that the sender is gone, and it lives in `self`.
+        // Cannot fail: `self` owns the sender.
         let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
@@ -140,7 +138,7 @@ impl Drop for Counted {
     }
 }
 
-/// Lives inside a task; when a panic unwinds through it, it says so.
+/// A guard held inside a task, which reports a panic that unwinds through it.
 pub(crate) struct Alarm {
     name: &'static str,
     inner: Arc<Inner>,
@@ -154,7 +152,7 @@ impl Drop for Alarm {
     }
 }
 
-/// Tokio for quinn. Panics of quinn's own tasks are reported too: one hostile packet may cause them.
+/// The tokio runtime adapter for quinn. It also reports panics in quinn's own tasks, which one hostile packet may cause.
 #[derive(Debug)]
 pub(crate) struct Supervised(pub(crate) Tasks);
 

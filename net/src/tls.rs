@@ -1,7 +1,7 @@
-//! TLS 1.3 on both sides of every connection, and QUIC with numbers of our own instead of the open internet's.
+//! The mTLS (TLS 1.3) configuration, and QUIC parameters tuned for a cluster rather than the open internet.
 //!
-//! The handshake proves that both certificates come from the cluster's authority and that the server is a node. What
-//! the certificate says beyond that is checked by [`admit`] right after it, before a byte of the stream is read.
+//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`admit`] checks the
+//! rest of the certificate right after the handshake, before any stream data is read.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -28,12 +28,12 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME};
 use crate::limits::Limits;
 
-/// Which protocol a connection speaks.
+/// The application protocol of a connection, negotiated by ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Alpn {
-    /// Node to node, where both say hello before either refuses.
+    /// Node to node. Both sides send their hello before either refuses.
     Peer,
-    /// Node to node, as versions 0.1.0 and 0.2.0 speak it: the accepting side refuses without its own hello.
+    /// Node to node, as in versions 0.1.0 and 0.2.0: the accepting side refuses without sending its own hello.
     LegacyPeer,
     /// Client (or node as a client) to node.
     Client,
@@ -51,24 +51,24 @@ impl Alpn {
         }
     }
 
-    /// The protocols that a dialling side offers in order to speak this one.
+    /// The protocols that a dialling side offers: this one, and its fallback if it has one.
     fn offered(self) -> Vec<Vec<u8>> {
         let fallback = (self == Alpn::Peer).then_some(Alpn::LegacyPeer);
         std::iter::once(self).chain(fallback).map(|alpn| alpn.name().to_vec()).collect()
     }
 }
 
-/// Why an identity gives no configuration.
+/// Why no TLS configuration can be built from an identity.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// Certificate, key or authority do not fit together.
+    /// The certificate, key and CA do not match.
     #[error("certificate and key do not fit together")]
     Rustls(#[from] rustls::Error),
-    /// The authority's certificate is no usable root.
-    #[error("the authority's certificate is no usable root")]
+    /// The CA certificate is not a usable trust root.
+    #[error("the CA certificate is not a usable trust root")]
     Root(#[from] rustls::client::VerifierBuilderError),
-    /// Never with the cipher suites that are built in.
-    #[error("no cipher suite for the first packets")]
+    /// No cipher suite can protect QUIC's initial packets. Cannot happen with the built-in suites.
+    #[error("no cipher suite for QUIC's initial packets")]
     Initial(#[from] NoInitialCipherSuite),
 }
 
@@ -86,7 +86,7 @@ pub enum AdmitError {
     /// The certificate's role may not do what this connection is for.
     #[error("its certificate is for {found}, {wanted} is needed here")]
     Role {
-        /// What its certificate says.
+        /// The role in its certificate.
         found: Role,
         /// What would be accepted.
         wanted: String,
@@ -94,8 +94,8 @@ pub enum AdmitError {
     /// The certificate cannot be read.
     #[error("its certificate has no usable name: {0}")]
     Name(String),
-    /// The other side speaks no protocol of ours.
-    #[error("it speaks no protocol of this side")]
+    /// The two sides support no common ALPN protocol.
+    #[error("it supports none of this side's protocols")]
     Protocol,
 }
 
@@ -105,8 +105,8 @@ pub(crate) fn admit(
     ours: &Identity,
 ) -> Result<(Alpn, Certified), AdmitError> {
     let alpn = protocol(connection).ok_or(AdmitError::Protocol)?;
-    let chain = peer_chain(connection).ok_or_else(|| AdmitError::Name("it showed no certificate".into()))?;
-    let leaf = chain.first().ok_or_else(|| AdmitError::Name("it showed no certificate".into()))?;
+    let chain = peer_chain(connection).ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
+    let leaf = chain.first().ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let certified = Certified::read(leaf).map_err(AdmitError::Name)?;
     let (theirs, ours) = (certified.name.cluster, ours.cluster());
     if theirs != ours {
@@ -115,7 +115,7 @@ pub(crate) fn admit(
     Ok((alpn, certified))
 }
 
-/// What the other side has shown in its handshake: its certificate, then whoever vouches for it.
+/// The certificate chain that the other side presented, leaf first.
 pub(crate) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
     connection.peer_identity()?.downcast().ok().map(|chain| *chain)
 }
@@ -138,7 +138,7 @@ fn protocol(connection: &quinn::Connection) -> Option<Alpn> {
     Alpn::ALL.into_iter().find(|alpn| alpn.name() == name)
 }
 
-/// Both protocols on one port.
+/// The server configuration, which serves peers and clients on one port.
 pub(crate) fn server_config(
     identity: &Identity,
     limits: &Limits,
@@ -168,13 +168,12 @@ pub(crate) fn client_config(
     Ok(config)
 }
 
-/// Whether certificate, key and authority fit together.
+/// Checks that the certificate, key and CAs match.
 pub(crate) fn check(identity: &Identity) -> Result<(), TlsError> {
     rustls_client(identity, Alpn::Client).map(|_| ())
 }
 
-/// Whether those who trust the same authorities will believe this certificate of a node, whoever of the two dials. Otherwise
-/// why not.
+/// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
 pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
     let verifiers = || {
         let (roots, provider) = (roots(identity)?, provider());
@@ -193,16 +192,16 @@ pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
         .map(|_| ())
         .map_err(|why| match why {
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-                "no authority in ca.pem has signed it; add any intermediate authority to this file".into()
+                "no CA in ca.pem has signed it; add any intermediate CA to this file".into()
             }
             why => format!(
-                "{why}; it needs the DNS name {SERVER_NAME} and the usages serverAuth and clientAuth, and must not end before \
+                "{why}; it needs the DNS name {SERVER_NAME} and the usages serverAuth and clientAuth, and must not expire before \
                  15 January 2027"
             ),
         })
 }
 
-/// Whether this side trusts an authority of a certificate that was whole in its handshake.
+/// Whether `identity` trusts a CA of `chain`, which was already verified in its handshake.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((certificate, vouching)) = chain.split_first() else { return false };
     let verifier = roots(identity)
@@ -221,7 +220,7 @@ fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> 
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain(), identity.key())?;
     config.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
-    // No resumption and so no 0-RTT: what a replayed first flight could do need not be thought about.
+    // No session resumption, and therefore no 0-RTT data that could be replayed.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
@@ -242,8 +241,8 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
     Ok(config)
 }
 
-/// The usual verifier, which also names the node where only the authority does not match: a node of another cluster, most
-/// often of another user's.
+/// The standard server verifier, except that an unknown-issuer error includes the node's name. Such a node belongs to another
+/// cluster, most often another user's.
 #[derive(Debug)]
 struct Naming(Arc<WebPkiServerVerifier>);
 
@@ -262,7 +261,7 @@ impl ServerCertVerifier for Naming {
             return verified;
         };
         let Ok(Certified { name, .. }) = Certified::read(end_entity) else { return verified };
-        // Good for words alone: nothing proves this name.
+        // The name is unverified: use it only in error messages.
         Err(rustls::Error::General(format!("{FOREIGN}{name}")))
     }
 
@@ -289,7 +288,7 @@ impl ServerCertVerifier for Naming {
     }
 }
 
-/// The usual verifier, at [`moment_of`] each certificate.
+/// The standard client verifier, which checks validity at [`moment_of`] the certificate instead of the current time.
 #[derive(Debug)]
 struct Clockless(Arc<dyn ClientCertVerifier>);
 
@@ -330,10 +329,10 @@ impl ClientCertVerifier for Clockless {
     }
 }
 
-/// Stands before the name in the error of such a handshake.
-const FOREIGN: &str = "not signed by this side's authority: ";
+/// Precedes the node's name in the unknown-issuer error of [`Naming`].
+const FOREIGN: &str = "not signed by this side's CA: ";
 
-/// The other cluster whose certificate ended a handshake on this side, if one did. QUIC carries the reason as text.
+/// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
 pub(crate) fn foreign(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
     let quinn::ConnectionError::TransportError(error) = error else { return None };
     let (_, name) = error.reason.split_once(FOREIGN)?;
@@ -341,7 +340,7 @@ pub(crate) fn foreign(error: &quinn::ConnectionError, ours: &Identity) -> Option
     (theirs != ours).then_some(AdmitError::Cluster { theirs, ours })
 }
 
-/// Whether a handshake failed in TLS, on this side or on the other: the codes of its alerts (RFC 9001, 4.8).
+/// Whether a handshake failed with a TLS alert, on either side (RFC 9001, 4.8).
 pub(crate) fn is_about_certificates(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::TransportError(error) => error.code,
@@ -351,15 +350,16 @@ pub(crate) fn is_about_certificates(error: &quinn::ConnectionError) -> bool {
     (0x100..0x200).contains(&u64::from(code))
 }
 
-/// January 2027. No clock is asked: boards without a battery wake up in 1970, and no cluster stops because a date went by.
+/// A fixed time in January 2027, used instead of the clock: boards without a battery boot in 1970, and a cluster must not stop
+/// because a date has passed.
 const MOMENT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
-/// The moment at which a certificate must be good: [`MOMENT`], or its first one where it begins later.
+/// The time at which a certificate must be valid: [`MOMENT`], or its `notBefore` if that is later.
 fn moment_of(certificate: &CertificateDer<'_>) -> UnixTime {
     MOMENT.max(UnixTime::since_unix_epoch(Duration::from_secs(Certified::begins(certificate))))
 }
 
-/// [`MOMENT`], for ever.
+/// A clock that always returns [`MOMENT`].
 #[derive(Debug)]
 struct Moment;
 
@@ -369,7 +369,7 @@ impl TimeProvider for Moment {
     }
 }
 
-/// AES-128 first: it is the fastest of the three and beyond reach all the same.
+/// Prefers AES-128: it is the fastest of the three TLS 1.3 suites, and secure enough.
 fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256];
@@ -389,8 +389,7 @@ const MTU_REMOTE: u16 = 1452;
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The send window of every connection, and the receive window of the side that dials, until it is known to be a peer's.
 const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
-/// The receive window of a node until a connection is known to be a peer's. The reader may hold as much again of a request
-/// that is not whole.
+/// A node's receive window until a connection is known to be a peer's. The reader may buffer as much again of a partial request.
 const STRANGER_RECEIVE_WINDOW: u32 = 64 * 1024;
 /// Streams of each kind that a peer may open.
 const PEER_STREAMS: u32 = 4;
@@ -434,27 +433,27 @@ fn transport(limits: &Limits, keep_alive: Option<Duration>, local: bool) -> Tran
     config
 }
 
-/// Loopback carries packets of 64 KiB, and each one costs the same; elsewhere Ethernet's size is the most.
+/// Loopback carries packets of up to 64 KiB at the same cost per packet; elsewhere Ethernet's MTU is the limit.
 fn mtu_discovery(local: bool) -> MtuDiscoveryConfig {
     let mut config = MtuDiscoveryConfig::default();
     config.upper_bound(if local { MTU_LOCAL } else { MTU_REMOTE });
     config
 }
 
-/// Fewer acknowledgements than one for every other packet: each is a packet to seal, send, receive and open.
+/// Acknowledges less often than every second packet: each ACK is a packet to encrypt, send, receive and decrypt.
 fn ack_frequency() -> AckFrequencyConfig {
     let mut config = AckFrequencyConfig::default();
     config.ack_eliciting_threshold(VarInt::from_u32(10)).max_ack_delay(Some(Duration::from_millis(5)));
     config
 }
 
-/// The endpoint's own settings. A reset key that outlives the process lets peers notice at once that it was restarted.
+/// The endpoint's settings. A stateless reset key that survives restarts lets peers detect a restart immediately.
 pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut config =
         EndpointConfig::new(Arc::new(ResetKey(identity.derived_secret("raftmap stateless reset"))));
-    // Ids without a check sum: those of an earlier life must not look foreign, or they would get no reset.
+    // Connection ids without a checksum: ids from before a restart must not look invalid, or they would get no stateless reset.
     config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
-    // Above 1200, as it is: `MTU_LOCAL` is a constant.
+    // Cannot fail: `MTU_LOCAL` is a constant above the minimum of 1200.
     let _ = config.max_udp_payload_size(MTU_LOCAL);
     config
 }
@@ -474,18 +473,18 @@ impl HmacKey for ResetKey {
 
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
         let signature: [u8; blake3::OUT_LEN] = signature.try_into().map_err(|_| CryptoError)?;
-        // The comparison of `blake3::Hash` takes the same time wherever they differ.
+        // `blake3::Hash` compares in constant time.
         if blake3::keyed_hash(&self.0, data) == signature { Ok(()) } else { Err(CryptoError) }
     }
 }
 
-/// A bound socket with buffers that hold a burst. Returns the smaller buffer when the system gave less than wanted.
+/// Binds a socket with buffers large enough for a burst. Also returns the smaller buffer size if it is below `wanted`.
 pub(crate) fn bind(addr: SocketAddr, wanted: usize) -> std::io::Result<(UdpSocket, Option<usize>)> {
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
     if addr.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // Some systems give less than was asked for, others refuse: what there is counts.
+    // Some systems grant less than requested and others refuse, so the actual sizes are read back below.
     let _refused = (socket.set_recv_buffer_size(wanted), socket.set_send_buffer_size(wanted));
     socket.bind(&addr.into())?;
     let got = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);

@@ -1,8 +1,7 @@
-//! Whom this side believes at the moment.
+//! The CAs that this side currently trusts, and the keys that it has revoked.
 //!
-//! A handshake asks who signed a certificate, and the answer may change while its connection stands: an
-//! authority is dropped, a key is revoked. So each connection watches what is believed, and ends when it would
-//! not be let in any more.
+//! Trust is checked in the handshake, but can change while a connection is open: a CA is dropped, or a key is revoked. So each
+//! connection watches the trust state, and closes once it would no longer be admitted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,45 +13,44 @@ use tokio::sync::watch;
 use crate::identity::{Certified, Fingerprint, Identity, Role};
 use crate::tls;
 
-/// Why somebody is not believed whose handshake succeeded.
+/// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Distrust {
     #[error(
-        "the certificate of {0} is by an authority that was dropped; it needs a new one, from: raftmap cert"
+        "the certificate of {0} is from a CA that was dropped; it needs a new one, from: raftmap cert"
     )]
     Authority(Role),
     #[error("the key of {0} is revoked; it needs a new identity, from: raftmap cert")]
     Revoked(Role),
-    #[error("it shows no certificate that can be read")]
+    #[error("it presented no readable certificate")]
     Unnamed,
 }
 
-/// What all connections of a node watch.
+/// The trust state, watched by all connections of a node.
 #[derive(Debug)]
 pub(crate) struct Trust(watch::Sender<Believed>);
 
 #[derive(Clone, Debug)]
 struct Believed {
-    /// Its authorities are.
+    /// The CAs of this identity are trusted.
     identity: Identity,
-    /// These are not, whoever has signed them.
+    /// Fingerprints of the keys that are rejected, whichever CA signed them.
     revoked: Arc<BTreeSet<[u8; 32]>>,
 }
 
 impl Trust {
-    /// Believes whom `identity` trusts.
     pub(crate) fn new(identity: Identity) -> Self {
         Self(watch::Sender::new(Believed { identity, revoked: Arc::default() }))
     }
 
-    /// Believes whom `identity` trusts from now on. Returns whether its certificate is another one, too.
+    /// Trusts the CAs of `identity` from now on. Returns whether this side's certificate changed too.
     pub(crate) fn renew(&self, identity: &Identity) -> bool {
         let mut before = identity.clone();
         self.0.send_modify(|believed| std::mem::swap(&mut believed.identity, &mut before));
         before.certificate() != identity.certificate()
     }
 
-    /// Believes all keys but these from now on.
+    /// Replaces the set of revoked keys.
     pub(crate) fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
         self.0.send_if_modified(|believed| {
             let is_new = *believed.revoked != *keys;
@@ -63,23 +61,22 @@ impl Trust {
         });
     }
 
-    /// The certificate that this side shows.
+    /// The certificate that this side presents.
     pub(crate) fn shown(&self) -> CertificateDer<'static> {
         self.0.borrow().identity.certificate().clone()
     }
 
-    /// What stands for the key that this side shows.
     pub(crate) fn own_key(&self) -> Fingerprint {
         Fingerprint(self.0.borrow().identity.fingerprint())
     }
 
-    /// Whether the other side of this connection is believed.
+    /// Checks that the other side of this connection is trusted.
     pub(crate) fn check(&self, connection: &Connection) -> Result<(), Distrust> {
         let believed = self.0.borrow().clone();
         believed.check(connection)
     }
 
-    /// Returns once the other side of this connection is not believed, which may be at once.
+    /// Returns once the other side of this connection is no longer trusted, which may be immediately.
     pub(crate) async fn lost(&self, connection: &Connection) -> Distrust {
         let mut changes = self.0.subscribe();
         loop {
@@ -104,14 +101,14 @@ impl Believed {
     }
 }
 
-/// Whether `identity` trusts an authority of the other side.
+/// Checks that `identity` trusts a CA in the other side's chain.
 pub(crate) fn check(identity: &Identity, connection: &Connection) -> Result<(), Distrust> {
     let chain = tls::peer_chain(connection).ok_or(Distrust::Unnamed)?;
     let certified = certified(connection).ok_or(Distrust::Unnamed)?;
     if tls::is_trusted(identity, &chain) { Ok(()) } else { Err(Distrust::Authority(certified.name.role)) }
 }
 
-/// Who the other side of a connection is.
+/// The name and fingerprint in the other side's certificate.
 pub(crate) fn certified(connection: &Connection) -> Option<Certified> {
     Certified::read(tls::peer_chain(connection)?.first()?).ok()
 }

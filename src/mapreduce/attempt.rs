@@ -1,5 +1,5 @@
-//! One attempt at one task, in a thread of its own: from the files that it reads to whole, synced files that
-//! bear the attempt's number. Whether they count is decided elsewhere.
+//! One attempt at one task, on its own thread. It reads the task's input and writes complete, fsynced files named with the
+//! attempt number. The worker then decides whether that output is committed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -18,9 +18,9 @@ use super::{commands, library};
 
 pub(super) struct Attempt {
     pub(super) task: TaskId,
-    /// The version by which the task was taken: no other attempt has it.
+    /// The version of the task's key when it was claimed, which is unique to this attempt.
     pub(super) number: u64,
-    /// What all map tasks read, and the attempts at them that count, once they are done.
+    /// The input of every map task and, once all are done, the committed attempt of each.
     pub(super) parts: Arc<Vec<Part>>,
     pub(super) maps: Arc<Vec<u64>>,
     pub(super) program: Program,
@@ -30,21 +30,21 @@ pub(super) struct Attempt {
     pub(super) watch: Arc<Watch>,
 }
 
-/// What one attempt may take of this machine.
+/// The resource limits of one attempt.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room {
     pub(super) memory: usize,
     pub(super) open_files: usize,
 }
 
-/// How an attempt can end but well.
+/// Why an attempt did not succeed.
 #[derive(Debug)]
 pub(super) enum Trouble {
-    /// The program failed. These were its last words.
+    /// The program failed, with this error output.
     Program(String),
-    /// This machine cannot do it.
+    /// A local error: this machine cannot run the task.
     Here(Error),
-    /// It was told to stop.
+    /// The attempt was told to stop.
     Stopped,
 }
 
@@ -55,10 +55,10 @@ impl From<Error> for Trouble {
 }
 
 impl Attempt {
-    /// Does the task. On success its files are on the disk; otherwise none are left.
+    /// Runs the task. On success its files are durable; otherwise they are removed.
     pub(super) fn run(&self) -> Result<(), Trouble> {
         let result = catch_unwind(AssertUnwindSafe(|| self.work()));
-        let result = result.unwrap_or_else(|panic| Err(Trouble::Program(words_of(&*panic))));
+        let result = result.unwrap_or_else(|panic| Err(Trouble::Program(panic_message(&*panic))));
         let result = if self.watch.is_stopped() { Err(Trouble::Stopped) } else { result };
         if result.is_err() {
             self.place.discard(self.number);
@@ -80,7 +80,7 @@ impl Attempt {
         let part = self.parts.get(map as usize);
         let part = part.ok_or_else(|| Error::Damaged(format!("the job has no file for map {map}")))?;
         let lines = part.open(&self.place.dir).map_err(|error| match error {
-            // It has changed: for others, too, unless this machine has another one.
+            // The input file has changed. Other workers see that too, unless this machine has a different copy.
             Error::Refused(words) => {
                 Trouble::Program(format!("{words}. Put it back, or, {}", self.place.anew()))
             }
@@ -100,19 +100,19 @@ impl Attempt {
         Ok(sorter.finish(self.room.open_files, path_of)?)
     }
 
-    /// Maps again what cannot be read of the maps, and then tries once more.
+    /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.
     fn reduce(&self) -> Result<(), Trouble> {
         let reduced = self.reduce_once();
         let Err(Trouble::Here(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced else {
             return reduced;
         };
         let lost: Vec<u32> = self.all_maps().filter(|map| !self.is_whole(*map)).collect();
-        // Without its folder the job is over.
+        // A missing work directory means that the job is over.
         if lost.is_empty() || !self.place.work.exists() {
             return reduced;
         }
         for map in lost {
-            tracing::warn!(map, "its files are lost or damaged: it is done again");
+            tracing::warn!(map, "map output is lost or damaged: running the map task again");
             self.map(map)?;
             self.place.settle(TaskId { kind: Kind::Map, number: map }, self.number, self.reducers)?;
         }
@@ -123,7 +123,7 @@ impl Attempt {
         0..self.maps.len() as u32
     }
 
-    /// What a map task has for this reduce task.
+    /// The output of a map task for this reduce task.
     fn part(&self, map: u32) -> Source<'_> {
         let attempt = self.maps.get(map as usize).copied().unwrap_or_default();
         Box::new(move || {
@@ -157,8 +157,7 @@ impl Attempt {
         }
     }
 
-    /// A file for what does not fit into memory. It has the attempt's number, like all that an attempt
-    /// writes.
+    /// The path of a spill file. Like every file of an attempt, its name contains the attempt number.
     fn scratch(&self, number: usize) -> PathBuf {
         let kind = match self.task.kind {
             Kind::Map => "map",
@@ -168,9 +167,9 @@ impl Attempt {
     }
 }
 
-/// What a panic said.
-fn words_of(panic: &(dyn std::any::Any + Send)) -> String {
+/// The message of a panic.
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let words = panic.downcast_ref::<String>().map(String::as_str);
     let words = words.or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("it panicked: {}", words.unwrap_or("without words"))
+    format!("it panicked: {}", words.unwrap_or("no message"))
 }

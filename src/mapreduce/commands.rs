@@ -1,4 +1,4 @@
-//! Programs in any language: commands that `sh` runs, with lines going in and out.
+//! Runs map and reduce programs in any language, as `sh` commands that read and print lines.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, PipeReader, Read, Write};
@@ -19,11 +19,11 @@ use super::sorted::{PAIR_MAX, Pair};
 use super::sorter::Sorter;
 use super::watch::Watch;
 
-/// Read and written at once.
+/// The I/O buffer size.
 const BUFFER: usize = 256 * 1024;
-/// Bytes of a command's standard error that are kept for its last words.
-const WORDS_MAX: usize = 2_000;
-/// What a pipe holds at most: one read takes all that is there.
+/// Bytes kept from the end of a command's standard error, for the failure message.
+const STDERR_MAX: usize = 2_000;
+/// The capacity of a pipe, so that one read drains it.
 const PIPE: usize = 64 * 1024;
 
 /// Runs the map command over the lines of a part, and sorts what it prints.
@@ -45,7 +45,7 @@ pub(super) fn map(
             let copied = match io::copy(&mut (&mut file).take(BUFFER as u64), &mut stdin) {
                 Ok(0) => return Err(Error::file("read", &lines.path)(io::ErrorKind::UnexpectedEof.into())),
                 Ok(copied) => copied,
-                // It need not read everything.
+                // The command need not read all of its input.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
                 Err(error) => return Err(Error::file("read", &lines.path)(error)),
             };
@@ -76,7 +76,7 @@ pub(super) fn reduce(
             for bytes in [pair.key, pair.rest, b"\n"] {
                 lines.extend_from_slice(bytes);
             }
-            // It need not read everything.
+            // The command need not read all of its input.
             if repeat(&mut stdin, &mut lines, times).is_err() {
                 return Ok(());
             }
@@ -92,7 +92,7 @@ pub(super) fn reduce(
     })
 }
 
-/// Writes a line so many times, many at once.
+/// Writes `line` `times` times, in batches.
 fn repeat(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Result<()> {
     let length = line.len();
     let at_once = times.min((BUFFER / length) as u64).max(1);
@@ -107,7 +107,7 @@ fn repeat(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Resul
     Ok(())
 }
 
-/// Tells that something moves.
+/// A writer that reports the written bytes as progress.
 struct Counted<'a, W>(W, &'a Watch);
 
 impl<W: Write> Write for Counted<'_, W> {
@@ -122,9 +122,9 @@ impl<W: Write> Write for Counted<'_, W> {
     }
 }
 
-/// A command's standard input. It is broken once the command has `ended`, whatever leftover process still holds it.
+/// A command's standard input. Writes fail once the command has `ended`, even if a leftover process holds the pipe open.
 struct Stdin<'a> {
-    /// Does not block.
+    /// Non-blocking.
     pipe: ChildStdin,
     ended: &'a PipeReader,
 }
@@ -151,14 +151,14 @@ impl Write for Stdin<'_> {
 
 fn shell(command: &str, dir: &Path) -> Command {
     let mut shell = Command::new("sh");
-    // A group of its own, so that it can be ended together with what it has started.
+    // A separate process group, so that the command can be killed together with its children.
     shell.arg("-c").arg(command).current_dir(dir).process_group(0);
     shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     shell
 }
 
-/// Runs a command to its end, while `feed` writes to it and `read` takes what it prints. Whatever it leaves
-/// running goes on, and is waited for only where it may still print.
+/// Runs a command to completion, while `feed` writes its input and `read` consumes its output. Processes that it leaves behind
+/// keep running, and are waited for only while they hold its standard output.
 fn run(
     mut shell: Command,
     watch: &Watch,
@@ -175,7 +175,7 @@ fn run(
     ioctl_fionbio(&stdin, true).map_err(|error| Error::file("run", Path::new("sh"))(error.into()))?;
     thread::scope(|scope| {
         let fed = scope.spawn(|| feed(Stdin { pipe: stdin, ended: &ended }));
-        let said = scope.spawn(|| last_words(stderr, &ended));
+        let said = scope.spawn(|| stderr_tail(stderr, &ended));
         let read = read(stdout);
         if read.is_err() {
             watch.kill();
@@ -184,7 +184,7 @@ fn run(
         drop(end);
         let fed = fed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let said = said.join().unwrap_or_default();
-        // What it did with half of its input says nothing.
+        // Check the feeder first: the result of a command that got partial input is meaningless.
         fed?;
         read?;
         match status? {
@@ -198,9 +198,8 @@ fn end_of(status: ExitStatus) -> String {
     format!("({status})")
 }
 
-/// The end of what a command prints on its standard error until it has `ended`, from the beginning of a line
-/// on.
-fn last_words(mut stderr: ChildStderr, ended: &PipeReader) -> String {
+/// Collects the tail of a command's standard error, from a line start on, until the command has `ended`.
+fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
     let (mut kept, mut buffer, mut goes_on) = (Vec::new(), vec![0; PIPE], true);
     while goes_on {
         let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
@@ -209,8 +208,8 @@ fn last_words(mut stderr: ChildStderr, ended: &PipeReader) -> String {
         let read = if said { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
         goes_on = polled.is_ok() && read > 0 && !over;
         kept.extend_from_slice(&buffer[..read]);
-        if kept.len() > WORDS_MAX {
-            kept.drain(..kept.len() - WORDS_MAX);
+        if kept.len() > STDERR_MAX {
+            kept.drain(..kept.len() - STDERR_MAX);
             let line = memchr(b'\n', &kept).map_or(0, |end| end + 1);
             kept.drain(..line);
         }
@@ -222,14 +221,14 @@ fn last_words(mut stderr: ChildStderr, ended: &PipeReader) -> String {
     words
 }
 
-/// Hands out each line without its end.
+/// Calls `take` for each line, without its newline.
 fn each_line(
     stdout: ChildStdout,
     watch: &Watch,
     mut take: impl FnMut(&[u8]) -> Result<(), Trouble>,
 ) -> Result<(), Trouble> {
     let mut stdout = BufReader::with_capacity(BUFFER, stdout);
-    // What the last buffer ended with.
+    // The partial line at the end of the previous buffer.
     let mut begun = Vec::new();
     loop {
         let buffer = stdout.fill_buf().map_err(Error::file("read from", Path::new("sh")))?;

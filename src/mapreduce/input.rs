@@ -1,8 +1,7 @@
-//! The files of a job, and the parts in which they are read.
+//! A job's input files, and the parts (input splits) in which they are read.
 //!
-//! A part is the lines that *begin* in its stretch of `--split` bytes. So every line is in one part, whole,
-//! and nobody has to read the file to find out where to cut it. A file that is not plain text has no lines,
-//! and is one part.
+//! A part consists of the lines that *start* in its range of `--split` bytes. So every line is in exactly one part, and parts are
+//! planned without reading the file. A file that is not plain text is a single part.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -12,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 
-/// A file with a NUL byte among its first so many is not plain text: UTF-16, compressed files and archives all have one.
+/// A file with a NUL byte among this many leading bytes is not plain text: UTF-16, compressed files and archives all have one.
 const HEAD_BYTES: u64 = 64 * 1024;
 
-/// A file of a job: its name, its size, and whether it stays whole although it is over the split. Workers of 0.2.0, which would
-/// cut it, cannot read an entry with that third field.
+/// An input file: its name, its size, and whether it stays whole although it exceeds the split size. Workers of version 0.2.0,
+/// which would split it, cannot parse an entry with that third field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Input(
     pub(super) String,
@@ -27,17 +26,17 @@ pub(super) struct Input(
 /// What one map task reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Part {
-    /// As the job was asked for.
+    /// The file name as given in the job.
     pub(super) name: String,
-    /// Of the whole file.
+    /// The size of the whole file.
     size: u64,
-    /// Which of the file's parts it is, from 1, and how many there are.
+    /// The part's number within its file, from 1, and the file's number of parts.
     pub(super) number: (u64, u64),
     from: u64,
     to: u64,
 }
 
-/// As people find it.
+/// Shows the file name and, for a split file, the part's offset.
 impl std::fmt::Display for Part {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.name)?;
@@ -46,7 +45,7 @@ impl std::fmt::Display for Part {
 }
 
 impl Input {
-    /// How many parts it has. An empty file has one.
+    /// The number of parts. An empty file has one.
     pub(super) fn parts(&self, split: u64) -> u64 {
         let Self(_, size, is_whole) = self;
         if *is_whole { 1 } else { size.div_ceil(split.max(1)).max(1) }
@@ -67,7 +66,7 @@ pub(super) fn parts(files: &[Input], split: u64) -> impl Iterator<Item = Part> {
     })
 }
 
-/// The files, each of which can be read.
+/// Checks that each input file is readable, and records its size and whether it stays whole.
 pub(super) fn look(dir: &Path, names: &[String], split: u64) -> Result<Vec<Input>, Error> {
     let input = |name: &String| {
         let path = dir.join(name);
@@ -86,14 +85,13 @@ pub(super) fn look(dir: &Path, names: &[String], split: u64) -> Result<Vec<Input
     names.iter().map(input).collect()
 }
 
-/// A part's lines.
 pub(super) struct Lines {
     pub(super) path: PathBuf,
     pub(super) file: io::Take<File>,
 }
 
 impl Part {
-    /// `None`: no line begins in it, and there is nothing to do.
+    /// Opens the part. `None` if no line starts in it, so that there is nothing to do.
     pub(super) fn open(&self, dir: &Path) -> Result<Option<Lines>, Error> {
         let path = dir.join(&self.name);
         let mut file = File::open(&path).map_err(Error::file("read", &path))?;
@@ -118,12 +116,12 @@ impl Part {
     }
 }
 
-/// Where the first line begins that does not begin before `at`.
+/// The offset of the first line that starts at or after `at`.
 fn line_start(mut file: &File, at: u64, size: u64) -> io::Result<u64> {
     if at == 0 || at >= size {
         return Ok(at.min(size));
     }
-    // The line that begins at `at` itself has its predecessor's end before it.
+    // Start one byte early: a line that starts exactly at `at` is preceded by a newline.
     file.seek(SeekFrom::Start(at - 1))?;
     Ok(at - 1 + BufReader::new(file).skip_until(b'\n')? as u64)
 }

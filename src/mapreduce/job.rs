@@ -1,4 +1,4 @@
-//! How a job is asked for, and how it comes into the map, or is found there.
+//! A job's parameters, and how a job is created in the replicated map or resumed from it.
 
 use std::fs;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -16,33 +16,31 @@ use super::sorter::REDUCERS_MAX;
 use super::store::{Read, Store, parse};
 use crate::Scan;
 
-/// Map tasks of one job.
+/// Limit on the map tasks of one job.
 const MAPS_MAX: u64 = 1_000_000;
-/// A job's name is part of keys.
+/// Byte limit of a job's name, which is part of its keys.
 const NAME_MAX: usize = 200;
-/// Below this, a worker that only waits for its turn on a busy machine would lose its tasks.
-const PATIENCE_MIN: Duration = Duration::from_millis(500);
+/// With a shorter task timeout, a worker that merely waits for CPU time on a busy machine would lose its tasks.
+const TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// A job: which files, where the results go, and how the work is cut up.
+/// A job: its input files, its output folder, and how the work is split.
 ///
-/// Whoever asks for a job that is in the map already, with the same words, goes on with it.
+/// Running a job that already exists in the map, with the same parameters, resumes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Job {
-    /// What others know it by. At first the name of the folder for its results.
+    /// The name by which other processes join the job. Defaults to the name of the output folder.
     pub name: String,
-    /// What to map; names as they are handed to the program, from the current directory on where they are
-    /// relative.
+    /// The input files, named as they are passed to the program. Relative paths start at the current directory.
     pub files: Vec<PathBuf>,
-    /// The folder for the results, `mr-out-0` and so on. It is made, or empty.
+    /// The output folder, for `mr-out-0` and so on. It must be empty, and is created if missing.
     pub out: PathBuf,
     /// Reduce tasks, 1 to 65,535: one result for each. Default 10.
     pub reducers: u32,
-    /// Text files over this many bytes are cut at line ends, into a map task for each part; compressed files and whatever
-    /// else is not plain text stay whole. Default 64 MiB.
+    /// The split size. Larger text files are split at line ends, with one map task per part; compressed files and other files
+    /// that are not plain text stay whole. Default 64 MiB.
     pub split: u64,
-    /// A task whose worker is silent for this long is given to somebody else; at least half a second. Default
-    /// 10 s.
+    /// The task timeout: a task whose worker sends no heartbeat for this long is reassigned. At least 500 ms; default 10 s.
     #[doc(alias("task_timeout"))]
     pub patience: Duration,
 }
@@ -61,11 +59,10 @@ impl Job {
         }
     }
 
-    /// Finds out whether it can be begun: every file can be read, and the folder for the results is free.
-    /// Makes nothing.
+    /// Checks that the job can start: every input file is readable, and the output folder is free. Creates nothing.
     ///
     /// # Errors
-    /// What is in the way.
+    /// The first problem found.
     pub fn check(&self) -> Result<(), Error> {
         let words = self.words(&Program::commands("", ""))?;
         look(Path::new(&words.dir), &self.names()?, self.split)?;
@@ -84,15 +81,14 @@ impl Job {
         self.inputs().map(text).collect()
     }
 
-    /// The files, without the folder of the results: from the second call on, `--out results *` names that,
-    /// too.
+    /// The input files, excluding the output folder, which `--out results *` also matches from the second run on.
     fn inputs(&self) -> impl Iterator<Item = &Path> {
         let (name, out) = (self.out.file_name(), folder(&self.out));
         let is_out = move |file: &Path| file.file_name() == name && folder(file) == out;
         self.files.iter().map(PathBuf::as_path).filter(move |file| !is_out(file))
     }
 
-    /// Whether the files have another size than those of which the results were made.
+    /// Whether the total size of the input files has changed since the job was created.
     pub(super) fn has_changed(&self, record: &Record) -> bool {
         let size = |file: &Path| fs::metadata(file).ok().map(|metadata| metadata.len());
         let bytes: Option<u64> = self.inputs().map(size).sum();
@@ -108,7 +104,7 @@ impl Job {
         }
         if self.name.len() > NAME_MAX || self.name.contains(odd) {
             return refuse(format!(
-                "`{}` is no name for a job: 1 to {NAME_MAX} bytes without `/` are",
+                "`{}` is not a valid job name: use 1 to {NAME_MAX} bytes without `/`",
                 self.name.escape_debug()
             ));
         }
@@ -118,8 +114,8 @@ impl Job {
         if self.split == 0 {
             return refuse("a split of 0 bytes: at least 1 is needed".into());
         }
-        if self.patience < PATIENCE_MIN {
-            return refuse(format!("a patience of {:?}: {PATIENCE_MIN:?} is the least", self.patience));
+        if self.patience < TIMEOUT_MIN {
+            return refuse(format!("task timeout {:?} is below {TIMEOUT_MIN:?}", self.patience));
         }
         let (map, reduce) = program.words();
         let dir = std::env::current_dir().map_err(Error::file("use", Path::new(".")))?;
@@ -135,7 +131,7 @@ impl Job {
             map,
             reduce,
             reducers: self.reducers,
-            // However it is typed, as far as that can be told without a look at the disk.
+            // Normalised as far as that is possible without accessing the file system.
             out: text(&dir.join(&self.out).components().collect::<PathBuf>())?,
             dir: text(&dir)?,
             split: self.split,
@@ -145,23 +141,23 @@ impl Job {
     }
 }
 
-/// A number that nobody else has drawn.
+/// A random number, used as a unique id.
 pub(super) fn fresh() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
-/// The folder itself, however it is named.
+/// The canonical path of a folder, or `path` itself if it cannot be resolved.
 fn folder(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.into())
 }
 
-/// The map holds names as text.
+/// Paths are stored in the map as UTF-8.
 fn text(path: &Path) -> Result<String, Error> {
     let refuse = || Error::Refused(format!("{} is not UTF-8: give it another name", path.display()));
     path.to_str().map(str::to_owned).ok_or_else(refuse)
 }
 
-/// Finds the job, or makes it. A job that has failed goes on.
+/// Finds or creates the job. A failed job is resumed.
 pub(super) async fn begin(store: &Store, job: &Job, program: &Program) -> Result<Record, Error> {
     let (words, key) = (job.words(program)?, job_key(&job.name));
     loop {
@@ -170,14 +166,13 @@ pub(super) async fn begin(store: &Store, job: &Job, program: &Program) -> Result
             Some(found) => go_on(store, job, &key, &words, found).await?,
             None => make(store, job, &key, &words).await?,
         };
-        // Otherwise somebody else was quicker.
+        // `None` means that another process won the race: retry.
         if let Some(record) = begun {
             return Ok(record);
         }
     }
 }
 
-/// The job of this name.
 pub(super) async fn find(store: &Store, name: &str) -> Result<Option<Read<Record>>, Error> {
     let found: Option<Read<serde_json::Value>> = store.get(&job_key(name)).await?;
     let Some(found) = found else { return Ok(None) };
@@ -187,7 +182,7 @@ pub(super) async fn find(store: &Store, name: &str) -> Result<Option<Read<Record
     Ok(Some(Read { version: found.version, value }))
 }
 
-/// Another format need not have the same fields.
+/// Checks the format number before the record is parsed, because another format may have other fields.
 pub(super) fn check_format(name: &str, record: &serde_json::Value) -> Result<(), Error> {
     let format = record.get("format").and_then(serde_json::Value::as_u64);
     if format == Some(FORMAT.into()) {
@@ -195,7 +190,7 @@ pub(super) fn check_format(name: &str, record: &serde_json::Value) -> Result<(),
     }
     let format = format.map_or("none".into(), |format| format.to_string());
     Err(Error::Refused(format!(
-        "the job `{name}` has format {format}, this program knows {FORMAT}: use the other one"
+        "the job `{name}` has format {format}, this program supports {FORMAT}: use the version that created it"
     )))
 }
 
@@ -209,7 +204,7 @@ async fn go_on(
     let (place, version, record) = (Place::of(&job.name, &found.value), found.version, found.value);
     let refuse = |difference: String| {
         Err(Error::Refused(format!(
-            "there is a job `{}` that was asked for differently: {difference}. Ask in the same words to go on with it, or name \
+            "there is a job `{}` with different parameters: {difference}. Use the same parameters to resume it, or name \
              another one; {}",
             job.name,
             place.anew()
@@ -226,7 +221,7 @@ async fn go_on(
             return refuse(format!("{difference}, and some of the work is done"));
         }
         if record.state == State::Running {
-            // Whoever works by the old command leaves first.
+            // Fail the job first, so that workers running the old command leave.
             let state = State::Failed { what: "somebody asks for another command".into(), said: difference };
             store.swap(key, version, &Record { state, ..record }).await?;
             return Ok(None);
@@ -247,8 +242,8 @@ async fn go_on(
     Ok(store.swap(key, version, &next).await?.map(|_| next))
 }
 
-/// Writes each task of a kind anew, as one that waits: whoever still has it finds out before he can end it.
-/// `false`: some are done.
+/// Resets every task of `kind` to waiting, so that a worker still running one notices before it can commit. Returns `false` if
+/// one of them is already done.
 async fn begin_again(store: &Store, name: &str, record: &Record, kind: Kind) -> Result<bool, Error> {
     loop {
         let mut all = true;
@@ -267,7 +262,7 @@ async fn begin_again(store: &Store, name: &str, record: &Record, kind: Kind) -> 
     }
 }
 
-/// The first thing that was asked for differently, and can only be asked for once.
+/// Describes the first difference among the parameters that cannot change once the job exists.
 fn difference(there: &Words, asked: &Words) -> Option<String> {
     let is_same = there.out == asked.out || folder(Path::new(&there.out)) == folder(Path::new(&asked.out));
     let out = if is_same { None } else { differs("the folder for results", &there.out, &asked.out) };
@@ -281,7 +276,7 @@ fn difference(there: &Words, asked: &Words) -> Option<String> {
         })
 }
 
-/// The tasks for which there is another command.
+/// The first kind of task whose command differs, and the difference.
 fn other_command(there: &Words, asked: &Words) -> Option<(Kind, String)> {
     let command = |words: &Option<String>| words.clone().unwrap_or_else(|| "a Rust program".into());
     let map = differs("map", &command(&there.map), &command(&asked.map));
@@ -299,7 +294,7 @@ async fn make(store: &Store, job: &Job, key: &str, words: &Words) -> Result<Opti
     let maps: u64 = files.iter().map(|file| file.parts(job.split)).sum();
     if maps > MAPS_MAX {
         return Err(Error::Refused(format!(
-            "{maps} map tasks: {MAPS_MAX} are the most, so choose a larger split"
+            "{maps} map tasks: the limit is {MAPS_MAX}, so choose a larger split"
         )));
     }
     job.check_out(Path::new(&words.out))?;
@@ -319,7 +314,7 @@ async fn make(store: &Store, job: &Job, key: &str, words: &Words) -> Result<Opti
     let is_new = !place.out.exists();
     let made = async {
         place.make()?;
-        // Another job may have looked at the same moment.
+        // Check again: another job may have claimed the output folder concurrently.
         job.check_out(&place.out)?;
         for (number, page) in (0..).zip(&pages) {
             store.swap(&page_key(&job.name, &record.run, number), 0, page).await?;
@@ -329,14 +324,14 @@ async fn make(store: &Store, job: &Job, key: &str, words: &Words) -> Result<Opti
     let made = made.await;
     match made {
         Ok(Some(version)) => {
-            // Whoever wanted to make this job before and died left a folder and pages, and late workers of an
-            // older one a task.
+            // Remove the folders and pages left by crashed attempts to create this job, and tasks written late by workers of an
+            // earlier job with this name.
             clear_others(&job.name, &place);
             let (all, ours) = (all_runs(&job.name), one_run(&job.name, &record.run));
             store.clear(&all, |key| !key.starts_with(ours.as_bytes()), version).await?;
             Ok(Some(record))
         }
-        // Whether the job is in the map is not known: it may need its folder.
+        // The write's outcome is unknown: the job may exist and need its folder.
         Err(Error::Map(error)) => Err(error.into()),
         Ok(None) | Err(_) => {
             place.clean();

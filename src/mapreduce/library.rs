@@ -1,4 +1,4 @@
-//! Programs in Rust, which run in this process.
+//! Runs map and reduce programs written in Rust, in this process.
 
 use std::fs::File;
 use std::io::{BufWriter, Read, Write};
@@ -28,7 +28,7 @@ pub(super) fn map(
     let mut result = Ok(());
     program.map(name, &content, &mut |key, rest| {
         watch.moves(1);
-        // It cannot be stopped, but what it makes from now on is for nobody.
+        // The program cannot be interrupted, so after an error its output is discarded.
         if result.is_ok() {
             result = sorter.add(Pair { key, rest });
         }
@@ -36,7 +36,7 @@ pub(super) fn map(
     result
 }
 
-/// Reduces key after key, and writes the results to `path`.
+/// Reduces each key in turn, and writes the results to `path`.
 pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> Result<(), Trouble> {
     let mut file = BufWriter::new(File::create(path).map_err(Error::file("write", path))?);
     let mut pairs = Pairs { merge, next: None, left: 0, error: None };
@@ -47,7 +47,7 @@ pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> 
         }
         let mut values = pairs.of(&key);
         let value = program.reduce(&key, Values(&mut values));
-        // Whatever it did not look at.
+        // Skip the values that the program did not consume.
         values.for_each(drop);
         let line = [&key[..], b"\t", &value, b"\n"];
         line.into_iter().try_for_each(|bytes| file.write_all(bytes)).map_err(Error::file("write", path))?;
@@ -61,10 +61,10 @@ pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> 
 
 struct Pairs<'w> {
     merge: Merge<'w>,
-    /// Key and value that come next, and how often.
+    /// The next key and value. `left` is the number of its remaining repetitions.
     next: Option<(Bytes, Bytes)>,
     left: u64,
-    /// Why there are no more.
+    /// The error that ended the iteration early.
     error: Option<Error>,
 }
 

@@ -1,5 +1,4 @@
-//! Many sorted lists read as one. With more lists than may be open at once, some are merged into one on disk
-//! first.
+//! A k-way merge of sorted lists. If there are more lists than may be open at once, some are first merged on disk.
 
 use std::cmp::Ordering;
 use std::collections::binary_heap::PeekMut;
@@ -15,23 +14,23 @@ use super::watch::Watch;
 pub(super) type Source<'a> = Box<dyn FnOnce() -> Result<Option<Reader>, Error> + 'a>;
 
 pub(super) struct Merge<'w> {
-    /// Of the attempt for which it is read.
+    /// The progress and stop state of the attempt that reads the merge.
     pub(super) watch: &'w Watch,
-    /// The one with the least pair on top.
+    /// The list with the smallest pair is on top.
     lists: BinaryHeap<List>,
-    /// The pair on top was handed out.
+    /// Whether the pair on top has been returned already.
     seen: bool,
     _scratch: Scratch,
 }
 
 struct List(Reader);
 
-/// Files that are removed at the end, however it comes.
+/// Temporary files, removed on drop.
 #[derive(Default)]
 struct Scratch(Vec<PathBuf>);
 
 impl<'w> Merge<'w> {
-    /// Merges all of them, with at most `open_max` open at once. `scratch` names files to write in between.
+    /// Merges `sources`, with at most `open_max` open at once. `scratch` names the intermediate files.
     pub(super) fn new<'a>(
         watch: &'w Watch,
         sources: impl IntoIterator<Item = Source<'a>>,
@@ -57,8 +56,7 @@ impl<'w> Merge<'w> {
         Ok(Self { watch, lists, seen: false, _scratch: Scratch::default() })
     }
 
-    /// The next pair, and how many there are of it in its list. Equal pairs follow one another. An attempt
-    /// that was told to stop gets no more.
+    /// The next pair and its count in its list. Equal pairs are consecutive. Fails once the attempt is told to stop.
     pub(super) fn next(&mut self) -> Result<Option<(Pair<'_>, u64)>, Error> {
         self.watch.moves(1);
         if self.watch.is_stopped() {
@@ -98,7 +96,7 @@ impl Drop for Scratch {
     }
 }
 
-/// A heap has the greatest on top, so the list with the least pair is the greatest.
+/// Reversed, because `BinaryHeap` is a max-heap and the list with the smallest pair must be on top.
 impl Ord for List {
     fn cmp(&self, other: &Self) -> Ordering {
         other.0.pair().cmp(&self.0.pair())

@@ -1,8 +1,7 @@
-//! MapReduce on top of the replicated map: files in, a map and a reduce program, sorted groups in between.
+//! MapReduce on top of the replicated map: input files, a map and a reduce program, and a sorted shuffle in between.
 //!
-//! There is no coordinator. What is to be done, who does it and what is done is in the map and nowhere else,
-//! and every worker finds its next task there. So any process may die at any moment: the rest goes on, and
-//! what was finished is not done again.
+//! There is no coordinator. All task state (pending, assigned, done) is stored in the replicated map, where each worker finds its
+//! next task. So any process may crash at any time: the others continue, and finished tasks are not repeated.
 //!
 //! ```
 //! use raftmap::mapreduce::{self, Job, MapReduce, Values, Workers};
@@ -25,7 +24,7 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! # let config = raftmap::NodeConfig::new(1, dir.path().join("node"), raftmap::free_addresses(1)?[&1]);
-//! let node = raftmap::Node::start(config).await?; // or a clerk of any cluster
+//! let node = raftmap::Node::start(config).await?; // or a `Clerk` (client) of any cluster
 //! let (text, results) = (dir.path().join("text"), dir.path().join("results"));
 //! std::fs::write(&text, "to be or not to be")?;
 //!
@@ -78,23 +77,23 @@ use self::store::Store;
 use self::worker::Worker;
 use crate::Clerk;
 
-/// A program may fail so often at one task. Then the job stops.
+/// A job stops once its program has failed this many times at one task.
 pub const TRIES: u32 = 3;
-/// Lists that one attempt merges at once, as far as the limit of open files allows it.
+/// The number of lists that one attempt merges at once. The open file limit decides within this range.
 const OPEN_FILES: std::ops::RangeInclusive<usize> = 8..=128;
 
-/// What this process gives to a job.
+/// The resources that this process contributes to a job.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Workers {
-    /// Tasks done at the same time. Default: one for each processor.
+    /// The number of concurrent tasks. Default: one per processor.
     pub count: usize,
-    /// Bytes that each of them may take to sort in; more than that goes through files. Default 64 MiB.
+    /// Sort memory per task, in bytes; more data spills to files. Default 64 MiB.
     pub memory: usize,
-    /// Whoever had a part in the job before is dead: what they had under way is taken over without patience.
-    /// Only true where nobody else can reach the map.
+    /// Assumes that all earlier workers of the job are dead, and takes over their tasks without waiting for the task timeout. Set
+    /// it only if no other process can reach the map.
     pub alone: bool,
-    /// Is told how the job does.
+    /// Receives progress updates.
     pub progress: Option<Sender<Progress>>,
     /// Shared by all clones.
     stopped: Arc<AtomicBool>,
@@ -108,8 +107,8 @@ impl Default for Workers {
 }
 
 impl Workers {
-    /// Lets whatever works with them, or with a clone of them, end in good order, with [`Error::Stopped`]:
-    /// others need not lose patience with what is under way here.
+    /// Gracefully stops every call that uses this value or a clone of it, with [`Error::Stopped`]. Running tasks are released, so
+    /// other workers need not wait for the task timeout.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
@@ -119,7 +118,7 @@ impl Workers {
     }
 
     fn room(&self) -> Room {
-        // Half of them are left to everybody else in this process.
+        // Leave half of the file descriptors to the rest of this process.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2 / self.count.max(1) as u64;
         let open_files =
             usize::try_from(files).unwrap_or(usize::MAX).clamp(*OPEN_FILES.start(), *OPEN_FILES.end());
@@ -133,12 +132,12 @@ impl Workers {
     }
 }
 
-/// Runs a job to its end, or goes on with one that was asked for in the same words. When it returns, all
-/// results are on the disk under their names. Needs a tokio runtime. Dropping the future stops what this
-/// process does, too, but [`Workers::stop`] tells the others.
+/// Runs a job to completion, or resumes an existing job with the same parameters. On return, all results are durable under their
+/// final names. Needs a tokio runtime. Dropping the future also stops this process's work, but only [`Workers::stop`] releases
+/// its tasks to other workers.
 ///
 /// # Errors
-/// See [`Error`]. Whatever was finished until then is kept for the next call.
+/// See [`Error`]. Finished tasks are kept for the next call.
 pub async fn run(
     clerk: &Clerk,
     job: &Job,
@@ -155,11 +154,10 @@ pub async fn run(
     Ok(Progress { before, changed, ..work(store, &job.name, record, program, workers).await? })
 }
 
-/// Works on somebody else's job until that is over. The program must be the same, and the job's files must
-/// have the same names here.
+/// Works on an existing job until it ends. The program must be the same, and the job's files must have the same paths here.
 ///
 /// # Errors
-/// As [`run`]; [`Error::NoJob`] where there is none.
+/// As [`run`]; [`Error::NoJob`] if the job does not exist.
 pub async fn join(
     clerk: &Clerk,
     name: &str,
@@ -194,8 +192,7 @@ async fn work(
     };
     let record = match worked {
         Err(error @ (Error::Map(_) | Error::Stopped)) => return Err(error),
-        // Whoever ends a job takes its files and keys away, from under the hands of those who are still at
-        // work.
+        // The worker that finishes a job deletes its files and keys, which causes errors in workers that are still running.
         Err(error) => match job::find(&store, name).await {
             Ok(Some(found)) if found.value.run == run && found.value.is_done() => found.value,
             _ => return Err(error),
@@ -206,20 +203,20 @@ async fn work(
     Ok(Progress::of_done(name, &record))
 }
 
-/// The commands that a job was asked for with.
+/// The map and reduce commands of an existing job.
 ///
 /// # Errors
-/// [`Error::NoJob`]; [`Error::Refused`] where it runs a Rust program.
+/// [`Error::NoJob`]; [`Error::Refused`] if the job runs a Rust program.
 pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
     let words =
         job::find(&Store::new(clerk), name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value.words;
     match (words.map, words.reduce) {
         (Some(map), Some(reduce)) => Ok(Program::commands(map, reduce)),
-        _ => Err(Error::Refused(format!("the job `{name}` runs a Rust program: only that can work on it"))),
+        _ => Err(Error::Refused(format!("the job `{name}` runs a Rust program: only that program can join it"))),
     }
 }
 
-/// Results that were taken away are not made again by asking for them again.
+/// Fails if a result of a finished job was deleted: running the job again does not recreate it.
 fn check_results(place: &Place, record: &Record) -> Result<(), Error> {
     let missing =
         (0..record.words.reducers).map(|reduce| place.result(reduce)).find(|result| !result.exists());

@@ -1,16 +1,15 @@
-//! Where a job's files are. Whoever works on it sees the same folders.
+//! The layout of a job's files. All workers must see the same folders.
 //!
 //! | path                        | holds                                                                       |
 //! |-----------------------------|-----------------------------------------------------------------------------|
 //! | `OUT/mr-out-Y`              | a result                                                                    |
-//! | `OUT/.raftmap/RUN-NAME/`    | the job's own folder, with the number that is in the keys of its tasks        |
-//! | `…/mr-X-Y`                  | what map task X has for reduce task Y                                        |
-//! | `…/mr-….A`                  | the same or a result, of attempt A: may be half written, or not count         |
+//! | `OUT/.raftmap/RUN-NAME/`    | the job's work folder; RUN is the id in its task keys                       |
+//! | `…/mr-X-Y`                  | the output of map task X for reduce task Y                                  |
+//! | `…/mr-….A`                  | map output or a result of attempt A: may be partial or uncommitted          |
 //!
-//! An attempt writes files of its own name and syncs them. Then one `compare_and_put` says which attempt
-//! counts, and only then are its files renamed. Whoever dies in between has left a word in the map and whole
-//! files under their first names: readers look for both, and whoever ends the job renames the results that
-//! are left.
+//! An attempt writes and fsyncs files named with its number. One `compare_and_put` then commits the attempt, and only after that
+//! are its files renamed. A crash in between leaves the commit in the map and complete files under their temporary names. Readers
+//! therefore try both names, and the worker that finishes the job renames any remaining results.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,19 +18,19 @@ use std::path::{Path, PathBuf};
 use super::error::Error;
 use super::record::{Kind, Record, TaskId, job_key};
 
-/// The folder within the results for everything that is none.
+/// The subfolder of the output folder that holds everything except the results.
 pub const FOLDER: &str = ".raftmap";
-/// In it, the directory of a job's own node, if it has one.
+/// The data directory of a job's embedded node, if it has one, inside [`FOLDER`].
 pub const NODE: &str = "node";
 
 #[derive(Clone, Debug)]
 pub(super) struct Place {
-    /// The job's.
+    /// The job's name.
     name: String,
-    /// Where commands run, and relative names go from.
+    /// The working directory of commands, and the base of relative paths.
     pub(super) dir: PathBuf,
     pub(super) out: PathBuf,
-    /// For this job's files alone. That it is there says that a machine shares them.
+    /// The job's own folder for intermediate files. Its presence shows that a machine shares the job's file system.
     pub(super) work: PathBuf,
 }
 
@@ -42,17 +41,16 @@ impl Place {
         Self { name: name.into(), dir: PathBuf::from(&job.words.dir), work, out }
     }
 
-    /// The way out where a job cannot go on.
+    /// Instructions for restarting the job from scratch.
     pub(super) fn anew(&self) -> String {
         anew(&self.name, &self.out)
     }
 
-    /// Makes the folders.
     pub(super) fn make(&self) -> Result<(), Error> {
         fs::create_dir_all(&self.work).map_err(Error::file("make", &self.work))
     }
 
-    /// Whether this machine sees the job's files.
+    /// Checks that this machine sees the job's files.
     pub(super) fn check(&self) -> Result<(), Error> {
         if self.work.is_dir() && self.dir.is_dir() {
             return Ok(());
@@ -65,7 +63,7 @@ impl Place {
         )))
     }
 
-    /// What `map` has for `reduce`.
+    /// The output of task `map` for task `reduce`.
     fn part(&self, map: u32, reduce: u32) -> PathBuf {
         self.work.join(format!("mr-{map}-{reduce}"))
     }
@@ -82,16 +80,16 @@ impl Place {
         with_attempt(&self.work.join(format!("mr-out-{reduce}")), attempt)
     }
 
-    /// Opens what counts of a map task that is done, under the name that it has.
+    /// Opens the committed output of a finished map task, under its final or its temporary name.
     pub(super) fn open_part(&self, map: u32, reduce: u32, attempt: u64) -> Result<(File, PathBuf), Error> {
         let (last, first) = (self.part(map, reduce), self.part_of(map, reduce, attempt));
         let open = |path: &PathBuf| Ok((File::open(path)?, path.clone()));
-        // It may be renamed between two looks, but only once.
+        // The file may be renamed between two tries, but only once.
         let opened = open(&last).or_else(|_| open(&first)).or_else(|_| open(&last));
         opened.map_err(Error::file("read", &last))
     }
 
-    /// Gives the files of an attempt that counts their names. Once is enough, and so is twice.
+    /// Renames the files of a committed attempt to their final names. Idempotent.
     pub(super) fn settle(&self, task: TaskId, attempt: u64, reducers: u32) -> Result<(), Error> {
         match task.kind {
             Kind::Map => (0..reducers).try_for_each(|reduce| {
@@ -101,14 +99,14 @@ impl Place {
         }
     }
 
-    /// Removes the files of an attempt that does not count, as far as it got.
+    /// Removes whatever files an uncommitted attempt has written.
     pub(super) fn discard(&self, attempt: u64) {
         self.sweep(|name| attempt_of(name) == Some(attempt));
     }
 
-    /// Removes files that attempts left half written, but for those that count.
+    /// Removes the files in the work folder whose names are `unwanted`.
     pub(super) fn sweep(&self, unwanted: impl Fn(&str) -> bool) {
-        // What cannot be removed takes room until the job is done, and does no harm.
+        // A file that cannot be removed only wastes space until the job is done.
         for entry in fs::read_dir(&self.work).into_iter().flatten().flatten() {
             if entry.file_name().to_str().is_some_and(&unwanted) {
                 let _left = fs::remove_file(entry.path());
@@ -116,34 +114,34 @@ impl Place {
         }
     }
 
-    /// Takes everything away but the results.
+    /// Removes everything except the results.
     pub(super) fn clean(&self) {
         let _gone = fs::remove_dir_all(&self.work);
-        // The last one out; a node may live there, or another job.
+        // Succeeds only if the parent is empty: it may hold a node's data or another job.
         if let Some(folder) = self.work.parent() {
             let _used = fs::remove_dir(folder);
         }
     }
 }
 
-/// What to do so that a job can be begun once more.
+/// Instructions for restarting a job from scratch.
 pub(super) fn anew(name: &str, out: &Path) -> String {
     let (out, key) = (out.display(), job_key(name));
-    format!("to begin anew, remove {out} and, in a cluster, call `raftmap delete {key}`")
+    format!("to start over, remove {out} and, in a cluster, call `raftmap delete {key}`")
 }
 
 fn with_attempt(path: &Path, attempt: u64) -> PathBuf {
     path.with_extension(attempt.to_string())
 }
 
-/// The attempt in a file's name.
+/// The attempt number in a file name.
 pub(super) fn attempt_of(name: &str) -> Option<u64> {
     name.split('.').nth(1)?.parse().ok()
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     match fs::rename(from, to) {
-        // Somebody else has done it.
+        // Another worker has already renamed it.
         Err(error) if error.kind() == io::ErrorKind::NotFound && to.exists() => Ok(()),
         result => result.map_err(Error::file("rename", from)),
     }
@@ -153,8 +151,7 @@ pub(super) fn sync_folder(folder: &Path) -> Result<(), Error> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(Error::file("sync", folder))
 }
 
-/// What in the folder `out` keeps the job `name` from putting its results there: anything but traces of
-/// itself.
+/// An entry of `out` that prevents the job `name` from using that folder: anything except the job's own leftovers.
 pub(super) fn in_the_way(out: &Path, name: &str) -> Result<Option<String>, Error> {
     if let Some(entry) = entries(out)?.into_iter().find(|entry| entry != FOLDER) {
         return Ok(Some(entry));
@@ -163,7 +160,7 @@ pub(super) fn in_the_way(out: &Path, name: &str) -> Result<Option<String>, Error
     Ok(entries(&out.join(FOLDER))?.into_iter().find(others))
 }
 
-/// Removes the folders of those who wanted to make this job, too, and were not first.
+/// Removes the folders of processes that lost the race to create this job.
 pub(super) fn clear_others(name: &str, place: &Place) {
     let folder = place.out.join(FOLDER);
     for entry in entries(&folder).unwrap_or_default() {
@@ -174,7 +171,7 @@ pub(super) fn clear_others(name: &str, place: &Place) {
     }
 }
 
-/// The job whose folder has this name.
+/// The job name in the name of a work folder.
 fn job_of(folder: &str) -> Option<&str> {
     folder.split_once('-').map(|(_, name)| name)
 }

@@ -6,15 +6,14 @@ use bytes::Bytes;
 
 /// A map and a reduce function.
 ///
-/// They may run several times for the same task, at the same time and in several processes; one of them
-/// counts. A panic is a failure like that of a command: the task is tried again, three times in all.
+/// They may run several times for one task, concurrently and in several processes; only one attempt is committed. A panic counts
+/// as a failure, like a failed command: the task is tried three times in all.
 pub trait MapReduce: Send + Sync + 'static {
-    /// Emits keys and values for the `content` of a file. Of a file over the job's `split`, each part comes
-    /// by itself, cut at a line's end.
+    /// Emits keys and values for the `content` of a file. A file larger than the job's `split` is split at line ends, with one
+    /// call per part.
     fn map(&self, file: &str, content: &[u8], emit: &mut dyn FnMut(&[u8], &[u8]));
 
-    /// Makes one value of all `values` of a key. They come in the order of their bytes. The result is a line
-    /// `key<TAB>value`.
+    /// Reduces all `values` of a key, sorted bytewise, to one value. The output is a line `key<TAB>value`.
     fn reduce(&self, key: &[u8], values: Values<'_>) -> Vec<u8>;
 }
 
@@ -22,7 +21,7 @@ pub trait MapReduce: Send + Sync + 'static {
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum Program {
-    /// For `sh -c`.
+    /// Two shell commands, run with `sh -c`.
     Commands {
         /// Runs once for a file, its content on standard input and its name in `RAFTMAP_FILE`; prints lines
         /// `key<TAB>value`.
@@ -30,7 +29,7 @@ pub enum Program {
         /// Runs once for a reduce task, reads such lines in order, and prints the result.
         reduce: String,
     },
-    /// In this process.
+    /// A Rust program, run in this process.
     Library(Arc<dyn MapReduce>),
 }
 
@@ -40,7 +39,7 @@ impl Program {
         Self::Commands { map: map.into(), reduce: reduce.into() }
     }
 
-    /// What the map knows of it: a Rust program has no words.
+    /// The map and reduce commands as stored in the job record; `None` for a Rust program.
     pub(super) fn words(&self) -> (Option<String>, Option<String>) {
         match self {
             Self::Commands { map, reduce } => (Some(map.clone()), Some(reduce.clone())),

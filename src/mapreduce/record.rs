@@ -1,16 +1,15 @@
-//! What the map holds of a job: its keys, and under each one JSON object, so that `raftmap scan mapreduce/`
-//! can be read.
+//! A job's keys in the replicated map. Each value is JSON, so that the output of `raftmap scan mapreduce/` is readable.
 //!
 //! | key                               | value                                                                       |
 //! |-----------------------------------|-----------------------------------------------------------------------------|
-//! | `mapreduce/job/NAME`              | [`Record`]: how it was asked for, and whether it runs, has failed or is done    |
+//! | `mapreduce/job/NAME`              | [`Record`]: its parameters, and whether it is running, failed or done        |
 //! | `mapreduce/task/NAME/RUN/input/N` | [`Page`] N of the names and sizes of its files; written once                 |
-//! | `mapreduce/task/NAME/RUN/map/N`   | [`Task`] N; absent where nobody has had it yet                               |
-//! | `mapreduce/task/NAME/RUN/reduce/N`| the same                                                                    |
+//! | `mapreduce/task/NAME/RUN/map/N`   | [`Task`] N; absent until it is first claimed                                 |
+//! | `mapreduce/task/NAME/RUN/reduce/N`| as for `map/N`                                                              |
 //!
-//! The job's key makes the job: it is written once all pages are there, and taken away with one `delete`.
-//! `RUN` is drawn anew for each job, so nothing that an older one of this name left behind is taken for this
-//! one's. When a job is done, its key alone remains.
+//! A job exists exactly while its job key does: the key is written after all pages, and removed with one `delete`. `RUN` is a
+//! random id per job, so leftovers of an earlier job with the same name are never mistaken for this job's. When a job is done,
+//! only its job key remains.
 
 use std::time::Duration;
 
@@ -18,23 +17,22 @@ use serde::{Deserialize, Serialize};
 
 use super::input::Input;
 
-/// Of everything here. A job of another format is left alone.
+/// The format version of all records here. A job with another format is left untouched.
 pub(super) const FORMAT: u32 = 1;
-/// Bytes of names in a page: fits wherever the limits of a cluster are sane.
+/// Limit on the bytes of file names in a page, small enough for any reasonable cluster limits.
 const PAGE_BYTES: usize = 32 * 1024;
 
 const JOBS: &str = "mapreduce/job/";
 const TASKS: &str = "mapreduce/task/";
 
-/// What a job is asked for with, and must be asked for with again to go on. Other commands are possible while
-/// nothing is done by the old ones.
+/// A job's parameters, which must match to resume it. A command may change while no task has finished with the old command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Words {
-    /// Commands for `sh -c`; `None`: a Rust program's.
+    /// Commands for `sh -c`; `None` for a Rust program.
     pub(super) map: Option<String>,
     pub(super) reduce: Option<String>,
     pub(super) reducers: u32,
-    /// The folder in which the commands run, and from which relative names go.
+    /// The working directory of commands, and the base of relative paths.
     pub(super) dir: String,
     pub(super) out: String,
     pub(super) split: u64,
@@ -43,17 +41,16 @@ pub(super) struct Words {
     pub(super) names: String,
 }
 
-/// A job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) format: u32,
     pub(super) state: State,
-    /// In the keys of its tasks, and the name of the folder for its files.
+    /// The job's random id, used in its task keys and in the name of its work folder.
     pub(super) run: String,
-    /// How often it was taken up again after it had failed. What failed in an earlier round counts no more.
+    /// How often the job was resumed after failing. Failures from earlier rounds no longer count.
     pub(super) round: u32,
     pub(super) patience_ms: u64,
-    /// Of all files.
+    /// The total size of the input files.
     pub(super) bytes: u64,
     pub(super) maps: u32,
     pub(super) pages: u32,
@@ -65,13 +62,12 @@ pub(super) struct Record {
 #[serde(rename_all = "lowercase")]
 pub(super) enum State {
     Running,
-    /// What stopped it, such as a task that failed for the last time, and its program's last words.
+    /// Why the job stopped, such as a task's final failure, and the program's error output.
     Failed {
         what: String,
         said: String,
     },
-    /// All results are in their place. On the way programs failed so often, and maps and reduces were given
-    /// to somebody again.
+    /// All results have their final names. Records the number of program failures, and of reassigned map and reduce tasks.
     Done {
         failed: u32,
         given_again: [u32; 2],
@@ -91,19 +87,19 @@ pub(super) enum Kind {
     Reduce,
 }
 
-/// What is known of a task. Each change of it is one `compare_and_put`.
+/// The stored state of a task. Each change is one `compare_and_put`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Task {
     #[serde(flatten)]
     pub(super) is: Is,
-    /// How often it was given to somebody.
+    /// How often the task was assigned to a worker.
     pub(super) given: u32,
     /// How often its program failed, and in which of the job's rounds.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) failed: u32,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) round: u32,
-    /// With whom it failed last, and the program's last words there.
+    /// The worker on which the task last failed, and the program's error output there.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) failed_by: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -115,9 +111,9 @@ pub(super) struct Task {
 pub(super) enum Is {
     #[default]
     Waiting,
-    /// Each `beat` is a new version, by which whoever has it asks for more time.
+    /// The worker renews its lease on the task by incrementing `beat`, which creates a new version of the key.
     Running { by: String, beat: u32 },
-    /// Final. The files that count are those of this attempt: the version by which the task was taken.
+    /// Final. `attempt` is the committed attempt: the version of the key when it claimed the task.
     Done { by: String, attempt: u64 },
 }
 
@@ -147,12 +143,12 @@ impl Record {
 }
 
 impl Task {
-    /// Failures that count.
+    /// The number of failures in `round`.
     pub(super) fn failures(&self, round: u32) -> u32 {
         if self.round == round { self.failed } else { 0 }
     }
 
-    /// As it is when `by` has taken it.
+    /// The state after worker `by` claims the task.
     pub(super) fn taken(&self, by: &str) -> Self {
         Self {
             is: Is::Running { by: by.into(), beat: 0 },
@@ -161,13 +157,12 @@ impl Task {
         }
     }
 
-    /// As it is when its program has failed for whoever is `by`: free again, unless somebody else has it by
-    /// now.
+    /// The state after the program failed on worker `by`: waiting again, unless another worker has claimed the task since.
     pub(super) fn failed(&self, by: &str, round: u32, said: String) -> Self {
         Self { failed: self.failures(round) + 1, round, failed_by: by.into(), said, ..self.freed(by) }
     }
 
-    /// As it is when `by` gives it back.
+    /// The state after worker `by` releases the task.
     pub(super) fn freed(&self, by: &str) -> Self {
         let is = if self.is_with(by) { Is::Waiting } else { self.is.clone() };
         Self { is, ..self.clone() }
@@ -206,17 +201,17 @@ pub(super) fn job_name(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key).ok()?.strip_prefix(JOBS)
 }
 
-/// What the keys of all jobs begin with.
+/// The key prefix of all jobs.
 pub(super) fn all_jobs() -> &'static str {
     JOBS
 }
 
-/// What the keys of all tasks begin with, of this job and of older ones with its name.
+/// The key prefix of the tasks of this job and of earlier jobs with its name.
 pub(super) fn all_runs(name: &str) -> String {
     format!("{TASKS}{name}/")
 }
 
-/// What the keys of one job's pages and tasks begin with.
+/// The key prefix of one job's pages and tasks.
 pub(super) fn one_run(name: &str, run: &str) -> String {
     format!("{TASKS}{name}/{run}/")
 }
@@ -225,12 +220,12 @@ pub(super) fn page_key(name: &str, run: &str, page: u32) -> String {
     format!("{}input/{page:06}", one_run(name, run))
 }
 
-/// What the keys of one kind's tasks begin with.
+/// The key prefix of the tasks of one kind.
 pub(super) fn tasks_of(name: &str, run: &str, kind: Kind) -> String {
     format!("{}{}/", one_run(name, run), kind.name())
 }
 
-/// Numbers have as many digits as the largest, so that keys are in the order of numbers.
+/// Task numbers are zero-padded, so that keys sort numerically.
 pub(super) fn task_key(name: &str, run: &str, task: TaskId) -> String {
     format!("{}{:010}", tasks_of(name, run, task.kind), task.number)
 }

@@ -1,13 +1,13 @@
-//! A file of sorted pairs. Equal ones lie beside each other, so they are written once, with their number.
+//! The file format of sorted pairs. Equal pairs are adjacent, so they are stored once, with a count.
 //!
 //! | bytes | field                                                                     |
 //! |-------|---------------------------------------------------------------------------|
 //! | 4     | length of the block's content, little-endian; 0: no more blocks            |
 //! | 4     | CRC-32 of the content                                                      |
-//! | …     | pairs: how many, length of the key, length of the rest (LEB128), key, rest  |
+//! | …     | pairs: count, length of the key, length of the rest (LEB128), key, rest    |
 //!
-//! A pair is a key and a rest. Of a command's line the rest begins with the tab, if there is one, so that a
-//! line comes out as it went in. Several such lists may follow one another in a file.
+//! A pair is a key and a rest. For a line printed by a command, the rest includes the tab, if any, so that the line is reproduced
+//! exactly. A file may hold several such lists in sequence.
 
 use std::fs::File;
 use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
@@ -17,12 +17,12 @@ use super::error::Error;
 
 /// A key and its value may take 16 MiB together.
 pub(super) const PAIR_MAX: usize = 16 << 20;
-/// A block is closed when it has so much.
+/// A block is closed once it reaches this size.
 const BLOCK: usize = 64 * 1024;
 /// Three numbers of ten bytes at most.
 const NUMBERS_MAX: usize = 30;
 
-/// In the order of keys, and for one key in the order of values, byte by byte.
+/// Ordered bytewise by key, then by value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Pair<'a> {
     pub(super) key: &'a [u8],
@@ -33,7 +33,7 @@ pub(super) struct Writer {
     file: BufWriter<File>,
     path: PathBuf,
     block: Vec<u8>,
-    /// The latest pair: another one like it may follow.
+    /// The latest pair, held back because an equal pair may follow.
     last: Vec<u8>,
     key: usize,
     times: u64,
@@ -46,7 +46,7 @@ impl Writer {
         Ok(Self { file, path: path.into(), block: Vec::new(), last: Vec::new(), key: 0, times: 0 })
     }
 
-    /// Pairs come in order.
+    /// Pairs must be added in sorted order.
     pub(super) fn add(&mut self, pair: Pair<'_>, times: u64) -> Result<(), Error> {
         if self.times > 0 && self.last() == pair {
             self.times += times;
@@ -94,7 +94,7 @@ impl Writer {
         self.file.stream_position().map_err(Error::file("write", &self.path))
     }
 
-    /// Everything is in the file; with `sync` it is on the disk.
+    /// Flushes the file and, with `sync`, fsyncs it.
     pub(super) fn finish(mut self, sync: bool) -> Result<(), Error> {
         let flushed = self.file.flush();
         flushed
@@ -111,20 +111,20 @@ fn put_number(block: &mut Vec<u8>, mut number: u64) {
     block.push(number as u8);
 }
 
-/// Goes through one list.
+/// Iterates over one list.
 pub(super) struct Reader {
     file: File,
     path: PathBuf,
     block: Vec<u8>,
     /// Where the next pair begins in the block.
     next: usize,
-    /// Where the pair at hand has its key, its rest, and its end.
+    /// The offsets of the current pair's key, rest and end.
     bounds: [usize; 3],
     times: u64,
 }
 
 impl Reader {
-    /// At the first pair of the list that begins at byte `at`; `None`: it is empty.
+    /// Opens the list that starts at byte `at`, positioned on its first pair; `None` if the list is empty.
     pub(super) fn open(mut file: File, path: PathBuf, at: u64) -> Result<Option<Self>, Error> {
         file.seek(SeekFrom::Start(at)).map_err(Error::file("read", &path))?;
         let mut reader = Self { file, path, block: Vec::new(), next: 0, bounds: [0; 3], times: 0 };
@@ -140,7 +140,7 @@ impl Reader {
         self.times
     }
 
-    /// On to the next pair, if there is one.
+    /// Moves to the next pair. Returns `false` at the end of the list.
     pub(super) fn advance(&mut self) -> Result<bool, Error> {
         if self.next == self.block.len() && !self.get_block()? {
             return Ok(false);

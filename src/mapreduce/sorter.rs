@@ -1,9 +1,8 @@
-//! Takes pairs as a map task makes them, and leaves them sorted, in a file for each reduce task.
+//! An external sort of a map task's output, into one file per reduce task.
 //!
-//! They are collected in memory. When that is full they are sorted and written as one spill, with a list for
-//! each reduce task; at the end the spills are merged. A pair that was there before is counted, not kept:
-//! much of what maps make is the same line again, and sorting, writing and merging it a million times would
-//! be most of the work. The reduce task gets each of them.
+//! Pairs are collected in memory. When memory is full they are sorted and written as one spill, with a list for each reduce task;
+//! at the end the spills are merged. Duplicate pairs are counted rather than stored: map output often repeats the same line, and
+//! sorting, writing and merging every copy would be most of the work. The reduce task still receives every copy.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -18,21 +17,20 @@ use super::watch::Watch;
 
 /// Reduce tasks are numbered in two bytes.
 pub(super) const REDUCERS_MAX: u32 = u16::MAX as u32;
-/// After so many different pairs it is known whether looking for equal ones is worth it.
+/// After this many distinct pairs, the sorter decides whether deduplication is worthwhile.
 const SAMPLE: usize = 1 << 16;
-/// Keys and values of up to so many bytes together lie in the pair itself: a look at them costs no second
-/// wait for memory.
+/// Pairs of up to this many bytes are stored inline, which saves a second cache miss.
 const SHORT: usize = 16;
 
 pub(super) struct Sorter<'a> {
     reducers: u32,
     memory: usize,
-    /// What is not short.
+    /// The bytes of pairs that are not stored inline.
     text: Vec<u8>,
-    /// Pairs by their content, as long as equal ones are worth looking for.
+    /// The deduplication table; `None` once deduplication is turned off.
     seen: Option<HashTable<Kept>>,
     repeated: usize,
-    /// The others.
+    /// The pairs that are not in `seen`.
     pairs: Vec<Kept>,
     spills: Vec<Spill>,
     spill_path: &'a dyn Fn(usize) -> PathBuf,
@@ -41,7 +39,7 @@ pub(super) struct Sorter<'a> {
 
 /// A pair in memory.
 struct Kept {
-    /// Key and rest, or where they begin in the text.
+    /// The key and rest inline, or their offset in `text`.
     start: [u8; SHORT],
     key: u32,
     rest: u32,
@@ -56,7 +54,7 @@ struct Spill {
 }
 
 impl<'a> Sorter<'a> {
-    /// Keeps within some `memory` bytes. `spill_path` names files for what does not fit.
+    /// Uses about `memory` bytes at most. `spill_path` names the spill files.
     pub(super) fn new(
         reducers: u32,
         memory: usize,
@@ -84,7 +82,7 @@ impl<'a> Sorter<'a> {
         let length = pair.key.len() + pair.rest.len();
         if length > PAIR_MAX {
             return Err(Trouble::Program(format!(
-                "it made a key and value of {length} bytes; {PAIR_MAX} are the most"
+                "it made a key and value of {length} bytes; the limit is {PAIR_MAX}"
             )));
         }
         if self.is_full(length) {
@@ -94,7 +92,7 @@ impl<'a> Sorter<'a> {
         Ok(())
     }
 
-    /// Counts a pair that was there before.
+    /// Increments the count of a duplicate pair. Returns `false` if the pair is not in the table.
     fn count(&mut self, pair: Pair<'_>, hash: u64) -> bool {
         let (Some(seen), text) = (&mut self.seen, &self.text) else { return false };
         let same = |kept: &Kept| kept.pair(text) == pair && kept.times < u32::MAX;
@@ -104,7 +102,7 @@ impl<'a> Sorter<'a> {
         true
     }
 
-    /// A table that grows has its old half beside it, and then a list to be sorted.
+    /// Leaves headroom: a growing table coexists with its old allocation, and later with the list to be sorted.
     fn is_full(&self, more: usize) -> bool {
         let (pairs, room) = match &self.seen {
             Some(seen) => (seen.len(), self.memory / 4 / size_of::<Kept>()),
@@ -149,7 +147,7 @@ impl<'a> Sorter<'a> {
         self.sort();
         let path = (self.spill_path)(self.spills.len());
         let mut writer = Writer::create(&path)?;
-        // From here on it is removed, however this ends.
+        // Register the file first, so that it is removed even if writing fails.
         self.spills.push(Spill { path, starts: Vec::new() });
         let (mut starts, mut left) = (vec![0], self.pairs.as_slice());
         for reducer in 0..self.reducers {
@@ -165,7 +163,7 @@ impl<'a> Sorter<'a> {
         Ok(())
     }
 
-    /// Writes the files of all reduce tasks to where `path_of` says, and syncs them.
+    /// Writes and fsyncs one file per reduce task, at the paths given by `path_of`.
     pub(super) fn finish(mut self, open_max: usize, path_of: impl Fn(u32) -> PathBuf) -> Result<(), Error> {
         if !self.spills.is_empty() {
             self.spill()?;
@@ -175,7 +173,7 @@ impl<'a> Sorter<'a> {
         self.sort();
         let mut left = self.pairs.as_slice();
         for reducer in 0..self.reducers {
-            // Each is synced, and there may be many.
+            // Report progress: each file is fsynced, and there may be many.
             self.watch.moves(1);
             let mut writer = Writer::create(&path_of(reducer))?;
             left = write_list(&mut writer, left, reducer, &self.text)?;
@@ -240,12 +238,12 @@ fn write_list<'p>(
     Ok(others)
 }
 
-/// The reduce task that a key goes to, as in the course: everybody must come to the same.
+/// The reduce task of a key, as in the labs of MIT 6.5840. All workers must compute the same value.
 fn reducer_of(key: &[u8], reducers: u32) -> u32 {
     (fnv(START, key) & 0x7fff_ffff) % reducers
 }
 
-/// For the table, which looks at the highest and the lowest bits.
+/// The hash for the deduplication table, which uses the highest and the lowest bits.
 fn hash(pair: Pair<'_>) -> u64 {
     u64::from(fnv(fnv(START, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }

@@ -1,4 +1,4 @@
-//! How a job does, in numbers that people and programs can read.
+//! The status and progress of jobs.
 
 use super::error::Error;
 use super::job::{check_format, find};
@@ -8,13 +8,13 @@ use super::store::{Store, parse};
 use super::tasks::{Tally, Tasks};
 use crate::{Clerk, Scan};
 
-/// A job, and how far it is.
+/// The progress of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The job.
+    /// The job's name.
     pub name: String,
-    /// Whether it goes on.
+    /// Whether the job is running, has failed or is done.
     pub stage: Stage,
     /// The folder for its results.
     pub out: String,
@@ -24,34 +24,34 @@ pub struct Progress {
     pub reduces: Tally,
     /// How often a program failed.
     pub failed: u32,
-    /// It was done before this call.
+    /// The job was already done before this call.
     pub before: bool,
-    /// Since then the files have got another size: the results are still those of the old ones.
+    /// The size of the input files has changed since the job ran: the results are those of the old input.
     pub changed: bool,
-    /// Who works on what, as the map has it; [`status`] alone asks for that.
+    /// The running tasks and their workers, as recorded in the map. Only [`status`] fills this in.
     pub hands: Vec<Hand>,
 }
 
-/// Where a job is.
+/// The state of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
-    /// It runs, or will when somebody works on it.
+    /// The job is running, or will run once a worker joins.
     #[default]
     Running,
-    /// A program failed too often; its last words.
+    /// A program failed too often. Holds the reason and its error output.
     Failed(String),
-    /// All results are there.
+    /// All results are written.
     Done,
 }
 
-/// Somebody with a task.
+/// The assignment of a task to a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hand {
-    /// Which, as in `map 3`.
+    /// The task, as in `map 3`.
     pub task: String,
-    /// Machine, process, and a number for each task that it has had.
+    /// The worker: host name, process, and a sequence number of the tasks that it has claimed.
     pub by: String,
 }
 
@@ -66,12 +66,12 @@ impl Progress {
         Self { name, stage, out, maps, reduces, ..Self::default() }
     }
 
-    /// How the same job can be run once more, in words.
+    /// Instructions, as text, for running the same job again from scratch.
     pub fn anew(&self) -> String {
         anew(&self.name, self.out.as_ref())
     }
 
-    /// Of a job whose tasks are in the map no more.
+    /// The progress of a finished job, whose task keys are deleted.
     pub(super) fn of_done(name: &str, record: &Record) -> Self {
         let State::Done { failed, given_again: [maps, reduces] } = record.state else {
             return Self::default();
@@ -84,10 +84,10 @@ impl Progress {
     }
 }
 
-/// How a job does, or all jobs of the map.
+/// The progress of the job `name`, or of all jobs if `name` is `None`.
 ///
 /// # Errors
-/// [`Error::NoJob`] where there is none of this name; the map's own.
+/// [`Error::NoJob`] if there is no job of this name, or an error of the replicated map.
 pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, Error> {
     let store = Store::new(clerk);
     let Some(name) = name else {

@@ -1,5 +1,4 @@
-//! Calls on the map, each repeated until it is known how it ended. An election or a server that is away does
-//! not end a job.
+//! Calls to the replicated map, retried until their outcome is known, so that a job survives elections and server failures.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +9,14 @@ use tokio::task::{JoinError, JoinSet};
 use super::error::Error;
 use crate::{Clerk, Compared, Pair, Scan, Written};
 
-/// Of one attempt. The next one asks another server.
+/// The deadline of one attempt. The next attempt goes to another server.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// For whatever was refused at once.
+/// The pause before retrying a call that was refused immediately.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Whoever gets no answer for so long leaves: others go on, or the job goes on when it is called again.
+/// A worker gives up after this long without a response. Other workers continue, or the job resumes when it is run again.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Keys that are removed at the same time.
+/// Limit on concurrent deletes.
 const DELETE_AT_ONCE: usize = 64;
 
 #[derive(Clone, Debug)]
@@ -25,7 +24,6 @@ pub(super) struct Store {
     clerk: Clerk,
 }
 
-/// A value and the version that it has.
 #[derive(Clone, Debug)]
 pub(super) struct Read<T> {
     pub(super) version: u64,
@@ -42,8 +40,8 @@ impl Store {
         found.map(|found| Ok(Read { version: found.version, value: parse(key, &found.value)? })).transpose()
     }
 
-    /// Stores `value` where `key` is at `version`, 0 where it is absent, and returns the new one; `None`: it
-    /// is at another one. No two calls may have the same key and value.
+    /// Compare-and-swap: stores `value` if `key` is at `version` (0: absent) and returns the new version, or `None` on a
+    /// mismatch. No two calls may have the same key and value.
     pub(super) async fn swap(
         &self,
         key: &str,
@@ -60,7 +58,7 @@ impl Store {
                 Err(crate::Error::Unknown(pending)) if Instant::now() < end => {
                     pending.resolve(DEADLINE).await.and_then(Written::compared)
                 }
-                // Whether it was done, the key tells: nobody else writes this value.
+                // The outcome is unknown, but reading the key reveals it: no other call writes this value.
                 Err(crate::Error::SessionExpired) => {
                     let found = again(|| self.clerk.get(key)).await?;
                     match found {
@@ -80,7 +78,7 @@ impl Store {
         }
     }
 
-    /// Removes what begins with `prefix`, is `unwanted`, and was written before `version`.
+    /// Deletes the keys with `prefix` that are `unwanted` and whose version is below `before`.
     pub(super) async fn clear(
         &self,
         prefix: &str,
@@ -94,7 +92,7 @@ impl Store {
                 ended(deleting.join_next().await)?;
             }
             let clerk = self.clerk.clone();
-            // Deleted twice is deleted.
+            // Deletes are idempotent, so retrying is safe.
             deleting.spawn(async move { again(|| clerk.delete(&pair.key)).await });
         }
         while !deleting.is_empty() {
@@ -116,11 +114,10 @@ impl Store {
 }
 
 fn ended(deleted: Option<Result<Result<bool, Error>, JoinError>>) -> Result<(), Error> {
-    // Nothing in there panics, and only the runtime's end cancels it.
+    // The delete tasks do not panic, and only a runtime shutdown cancels them.
     deleted.and_then(Result::ok).transpose().map(|_| ())
 }
 
-/// What a key holds, as it is expected there.
 pub(super) fn parse<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(value).map_err(|error| damaged(key, &error))
 }
@@ -129,7 +126,7 @@ fn damaged(key: &str, error: &serde_json::Error) -> Error {
     Error::Damaged(format!("the map's `{key}`: {error}"))
 }
 
-/// Repeats what may be repeated: reads and removals.
+/// Retries an idempotent call: a read or a delete.
 async fn again<T, F>(mut call: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = crate::Result<T>>,
@@ -145,7 +142,7 @@ where
     }
 }
 
-/// Whether another attempt may fare better. After each of these the call was not done.
+/// Whether the error is transient. After each of these errors the call was not executed.
 fn passes(error: &crate::Error) -> bool {
     match error {
         crate::Error::NoAnswer { .. }

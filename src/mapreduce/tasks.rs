@@ -1,52 +1,51 @@
-//! What this process knows of a job's tasks of one kind, and which it should take next. Pure: time comes in.
+//! This process's view of a job's tasks of one kind, and the choice of the next task. Pure: time is passed in.
 //!
-//! Nobody compares clocks. A task that somebody has is free again for whoever has *watched* its version
-//! unchanged for as long as the job's patience. While nobody looks, that time stands still.
+//! Workers never compare clocks. A worker may take over a running task once it has *observed* the task's version unchanged for
+//! the task timeout. Time during which the worker does not poll the map does not count.
 
 use std::time::Duration;
 
 use super::record::{Is, Task};
 
-/// One look is worth at most this part of the patience, however long the one before it is ago. Whoever has
-/// not looked for long has not seen either that others were silent; and where every look takes long, some of
-/// them are still enough.
+/// One poll adds at most the task timeout divided by this to the observed time. A worker that has not polled for long has no
+/// evidence that others were silent; yet if every poll is slow, this many polls still suffice.
 const LOOKS: u32 = 4;
 
 /// The tasks of one kind, by number.
 #[derive(Debug)]
 pub(super) struct Tasks {
     known: Vec<Known>,
-    /// All below this one are done.
+    /// All tasks below this number are done.
     first_open: usize,
-    /// No key is known from here on.
+    /// No task from this number on is known to have a key.
     end: usize,
-    /// When the latest look at the map began.
+    /// When the latest poll of the map began.
     looked: Duration,
-    /// The time that was watched until then.
+    /// The total observed time up to that poll.
     watched: Duration,
 }
 
 /// A task as it was last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Known {
-    /// 0: it has no key, nobody has had it.
+    /// 0 if the task has no key because it was never claimed.
     pub(super) version: u64,
-    /// The time that was watched before this version was first seen.
+    /// The observed time at which this version was first seen.
     since: Duration,
     pub(super) task: Task,
 }
 
-/// Tasks by state.
+/// Task counts by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tally {
-    /// All there are.
+    /// The total number of tasks.
     pub all: u32,
-    /// Finished; never done again.
+    /// Finished tasks, which are never repeated.
     pub done: u32,
-    /// Somebody works on them.
+    /// Tasks assigned to a worker.
     pub under_way: u32,
-    /// How often one was given to somebody again: its worker was silent, or its program failed.
+    /// The number of reassignments, after a worker timed out or a program failed.
     pub given_again: u32,
 }
 
@@ -56,11 +55,11 @@ impl Tasks {
         Self { known, first_open: 0, end: 0, looked: Duration::ZERO, watched: Duration::ZERO }
     }
 
-    /// Takes in what the map said of a task, and returns whether that is news.
+    /// Records a task's state as read from the map. Returns whether it is newer than the known state.
     pub(super) fn learn(&mut self, number: u32, version: u64, task: Task) -> bool {
         let number = number as usize;
         let Some(known) = self.known.get_mut(number) else { return false };
-        // An answer may be older than what is known, and done is final.
+        // A response may be stale, and done is final.
         let is_news = version > known.version && !known.task.is_done();
         if is_news {
             *known = Known { version, since: self.watched, task };
@@ -72,21 +71,21 @@ impl Tasks {
         is_news
     }
 
-    /// To be called before each look at the map.
+    /// Advances the observed time. Call it before each poll of the map.
     pub(super) fn look(&mut self, now: Duration, patience: Duration) {
         self.watched += now.saturating_sub(self.looked).min(patience / LOOKS);
         self.looked = now;
     }
 
-    /// Lets all that is under way be taken over at once: whoever had it is dead.
+    /// Makes all running tasks claimable immediately, because their workers are known to be dead.
     pub(super) fn free_all(&mut self) {
         for known in self.known.iter_mut().filter(|known| matches!(known.task.is, Is::Running { .. })) {
             known.task.is = Is::Waiting;
         }
     }
 
-    /// The task to take next: one that waits, or else one whose worker has been silent for too long. Those
-    /// that `failed_here` are `left` to others for so long.
+    /// The task to claim next: a waiting task, or else one whose worker has timed out. A task that `failed_here` is left to other
+    /// workers for the duration `left`.
     pub(super) fn next(
         &self,
         patience: Duration,
@@ -113,7 +112,7 @@ impl Tasks {
         self.known.get(number as usize).cloned().unwrap_or_default()
     }
 
-    /// Those that somebody has: what becomes of them, only the map tells.
+    /// The running tasks, whose keys must be polled for changes.
     pub(super) fn under_way(&self) -> Vec<u32> {
         let open = self.known.iter().enumerate().skip(self.first_open);
         open.filter(|(_, known)| matches!(known.task.is, Is::Running { .. }))
@@ -121,7 +120,7 @@ impl Tasks {
             .collect()
     }
 
-    /// Where keys of which nothing is known may begin.
+    /// The task number from which to scan for new keys.
     pub(super) fn end(&self) -> u32 {
         self.end as u32
     }
@@ -130,7 +129,7 @@ impl Tasks {
         self.first_open == self.known.len()
     }
 
-    /// Of each task that is done, the attempt that counts.
+    /// The committed attempt of each task; 0 for a task that is not done.
     pub(super) fn attempts(&self) -> Vec<u64> {
         let attempt = |known: &Known| match known.task.is {
             Is::Done { attempt, .. } => attempt,

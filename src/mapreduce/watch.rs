@@ -1,4 +1,4 @@
-//! What an attempt, which runs in a thread, shares with who watches over it.
+//! The progress and stop state that an attempt's thread shares with its worker.
 
 use std::io;
 use std::process::{Child, ExitStatus};
@@ -10,14 +10,14 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, wa
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     stopped: AtomicBool,
-    /// Bytes that went in and out of a program, and pairs that were read for it: signs of life.
+    /// A progress counter: the program's input and output bytes, and the pairs read for it.
     moved: AtomicU64,
-    /// The group of a command that was not waited for yet, so that its number is nobody else's.
+    /// The process group of the command. Set only until the command is reaped, so that the id cannot have been reused.
     group: Mutex<Option<Pid>>,
 }
 
 impl Watch {
-    /// Ends the attempt: its command at once, a Rust program when it returns.
+    /// Stops the attempt: a command immediately, a Rust program when it returns.
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
         self.kill();
@@ -35,18 +35,18 @@ impl Watch {
         self.moved.fetch_add(some, Ordering::Relaxed);
     }
 
-    /// The command that the attempt has begun, in a process group of its own.
+    /// Registers the attempt's command, which runs in its own process group.
     pub(super) fn begun(&self, child: &Child) {
         let mut group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         *group = Some(Pid::from_child(child));
         drop(group);
-        // It may have been stopped a moment before.
+        // `stop` may have been called just before the group was registered.
         if self.is_stopped() {
             self.kill();
         }
     }
 
-    /// Ends the command, and what it has started.
+    /// Kills the command and its children.
     pub(super) fn kill(&self) {
         let group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(group) = *group {
@@ -54,9 +54,8 @@ impl Watch {
         }
     }
 
-    /// Waits for the command's end.
     pub(super) fn wait(&self, child: &mut Child) -> io::Result<ExitStatus> {
-        // Until it is reaped nobody else gets its number, and from then on nobody may use it.
+        // Wait without reaping, and clear the group first: once the child is reaped, its pid may be reused.
         let ended = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         while let Err(rustix::io::Errno::INTR) = waitid(WaitId::Pid(Pid::from_child(child)), ended) {}
         *self.group.lock().unwrap_or_else(PoisonError::into_inner) = None;

@@ -1,5 +1,5 @@
-//! One process' part in a job: it takes tasks, has them done in threads of its own, and writes into the map
-//! how they ended. All processes are equal; there is no other word on the job than the map's.
+//! One process's part in a job: it claims tasks, runs them on threads, and records their outcomes in the replicated map. All
+//! workers are equal, and the map is the only source of truth.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use super::watch::Watch;
 use super::{Progress, TRIES, Workers, job};
 use crate::Scan;
 
-/// How often it looks what others have done.
+/// The interval at which a worker polls the map.
 const LOOK: Duration = Duration::from_millis(100);
-/// A task whose program has failed here is left to others who may be idle for so long.
+/// How long a task that failed here is left to other workers, which may be idle.
 const IDLE: Duration = LOOK.saturating_mul(5);
-/// While its program shows no sign of life, a worker asks for more time for so many times the patience.
+/// A worker keeps sending heartbeats for a program that makes no progress for this many task timeouts.
 const QUIET_MAX: u32 = 6;
-/// What was told to stop gets this long. A Rust program may not hear it.
+/// The grace period for stopped attempts. A Rust program may not notice the stop.
 const LEAVE_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Worker {
@@ -39,38 +39,38 @@ pub(super) struct Worker {
     program: Program,
     workers: Workers,
     room: Room,
-    /// This process, in the map.
+    /// This worker's name in the map.
     me: String,
     begun: Instant,
     looked: Duration,
-    /// When somebody else was last seen to work.
+    /// When another worker was last seen active.
     others: Option<Duration>,
     parts: Arc<Vec<Part>>,
     maps: Tasks,
     reduces: Tasks,
-    /// Of all map tasks, once they are done.
+    /// The committed attempt of each map task, once all are done.
     attempts: Arc<Vec<u64>>,
     mine: Vec<Mine>,
     threads: JoinSet<(u64, Result<(), Trouble>)>,
-    /// Tasks taken so far.
+    /// The number of tasks claimed so far.
     taken: u64,
 }
 
-/// A task that is done here.
+/// A task that is running in this process.
 struct Mine {
     task: TaskId,
-    /// Of the attempt.
+    /// The attempt number.
     number: u64,
     by: String,
     watch: Arc<Watch>,
-    /// When it last asked for more time.
+    /// The time of the last heartbeat.
     asked: Duration,
-    /// When its program last showed a sign of life, and what had moved until then.
+    /// When the program last made progress, and its progress counter at that time.
     heard: Duration,
     moved: u64,
 }
 
-/// However a worker ends, nothing that it began goes on.
+/// Stops the attempt, however the worker ends.
 impl Drop for Mine {
     fn drop(&mut self) {
         self.watch.stop();
@@ -124,7 +124,7 @@ impl Worker {
         })
     }
 
-    /// Works until the job is done, and returns what the map then has of it.
+    /// Works until the job is done, and returns its final record.
     pub(super) async fn run(mut self) -> Result<Record, Error> {
         let end = self.work().await;
         self.leave(matches!(end, Err(Error::Map(_)))).await;
@@ -181,11 +181,11 @@ impl Worker {
         task_key(&self.name, &self.record.run, task)
     }
 
-    /// Reads the job, and everything that others may have changed.
+    /// Polls the job record and every task that other workers may have changed.
     async fn look(&mut self) -> Result<(), Error> {
         self.read_job().await?;
         for kind in [Kind::Map, Kind::Reduce] {
-            // Nobody begins to reduce before all is mapped.
+            // No reduce task starts before all map tasks are done.
             if kind == Kind::Reduce && !self.maps.all_done() {
                 break;
             }
@@ -215,7 +215,7 @@ impl Worker {
         let record = record.ok_or_else(|| Error::NoJob(self.name.clone()))?;
         if record.words != self.record.words {
             return Err(Error::Refused(format!(
-                "the job `{}` has another command since: call this again",
+                "the job `{}` now has a different command: run this again",
                 self.name
             )));
         }
@@ -231,7 +231,7 @@ impl Worker {
 
     fn learn(&mut self, id: TaskId, version: u64, task: Task) {
         if task.is_done() {
-            // Somebody was quicker.
+            // The task is committed, so stop any local attempt at it.
             self.mine.iter().filter(|mine| mine.task == id).for_each(|mine| mine.watch.stop());
         }
         let with_other =
@@ -244,7 +244,7 @@ impl Worker {
         }
     }
 
-    /// All who worked on this job are dead: what they had is free, and what they left half written goes.
+    /// Takes over from earlier workers, all dead: frees their tasks and deletes their uncommitted files.
     fn take_over(&mut self) {
         self.maps.free_all();
         self.reduces.free_all();
@@ -252,7 +252,7 @@ impl Worker {
         self.place.sweep(|name| attempt_of(name).is_some_and(|attempt| !counts.contains(&attempt)));
     }
 
-    /// Takes tasks for all hands that are free.
+    /// Claims tasks until every slot is busy.
     async fn take(&mut self) -> Result<(), Error> {
         while self.mine.len() < self.workers.count && self.record.state == State::Running {
             let kind = if self.maps.all_done() { Kind::Reduce } else { Kind::Map };
@@ -271,13 +271,13 @@ impl Worker {
             let by = format!("{}/{}", self.me, self.taken);
             let taken = task.taken(&by);
             let Some(version) = self.store.swap(&self.key(id), version, &taken).await? else {
-                // Somebody was quicker, or all is done, and the key is gone.
+                // Another worker claimed the task first, or the job is done and the key is deleted.
                 self.read_job().await?;
                 self.read(id).await?;
                 continue;
             };
             self.learn(id, version, taken);
-            // If the job ended a moment before, its keys were gone, and this one is the first of nothing.
+            // If the job just finished and its keys were deleted, the swap has recreated a stray key.
             self.read_job().await?;
             if self.record.state == State::Running {
                 self.start(id, version, by);
@@ -288,8 +288,7 @@ impl Worker {
         Ok(())
     }
 
-    /// How long a task whose program has failed here is left to others: its program may be missing on this
-    /// machine alone.
+    /// How long a task that failed here is left to other workers: its program may be missing on this machine only.
     fn left(&self) -> Duration {
         match self.others {
             _ if self.workers.alone => Duration::ZERO,
@@ -315,7 +314,7 @@ impl Worker {
         self.mine.push(Mine { task, number, by, watch, asked: now, heard: now, moved: 0 });
     }
 
-    /// Writes down how an attempt ended.
+    /// Records the outcome of an attempt in the map.
     async fn conclude(&mut self, number: u64, result: Result<(), Trouble>) -> Result<(), Error> {
         let Some(at) = self.mine.iter().position(|mine| mine.number == number) else { return Ok(()) };
         let mine = self.mine.swap_remove(at);
@@ -344,7 +343,7 @@ impl Worker {
         self.give_back(id, &by).await.and(concluded)
     }
 
-    /// Frees a task, if `by` still has it: otherwise others lose patience first.
+    /// Releases a task if `by` still holds it, so that other workers need not wait for the task timeout.
     async fn give_back(&mut self, id: TaskId, by: &str) -> Result<(), Error> {
         loop {
             let known = self.tasks(id.kind).get(id.number);
@@ -361,7 +360,7 @@ impl Worker {
         }
     }
 
-    /// Changes a task that is not done yet. Returns whether it was done by nobody before.
+    /// Updates a task. Returns `false` if the task is already done or the job is no longer running.
     async fn change(&mut self, id: TaskId, next: impl Fn(&Task) -> Task) -> Result<bool, Error> {
         loop {
             let known = self.tasks(id.kind).get(id.number);
@@ -377,7 +376,7 @@ impl Worker {
                     self.learn(id, version, task);
                     return Ok(true);
                 }
-                // Somebody has taken it over, or done it; or all is done, and the key is gone.
+                // Another worker has taken over or finished the task, or the job is done and the key is deleted.
                 None => {
                     self.read_job().await?;
                     if !self.read(id).await? {
@@ -388,7 +387,7 @@ impl Worker {
         }
     }
 
-    /// Asks for more time for whatever shows signs of life.
+    /// Sends a heartbeat for each task whose program has made progress recently.
     async fn ask_for_time(&mut self) -> Result<(), Error> {
         let (now, patience) = (self.now(), self.record.patience());
         let mut asking = Vec::new();
@@ -419,7 +418,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Stops the job for everybody.
+    /// Marks the job as failed, which stops all workers.
     async fn fail(&mut self, id: TaskId, said: String) -> Result<(), Error> {
         let what = match (id.kind, self.parts.get(id.number as usize)) {
             (Kind::Map, Some(part)) => format!("{id} ({part}) failed {TRIES} times"),
@@ -428,7 +427,7 @@ impl Worker {
         self.end(State::Failed { what, said }).await
     }
 
-    /// All tasks are done: puts the results in their place, and says so.
+    /// Once all tasks are done, renames the results to their final names and marks the job as done.
     async fn finish(&mut self) -> Result<(), Error> {
         let (place, reduces) = (self.place.clone(), self.reduces.attempts());
         blocking(move || {
@@ -454,7 +453,7 @@ impl Worker {
         self.read_job().await
     }
 
-    /// Ends what still runs here, and gives it back.
+    /// Stops the attempts that still run here and, unless the map is `silent`, releases their tasks.
     async fn leave(&mut self, silent: bool) {
         self.mine.iter().for_each(|mine| mine.watch.stop());
         let ended = async { while self.threads.join_next().await.is_some() {} };
@@ -476,8 +475,8 @@ impl Worker {
     }
 }
 
-/// Takes away what a job that is done needs no more. Whoever said that it is done may have been killed before
-/// he did this, so whoever hears of it does it, too.
+/// Deletes a finished job's intermediate files and task keys. The worker that finished the job may have been killed before it did
+/// so, so every worker that sees the job done does it too.
 pub(super) async fn clear_up(store: &Store, name: &str, record: &Record) {
     let place = Place::of(name, record);
     let clean = move || {
@@ -488,7 +487,7 @@ pub(super) async fn clear_up(store: &Store, name: &str, record: &Record) {
     let _left = store.clear(&one_run(name, &record.run), |_| true, u64::MAX).await;
 }
 
-/// Files are slow, and the runtime's threads are few.
+/// Runs file I/O on a blocking thread, to keep the runtime's few threads free.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
@@ -496,7 +495,7 @@ async fn blocking<T: Send + 'static>(
     ended.unwrap_or_else(|error| Err(Error::Damaged(format!("a thread ended: {error}"))))
 }
 
-/// Machine and process, and a number that no other process has.
+/// A unique worker name: host name, process id and a random number.
 fn me() -> String {
     let machine = std::fs::read_to_string(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default();
     let machine = if machine.is_empty() { "machine" } else { machine.trim() };

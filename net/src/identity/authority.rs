@@ -1,4 +1,4 @@
-//! The cluster's authority: it alone says who is a node and who is a client.
+//! The cluster's certificate authority (CA), which issues node and client certificates.
 
 use std::path::Path;
 
@@ -14,38 +14,36 @@ use super::{
     CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed, unfit,
 };
 
-/// Makes a new cluster authority in `dir`: `ca.pem`, which every member gets, and `ca-key.pem`, which stays
-/// here.
+/// Creates the CA of a new cluster in `dir`: `ca.pem`, which every member gets, and `ca-key.pem`, which stays in `dir`.
 ///
 /// # Errors
-/// [`IdentityError::Exists`] when there is one already, [`IdentityError::Io`] when it cannot be written.
+/// [`IdentityError::Exists`] if `dir` already holds a CA, [`IdentityError::Io`] if it cannot be written.
 pub fn new_cluster(dir: &Path) -> Result<ClusterId, IdentityError> {
     let authority = Authority::new()?;
     authority.save(dir)?;
     Ok(authority.cluster())
 }
 
-/// Makes the identity of node `id` (at least 1) in `out`, signed by the authority in `cluster_dir`.
+/// Issues an identity for node `id` (at least 1) into `out`, signed by the CA in `cluster_dir`.
 ///
 /// # Errors
-/// [`IdentityError::Exists`] when `out` holds an identity already, and whatever keeps the authority from
-/// being read.
+/// [`IdentityError::Exists`] if `out` already holds an identity, or any error from loading the CA.
 pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), IdentityError> {
     Authority::load(cluster_dir)?.issue_to(&Role::Node(id), out)
 }
 
-/// Makes the identity of client `name` in `out`, signed by the authority in `cluster_dir`.
+/// Issues an identity for client `name` into `out`, signed by the CA in `cluster_dir`.
 ///
 /// # Errors
-/// [`IdentityError::ClientName`] when the name cannot stand in a certificate; otherwise as [`issue_node`].
+/// [`IdentityError::ClientName`] if the name is invalid; otherwise as [`issue_node`].
 pub fn issue_client(cluster_dir: &Path, name: &str, out: &Path) -> Result<(), IdentityError> {
     Authority::load(cluster_dir)?.issue_to(&Role::Client(name.into()), out)
 }
 
-/// A cluster's authority with its private key.
+/// A cluster's certificate authority (CA), with its private key.
 pub struct Authority {
     cluster: ClusterId,
-    /// Whom its identities trust, as `ca.pem` has them: itself, and in an exchange the one before.
+    /// The CAs in `ca.pem`, which issued identities trust: this CA and, during a rotation, the previous CA.
     pub(super) trusted: Vec<CertificateDer<'static>>,
     pub(super) trusted_pem: String,
     pub(super) issuer: Issuer<'static, KeyPair>,
@@ -62,7 +60,7 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// A new authority with a new key, in memory.
+    /// Generates a CA with a new key, in memory.
     ///
     /// # Errors
     /// [`IdentityError::Make`] when the system gives no randomness.
@@ -79,12 +77,11 @@ impl Authority {
         })
     }
 
-    /// The certificate and the key of another authority for the same cluster: whoever believes this one
-    /// believes that one.
+    /// Generates the next CA's certificate and key. This CA signs it, so trusting this CA implies trusting the next.
     pub(super) fn successor(&self) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let key = KeyPair::generate()?;
         let mut name = common_name(&format!("{}{}", name::AUTHORITY, self.cluster));
-        // Its own id tells it from the one before.
+        // A separate id distinguishes the new CA from the previous one.
         let id = name::cluster_of(&key.subject_public_key_info());
         name.push(DnType::OrganizationalUnitName, format!("authority {id}"));
         Ok((signing(name).signed_by(&key, &self.issuer)?, key))
@@ -93,8 +90,7 @@ impl Authority {
     /// Reads `ca.pem` and `ca-key.pem` from `dir`.
     ///
     /// # Errors
-    /// [`IdentityError`] when one is missing or malformed, when the key may be read by others, or is
-    /// another's.
+    /// [`IdentityError`] if a file is missing or malformed, or the key is readable by other users or matches no certificate.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
         let (cert_path, key_path) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
         let key = files::read_private(&key_path)?;
@@ -118,10 +114,10 @@ impl Authority {
         Err(malformed(&key_path, "private key", format!("it is not the key of {}", cert_path.display())))
     }
 
-    /// Writes the authority into `dir`, which is made when it is missing.
+    /// Writes the CA into `dir`, creating the directory if needed.
     ///
     /// # Errors
-    /// [`IdentityError::Exists`] when there is one already, [`IdentityError::Io`] when it cannot be written.
+    /// [`IdentityError::Exists`] if `dir` already holds a CA, [`IdentityError::Io`] if it cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         files::make_dir(dir)?;
         files::refuse_existing(dir, &[CA_FILE, CA_KEY_FILE])?;
@@ -130,40 +126,39 @@ impl Authority {
         files::sync_names(dir)
     }
 
-    /// The cluster it speaks for.
+    /// The cluster that this CA issues certificates for.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// An identity with a new key, in memory.
+    /// Issues an identity with a new key, in memory.
     ///
     /// # Errors
-    /// [`IdentityError::ClientName`] when a client's name cannot stand in a certificate.
+    /// [`IdentityError::ClientName`] if a client's name is invalid.
     pub fn issue(&self, role: &Role) -> Result<Identity, IdentityError> {
         let (certificate, key) = self.sign(self.cluster, role)?;
         self.identity(certificate.der().clone(), &key)
     }
 
-    /// As [`issue`](Self::issue), but with the name of another cluster in it: what a careless authority might
-    /// sign.
+    /// As [`issue`](Self::issue), but the certificate names another cluster, as if a careless CA had signed it.
     #[doc(hidden)]
     pub fn issue_for(&self, cluster: ClusterId, role: &Role) -> Result<Identity, IdentityError> {
         let (certificate, key) = self.sign(cluster, role)?;
         self.identity(certificate.der().clone(), &key)
     }
 
-    /// Writes an identity with a new key into `out`, which is made when it is missing.
+    /// Issues an identity with a new key into `out`, creating the directory if needed.
     ///
     /// # Errors
-    /// [`IdentityError::Exists`] when there is one already, [`IdentityError::Io`] when it cannot be written.
+    /// [`IdentityError::Exists`] if `out` already holds an identity, [`IdentityError::Io`] if it cannot be written.
     pub fn issue_to(&self, role: &Role, out: &Path) -> Result<(), IdentityError> {
         self.issue_for_to(self.cluster, role, out)
     }
 
-    /// As [`issue_to`](Self::issue_to), but with the name of another cluster in it.
+    /// As [`issue_to`](Self::issue_to), but the certificate names another cluster.
     ///
     /// # Errors
-    /// As there.
+    /// As [`issue_to`](Self::issue_to).
     #[doc(hidden)]
     pub fn issue_for_to(&self, cluster: ClusterId, role: &Role, out: &Path) -> Result<(), IdentityError> {
         let (certificate, key) = self.sign(cluster, role)?;
@@ -206,7 +201,7 @@ impl Authority {
     }
 }
 
-/// What the certificate of an authority may be used for.
+/// The parameters and key usages of a CA certificate.
 fn signing(name: DistinguishedName) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = name;

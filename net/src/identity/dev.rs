@@ -1,13 +1,10 @@
-//! The development identity: one authority for each user, made at first need, good for loopback addresses
-//! only.
+//! The development identity: one CA per user, created on first use and valid for loopback addresses only.
 //!
-//! Everything in its directory is made under a lock (three nodes start at once) and appears by a rename, so
-//! that a start that is killed leaves nothing half made, and whoever only reads needs neither lock nor room.
-//! A node's key is kept, because what it derives from it must be the same after a restart; a client's lives
-//! in memory.
+//! Everything in its directory is created under a lock (several nodes may start at once) and published by a rename. A killed
+//! process therefore leaves nothing half written, and readers need neither the lock nor free disk space. A node's key is stored,
+//! because secrets derived from it must survive a restart; a client's key exists only in memory.
 //!
-//! It is never kept among temporary files: those are cleaned away under a running cluster, which nobody
-//! reaches then.
+//! It is never stored among temporary files: cleaning those up would make a running cluster unreachable.
 
 use std::env;
 use std::fs::{self, File, OpenOptions};
@@ -21,32 +18,31 @@ use super::{Authority, Identity, IdentityError, Role};
 
 const DIR_MODE: u32 = 0o700;
 const AUTHORITY: &str = "authority";
-/// Its directory's name where it is kept beside data.
+/// The name of the identity's directory when it is stored next to the data directory.
 const BESIDE: &str = "dev-identity";
 
-/// Whether `addr` stays within this machine, which is where the development identity is good.
+/// Whether `addr` is a loopback address, the only kind for which the development identity is valid.
 pub fn is_loopback(addr: SocketAddr) -> bool {
     addr.ip().to_canonical().is_loopback()
 }
 
-/// The shared development identity of this user, for `role`. No connection is made under it to anything but a
-/// loopback address.
+/// This user's shared development identity for `role`. It can only connect to loopback addresses.
 ///
-/// It lives in `RAFTMAP_DEV_DIR`, else in `raftmap/dev` under `XDG_STATE_HOME` or `~/.local/state`, where the
-/// home directory is that of `HOME` or, without it, the one that the system has for this user.
+/// It is stored in `RAFTMAP_DEV_DIR`, or else in `raftmap/dev` under `XDG_STATE_HOME` or `~/.local/state`. The home directory is
+/// `HOME` or, if that is unset, the one in the system's user database.
 ///
 /// # Errors
-/// [`IdentityError`] when the directory is another user's, is open to others, or cannot be made.
+/// [`IdentityError`] if the directory belongs to another user, is accessible to other users, or cannot be created.
 pub fn dev_identity(role: &Role) -> Result<Identity, IdentityError> {
     dev_identity_in(&dev_dir()?, role)
 }
 
-/// As [`dev_identity`], for a node whose data lies in `data`: where this user has no directory of its own
-/// that can be written, as in many containers, the identity is kept beside the data, in `dev-identity`, for
-/// all nodes that lie there. Commands find it when `RAFTMAP_DEV_DIR` names it.
+/// As [`dev_identity`], for a node with the data directory `data`. If the user has no writable directory, as in many containers,
+/// the identity is stored next to `data` in `dev-identity`, shared by all nodes whose data is there. Commands find it if
+/// `RAFTMAP_DEV_DIR` points to it.
 ///
 /// # Errors
-/// As there.
+/// As [`dev_identity`].
 pub fn dev_identity_beside(data: &Path, role: &Role) -> Result<Identity, IdentityError> {
     let homeless = match dev_dir() {
         Ok(dir) => return dev_identity_in(&dir, role),
@@ -71,7 +67,7 @@ pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, Ident
     check_dir(dir, own_user())?;
     read_or_make(dir, role).map_err(|error| match error {
         IdentityError::Malformed { path, what, why } => {
-            let why = format!("{why}; a development identity is made anew when {} is removed", dir.display());
+            let why = format!("{why}; a development identity is recreated when {} is removed", dir.display());
             IdentityError::Malformed { path, what, why }
         }
         other => other,
@@ -96,16 +92,15 @@ fn read_or_make(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
     Ok(identity.kept_to_loopback())
 }
 
-/// The authority that version 0.1.0 made among the temporary files where it found no home directory. Taken
-/// over, members of both versions believe each other.
+/// The CA that version 0.1.0 created in the temporary directory when there was no home directory. Reusing it lets members of both
+/// versions trust each other.
 fn left_behind() -> Option<Authority> {
     let dir = env::temp_dir().join(format!("raftmap-dev-{}", own_user()));
     check_dir(&dir, own_user()).ok()?;
     Authority::load(&dir.join(AUTHORITY)).ok()
 }
 
-/// Fills a directory aside and renames it into place, unless it is there. Of processes that start together,
-/// one does.
+/// Unless `place` exists, populates a staging directory and renames it to `place`. Only one of several racing processes does so.
 fn make_once(
     dir: &Path,
     place: &Path,
@@ -139,7 +134,7 @@ fn lock(dir: &Path) -> Result<File, IdentityError> {
     files::lock(file, &path)
 }
 
-/// Another user who owns the directory could swap the authority; one who may read it could be any node.
+/// Another user who owned the directory could swap the CA, and one who could read it could impersonate any node.
 fn check_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
     let owner = fs::metadata(dir).map_err(|source| io("read", dir, source))?.uid();
     if owner != user {
@@ -148,13 +143,13 @@ fn check_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
     files::refuse_open(dir, DIR_MODE)
 }
 
-/// Finds the directory's place and makes it there.
+/// Locates the development identity's directory and creates it.
 fn dev_dir() -> Result<PathBuf, IdentityError> {
     if let Some(dir) = set("RAFTMAP_DEV_DIR") {
         return files::make_dir(&dir).map(|()| dir);
     }
-    // A system service has no HOME, but its user has a home directory, where commands look as well. One that
-    // is not there is meant so, as Debian's /nonexistent, and root could make it.
+    // A system service has no HOME, but its user has a home directory, where commands look too. A missing home directory, such as
+    // Debian's /nonexistent, is intentional: do not create it, although root could.
     let home = || env::home_dir().filter(|home| home.exists());
     let state = set("XDG_STATE_HOME").or_else(|| home().map(|home| home.join(".local/state")));
     let nowhere = |dir: &Path, why: &dyn std::fmt::Display| {
@@ -172,7 +167,7 @@ fn dev_dir() -> Result<PathBuf, IdentityError> {
     }
 }
 
-/// An environment variable's path. Empty is unset.
+/// The path in an environment variable. An empty value counts as unset.
 fn set(name: &str) -> Option<PathBuf> {
     env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

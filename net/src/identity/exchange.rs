@@ -1,12 +1,11 @@
-//! One authority takes over from another while the cluster runs.
+//! CA rotation: replaces the cluster's CA while the cluster runs.
 //!
-//! 1. [`new_authority`]: the one before signs the certificate of the new one, and from then on the new one
-//!    signs. Identities trust both, and show the new one's certificate behind their own: so whoever trusts
-//!    the one before believes them, and nobody has to be told first.
+//! 1. [`new_authority`]: the old CA cross-signs the new CA, which signs everything from then on. New identities trust both and
+//!    present the new CA's certificate in their chain, so peers that trust only the old CA accept them without an update.
 //! 2. Every member and client gets a new identity, in any order.
-//! 3. [`drop_authority`]: new identities trust the new one alone, and those in use get its `ca.pem`.
+//! 3. [`drop_authority`]: new identities trust only the new CA, and the identities in use get the updated `ca.pem`.
 //!
-//! Each step changes one file at a time, and what it finds between two of them it can go on with.
+//! Each step changes one file at a time, and can be repeated after an interruption between two files.
 
 use std::path::{Path, PathBuf};
 
@@ -17,49 +16,47 @@ use super::files::{self, AUTHORITIES_MAX, PRIVATE, PUBLIC};
 use super::name::Signer;
 use super::{Authority, CA_FILE, CA_KEY_FILE, ClusterId, Identity, IdentityError};
 
-/// What `ca.pem` held before an authority was dropped.
+/// A backup of `ca.pem` from before the old CA was dropped.
 const BEFORE_FILE: &str = "ca-before.pem";
 
-/// Why an authority is not exchanged. Nothing was changed.
+/// Why a step of a CA rotation was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExchangeError {
-    /// The authority before the last one is still there. Drop that one first.
-    #[error("{} still has the authority before this one: give every member and client a new identity, then run: raftmap cert drop-authority", path.display())]
+    /// A rotation is in progress: the previous CA is still trusted. Drop it first.
+    #[error("{} still contains the previous CA: give every member and client a new identity, then run: raftmap cert drop-authority", path.display())]
     UnderWay {
-        /// The authorities.
+        /// The path of `ca.pem`.
         path: PathBuf,
     },
-    /// No authority has taken over from another. Begin with that.
-    #[error("{} has no authority that another one took over from; begin with: raftmap cert new-authority", path.display())]
+    /// No rotation is in progress. Start one with [`new_authority`].
+    #[error("{} has no previous CA to drop; start a CA rotation with: raftmap cert new-authority", path.display())]
     NotBegun {
-        /// The authorities.
+        /// The path of `ca.pem`.
         path: PathBuf,
     },
-    /// There is no room for another authority. Remove those that signed nothing in use.
-    #[error("{} has {AUTHORITIES_MAX} authorities, and members read no more; remove one that signed nothing in use", path.display())]
+    /// `ca.pem` holds the maximum number of CAs. Remove those that signed no certificate in use.
+    #[error("{} has {AUTHORITIES_MAX} CAs, the most that members read; remove one that signed no certificate in use", path.display())]
     Full {
-        /// The authorities.
+        /// The path of `ca.pem`.
         path: PathBuf,
     },
-    /// The files of the authority cannot be read or written.
+    /// The CA's files cannot be read or written.
     #[error(transparent)]
     Files(#[from] IdentityError),
 }
 
-/// Makes another authority for the cluster whose authority is in `dir`, in its place: it signs what is made
-/// from now on. What the one before has signed stays valid.
+/// Starts a CA rotation: a new CA replaces the one in `dir` and signs all later certificates. Existing certificates stay valid.
 ///
 /// # Errors
-/// [`ExchangeError::UnderWay`] until the one before that was dropped, and whatever keeps the files from being
-/// read or written.
+/// [`ExchangeError::UnderWay`] until the previous rotation's old CA is dropped, or any error from reading or writing the files.
 pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
     if authority.before().is_some() {
         return Err(ExchangeError::UnderWay { path });
     }
-    // A kill between the two files leaves a successor that has no key and signed nothing.
+    // A crash between the two writes below leaves a successor CA that has no key and has signed nothing.
     let mut kept = authority.trusted_pem.clone();
     let stillborn = authority.successors();
     stillborn.iter().for_each(|unused| kept = files::without(&kept, unused));
@@ -72,11 +69,10 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     Ok(authority.cluster())
 }
 
-/// Takes the authority before the one in `dir` out of what identities trust. What `ca.pem` held stays beside
-/// it, as `ca-before.pem`.
+/// Finishes a CA rotation: removes the previous CA from `ca.pem` in `dir`. The old file is kept as `ca-before.pem`.
 ///
 /// # Errors
-/// [`ExchangeError::NotBegun`] where there is none, and whatever keeps the files from being read or written.
+/// [`ExchangeError::NotBegun`] if there is no previous CA, or any error from reading or writing the files.
 pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
@@ -87,13 +83,13 @@ pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
 }
 
 impl Authority {
-    /// The authority that this one took over from, while that is trusted.
+    /// The previous CA, while it is still trusted.
     fn before(&self) -> Option<&CertificateDer<'static>> {
         let own = self.signer()?;
         self.trusted.iter().find(|other| Signer::read(other).is_ok_and(|other| own.follows(&other)))
     }
 
-    /// Those that it vouches for.
+    /// The CAs that this CA has cross-signed.
     fn successors(&self) -> Vec<CertificateDer<'static>> {
         let Some(own) = self.signer() else { return Vec::new() };
         let follows =
@@ -108,8 +104,8 @@ impl Authority {
 }
 
 impl Identity {
-    /// What handshakes show: the certificate, and behind it its authority's, where another authority vouches
-    /// for that: for those that trust only the other one.
+    /// The chain presented in handshakes. It includes the issuing CA's certificate if that is cross-signed, for peers that trust
+    /// only the previous CA.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         let has_signed = |authority: &&CertificateDer<'_>| {
             Signer::read(authority)

@@ -1,4 +1,4 @@
-//! Reading and writing the files of identities: keys for their owner's eyes only, nothing ever overwritten.
+//! Reads and writes identity files. Keys are readable by their owner only, and no file is overwritten in place.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
@@ -10,12 +10,11 @@ use rustls::pki_types::pem::PemObject;
 
 use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed, name, unfit};
 
-/// Bytes read of a file at most: a bundle of all public authorities has fewer.
+/// Limit on the bytes read from a file. A bundle of all public CAs is smaller.
 const FILE_MAX: u64 = 1 << 20;
-/// Authorities that are trusted at once: two while one takes over from another, and room for a change of
-/// mind.
+/// Limit on the CAs trusted at once: two during a rotation, plus room for a change of plan.
 pub(super) const AUTHORITIES_MAX: usize = 4;
-/// Certificates read of `cert.pem`: a longer chain would not be verified.
+/// Limit on the certificates read from `cert.pem`: a longer chain would not verify.
 const CHAIN_MAX: usize = 8;
 
 pub(super) const PRIVATE: u32 = 0o600;
@@ -36,12 +35,12 @@ pub(super) fn write_new(path: &Path, mode: u32, content: &str) -> Result<(), Ide
     })
 }
 
-/// Puts a file into the place of another one, whole or not at all, and for good.
+/// Replaces a file atomically and durably.
 pub(super) fn replace(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
     let new = path.with_extension("new");
     match fs::remove_file(&new) {
         Err(source) if source.kind() != ErrorKind::NotFound => return Err(io("remove", &new, source)),
-        // None was there, or one that a kill had left.
+        // The temporary file did not exist, or was left by a killed process.
         Err(_) | Ok(()) => {}
     }
     write_new(&new, mode, content)?;
@@ -49,18 +48,18 @@ pub(super) fn replace(path: &Path, mode: u32, content: &str) -> Result<(), Ident
     path.parent().map_or(Ok(()), sync_names)
 }
 
-/// Keeps others from changing what is in `dir` until the answer is dropped.
+/// Locks `dir` against concurrent changes until the returned file is dropped.
 pub(super) fn lock_dir(dir: &Path) -> Result<fs::File, IdentityError> {
     lock(fs::File::open(dir).map_err(|source| io("open", dir, source))?, dir)
 }
 
-/// Waits until nobody else holds this file, and holds it until the answer is dropped.
+/// Waits for an exclusive lock on `file`, held until the returned file is dropped.
 pub(super) fn lock(file: fs::File, path: &Path) -> Result<fs::File, IdentityError> {
     fs2::FileExt::lock_exclusive(&file).map_err(|source| io("lock", path, source))?;
     Ok(file)
 }
 
-/// Refuses before the first file is written, so that no half identity is left.
+/// Fails if any of `files` exists. Called before the first write, so that no partial identity is left.
 pub(super) fn refuse_existing(dir: &Path, files: &[&str]) -> Result<(), IdentityError> {
     match files.iter().map(|file| dir.join(file)).find(|path| path.exists()) {
         Some(path) => Err(IdentityError::Exists { path }),
@@ -68,12 +67,12 @@ pub(super) fn refuse_existing(dir: &Path, files: &[&str]) -> Result<(), Identity
     }
 }
 
-/// Makes a directory that only its owner may enter, and its parents. One that is there stays as it is.
+/// Creates a directory and its parents with mode 0700. An existing directory is left unchanged.
 pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|source| io("make", dir, source))
 }
 
-/// The authorities, the certificate and the key of the identity in `dir`.
+/// The paths of the CA bundle, the certificate and the key of the identity in `dir`.
 pub(super) fn paths(dir: &Path) -> [PathBuf; 3] {
     let (own, secret) = ([CA_FILE, CERT_FILE, KEY_FILE], ["ca.crt", "tls.crt", "tls.key"]);
     let is_secret = !dir.join(own[1]).exists() && dir.join(secret[1]).exists();
@@ -84,12 +83,12 @@ pub(super) fn paths(dir: &Path) -> [PathBuf; 3] {
 pub(super) fn certificates(path: &Path, most: usize) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let text = text(path)?;
     match CertificateDer::pem_slice_iter(text.as_bytes()).take(most).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(malformed(path, "certificate", "there is none in it".into())),
+        Ok(found) if found.is_empty() => Err(malformed(path, "certificate", "the file contains none".into())),
         found => found.map_err(|why| malformed(path, "certificate", why.to_string())),
     }
 }
 
-/// The certificate in a file that names a node or a client, wherever it stands, and the others.
+/// The leaf certificate (the one that names a node or client), at any position in the file, and the other certificates.
 pub(super) fn chain(
     path: &Path,
 ) -> Result<(CertificateDer<'static>, Vec<CertificateDer<'static>>), IdentityError> {
@@ -100,12 +99,12 @@ pub(super) fn chain(
     Ok((certificate, others))
 }
 
-/// The authorities in a file, at least one; those after the fourth do not count.
+/// The CA certificates in a file, at least one. Those after the fourth are ignored.
 pub(super) fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     certificates(path, AUTHORITIES_MAX)
 }
 
-/// The text of `ca.pem` without one of its authorities.
+/// The text of `ca.pem` with one CA removed.
 pub(super) fn without(text: &str, unwanted: &CertificateDer<'_>) -> String {
     let is_kept =
         |part: &&str| CertificateDer::from_pem_slice(part.as_bytes()).is_ok_and(|found| found != *unwanted);
@@ -113,7 +112,7 @@ pub(super) fn without(text: &str, unwanted: &CertificateDer<'_>) -> String {
     format!("{}\n", kept.trim())
 }
 
-/// Reads a private key, unless anybody but its owner may read it.
+/// Reads a private key. Fails if its permissions are too open.
 pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
     refuse_open(path, PRIVATE)?;
     let key = text(path)?;
@@ -124,7 +123,7 @@ pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
     Ok(key)
 }
 
-/// Refuses a file or directory that gives anything to group or others.
+/// Rejects a file or directory that grants permissions to group or others.
 pub(super) fn refuse_open(path: &Path, wanted: u32) -> Result<(), IdentityError> {
     let metadata = fs::metadata(path).map_err(|source| io("read", path, source))?;
     let mode = metadata.mode() & 0o7777;
@@ -134,24 +133,22 @@ pub(super) fn refuse_open(path: &Path, wanted: u32) -> Result<(), IdentityError>
     Err(IdentityError::Permissions { path: path.into(), mode, wanted })
 }
 
-/// Whether nobody has access whom its owner did not mean to have it. A key that root lets a group read, and
-/// that this process cannot change, is meant so: a mounted secret, or a key for one service.
+/// Whether the permissions are tight enough. A group-readable key is accepted if root owns it and this process cannot write it:
+/// that is a mounted secret, or a key provided for one service.
 fn is_closed(mode: u32, owner: u32, user: u32) -> bool {
     let given = owner == ROOT && (user != ROOT || mode & 0o200 == 0);
     mode & if given { 0o037 } else { 0o077 } == 0
 }
 
-/// The user that files made by this process belong to.
 pub(super) fn own_user() -> u32 {
     rustix::process::geteuid().as_raw()
 }
 
-/// Makes the names in `dir`, and its own, durable: an identity that is gone after a power cut opens no
-/// connection.
+/// Fsyncs `dir` and its parent: a node whose identity is lost in a power cut cannot connect.
 pub(super) fn sync_names(dir: &Path) -> Result<(), IdentityError> {
     let sync = |dir: &Path| fs::File::open(dir).and_then(|dir| dir.sync_all());
     sync(dir).map_err(|source| io("sync", dir, source))?;
-    // The parent may be somebody else's, and closed.
+    // The parent may belong to another user and be unreadable.
     let _as_far_as_allowed = dir.parent().map(sync);
     Ok(())
 }

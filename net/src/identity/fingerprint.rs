@@ -1,10 +1,9 @@
-//! What stands for a key, and how people write it.
+//! Public key fingerprints and their text form.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Stands for the public key of a certificate: the BLAKE3 hash of what the certificate says of it. Written as 64
-/// hex digits.
+/// The BLAKE3 hash of a certificate's public key (its subject public key info). Written as 64 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 

@@ -1,17 +1,15 @@
-//! Who a process is: a certificate of the cluster's authority, and the name inside it.
+//! The mTLS identity of a process: a certificate signed by the cluster's certificate authority (CA), and the name in it.
 //!
-//! A certificate carries exactly one name, as a URI: `raftmap://<cluster>/node/<id>` or
-//! `raftmap://<cluster>/client/<name>`, where `<cluster>` is 32 lower-case hex digits. Nothing that a peer
-//! sends later changes who it is. A node's certificate also holds for the server name [`SERVER_NAME`]; a
-//! client's does not, so that a client can never pass for a server.
+//! A certificate carries exactly one name, as a URI: `raftmap://<cluster>/node/<id>` or `raftmap://<cluster>/client/<name>`,
+//! where `<cluster>` is 32 lower-case hex digits. No later message from a peer can change its identity. A node's certificate is
+//! also valid for the server name [`SERVER_NAME`]; a client's is not, so a client cannot impersonate a server.
 //!
-//! An identity is a directory: `ca.pem` (whom to trust: up to four authorities, the oldest first, for version
-//! 0.1.0 reads no other), `cert.pem`, `key.pem` (readable by its owner only). A running node takes others in
-//! their place. `cert.pem` may also hold intermediate authorities, in any order. Without a `cert.pem` the names are
-//! those of a TLS secret of Kubernetes: `ca.crt`, `tls.crt`, `tls.key`. The directory of the authority itself holds `ca.pem` and `ca-key.pem`.
+//! An identity is a directory with `ca.pem` (up to four trusted CAs, oldest first, because version 0.1.0 reads only the first),
+//! `cert.pem` and `key.pem` (readable by its owner only). A running node reloads these files when they are replaced. `cert.pem`
+//! may also hold intermediate CAs, in any order. If there is no `cert.pem`, the names of a Kubernetes TLS secret are used:
+//! `ca.crt`, `tls.crt`, `tls.key`. The CA's own directory holds `ca.pem` and `ca-key.pem`.
 //!
-//! Certificates have no end date that a clock could reach: wall clocks never matter to a cluster, and one
-//! must not stop because a date went by.
+//! Certificates effectively never expire: a cluster does not depend on wall clocks, and must not stop because a date has passed.
 
 mod authority;
 mod dev;
@@ -53,20 +51,20 @@ pub enum IdentityError {
     /// A file or directory cannot be read or written.
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was tried, as a verb.
+        /// The operation that failed, as a verb.
         action: &'static str,
-        /// On which file.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// A file is there already; nothing was written. Choose another directory.
     #[error("{} exists already and is left as it is; choose another directory", path.display())]
     Exists {
-        /// The file in the way.
+        /// The existing file.
         path: PathBuf,
     },
-    /// A private key or its directory is open to other users. Close it.
+    /// A private key or its directory is accessible to other users. Restrict its permissions.
     #[error("{} has mode {mode:04o} and is open to other users; run: chmod {wanted:04o} {}; a secret of Kubernetes needs defaultMode: 0400", path.display(), path.display())]
     Permissions {
         /// The file or directory.
@@ -81,41 +79,41 @@ pub enum IdentityError {
     Owner {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The owner's user id.
         owner: u32,
-        /// Who asks.
+        /// This process's user id.
         user: u32,
     },
-    /// A file does not hold what it should. Make the identity again.
+    /// A file's content is invalid. Issue the identity again.
     #[error("{} holds no usable {what}: {why}", path.display())]
     Malformed {
         /// The file, or where the bytes came from.
         path: PathBuf,
-        /// What was looked for.
+        /// The expected content.
         what: &'static str,
         /// What is wrong with it, and what to do.
         why: String,
     },
-    /// A client's name that cannot stand in a certificate. Choose another.
+    /// The client name is not allowed in a certificate. Choose another.
     #[error("client name {name:?} must have 1 to 64 letters, digits, '.', '_' or '-'; choose another")]
     ClientName {
         /// The name.
         name: String,
     },
     /// Node ids count from 1. Choose another.
-    #[error("node id 0 is no id; choose one from 1 on")]
+    #[error("node id 0 is invalid; ids start at 1")]
     NodeId,
-    /// The identity is another's than the one needed. Name the right directory.
+    /// The identity belongs to a different node or client. Pass the right directory.
     #[error("identity in {} is {found}, {wanted} is needed; name its directory with --identity", path.display())]
     WrongRole {
         /// The identity's directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The role in the certificate.
         found: Role,
-        /// Whose is needed.
+        /// The required role.
         wanted: Role,
     },
-    /// Outside of loopback there is no identity to fall back on. Make one.
+    /// No identity was given, and the development identity is for loopback addresses only. Issue an identity.
     #[error(
         "{addr} is not a loopback address, so an identity is needed: make one with {command} and name it with --identity DIR"
     )]
@@ -130,17 +128,17 @@ pub enum IdentityError {
     Make(#[from] rcgen::Error),
 }
 
-/// The development identity was about to be shown beyond this machine. Make one for this cluster.
+/// The development identity was about to be used with a non-loopback address. Issue an identity for this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{addr} is not a loopback address, and the development identity is good for those only: make one with {command} and name it with --identity DIR"
+    "{addr} is not a loopback address, and the development identity is for loopback only: make one with {command} and name it with --identity DIR"
 )]
 pub struct OutOfReach {
     addr: SocketAddr,
     command: String,
 }
 
-/// A certificate with its key, and the authorities that it trusts. Cheap to clone.
+/// A certificate with its private key and trusted CAs. Cheap to clone.
 #[derive(Clone)]
 pub struct Identity(Arc<Inner>);
 
@@ -149,10 +147,9 @@ struct Inner {
     fingerprint: [u8; 32],
     authorities: Vec<CertificateDer<'static>>,
     certificate: CertificateDer<'static>,
-    /// Between the certificate and an authority.
     intermediates: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    /// Every process of this user can be anybody by this authority: it says nothing beyond this machine.
+    /// Set for the development identity: any process of this user can sign with its CA, so it proves nothing to other machines.
     loopback_only: bool,
 }
 
@@ -181,18 +178,17 @@ impl Identity {
         intermediates.retain(|certificate| !authorities.contains(certificate));
         let identity = Self::from_der(authorities, certificate, intermediates, key)
             .map_err(|why| malformed(&cert_path, "certificate", why))?;
-        // Key and certificate belong together, and the authority signs: found at start, not at the first
-        // handshake.
+        // Validate the key, certificate and CAs at startup rather than at the first handshake.
         crate::tls::check(&identity).map_err(|why| malformed(&cert_path, "identity", why.to_string()))?;
         Ok(identity)
     }
 
-    /// The identity to use towards or at `addr`: the one in `dir` when given, else the shared development
-    /// identity, which exists for loopback addresses only.
+    /// The identity for dialling or listening on `addr`: the one in `dir` if given, or else the shared development identity,
+    /// which is for loopback addresses only.
     ///
     /// # Errors
-    /// [`IdentityError::Needed`] without a directory away from loopback, [`IdentityError::WrongRole`] when a
-    /// node's identity is not that node's. A client may use any identity.
+    /// [`IdentityError::Needed`] if `dir` is `None` and `addr` is not loopback; [`IdentityError::WrongRole`] if a node is given
+    /// an identity that is not its own. A client may use any identity.
     pub fn resolve(dir: Option<&Path>, addr: SocketAddr, role: &Role) -> Result<Self, IdentityError> {
         match dir {
             Some(dir) => match role {
@@ -206,7 +202,7 @@ impl Identity {
         }
     }
 
-    /// As [`load`](Self::load), where it must be of this role.
+    /// As [`load`](Self::load), but the identity must have this role.
     fn load_as(dir: &Path, role: &Role) -> Result<Self, IdentityError> {
         let identity = Self::load(dir)?;
         if identity.role() != role {
@@ -216,7 +212,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Refuses a node's certificate that members or clients with the same authorities would refuse.
+    /// Rejects a node certificate that members or clients trusting the same CAs would reject.
     fn check_node(&self, dir: &Path) -> Result<(), IdentityError> {
         let [_, path, _] = files::paths(dir);
         crate::tls::check_node(self).map_err(|why| unfit(&path, "certificate", why))
@@ -237,7 +233,7 @@ impl Identity {
         &self.0.name
     }
 
-    /// 32 bytes that stand for the certificate's public key.
+    /// The BLAKE3 hash of the certificate's public key.
     pub fn fingerprint(&self) -> [u8; 32] {
         self.0.fingerprint
     }
@@ -260,7 +256,7 @@ impl Identity {
         })))
     }
 
-    /// The same, good on loopback addresses only.
+    /// A copy that is restricted to loopback addresses.
     fn kept_to_loopback(self) -> Self {
         let Inner { name, fingerprint, authorities, certificate, intermediates, key, loopback_only: _ } =
             &*self.0;
@@ -275,7 +271,7 @@ impl Identity {
         }))
     }
 
-    /// Whether it may be shown to, and believed of, who is at `addr`.
+    /// Checks that the identity may be used for a connection with `addr`.
     pub(crate) fn check_reach(&self, addr: SocketAddr) -> Result<(), OutOfReach> {
         if self.0.loopback_only && !is_loopback(addr) {
             return Err(OutOfReach { addr, command: command_for(self.role()) });
@@ -295,25 +291,24 @@ impl Identity {
         self.0.key.clone_key()
     }
 
-    /// A secret of its own for each purpose, the same after a restart.
+    /// Derives a separate secret for each purpose from the private key. Stable across restarts.
     pub(crate) fn derived_secret(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, self.0.key.secret_der())
     }
 }
 
-/// The name in a certificate of which nothing is known yet. For tests and fuzzing: a chain is verified before
-/// this counts.
+/// Parses the name in an unverified certificate. For tests and fuzzing: real connections verify the chain first.
 #[doc(hidden)]
 pub fn read_certificate(der: &[u8]) -> Result<Certified, String> {
     Certified::read(&CertificateDer::from(der))
 }
 
-/// Who is on the other side of a connection, as its certificate says.
+/// The authenticated identity of the other side of a connection, from its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certified {
     /// Its cluster and role.
     pub name: Name,
-    /// 32 bytes that stand for its public key: the same for as long as it keeps its key.
+    /// The BLAKE3 hash of its public key, unchanged as long as it keeps the key.
     pub fingerprint: [u8; 32],
 }
 
@@ -323,7 +318,7 @@ impl Certified {
         name::read(certificate).map(|(name, fingerprint)| Certified { name, fingerprint })
     }
 
-    /// When a certificate begins to be valid, in seconds since 1970.
+    /// A certificate's `notBefore`, in seconds since the Unix epoch.
     pub(crate) fn begins(certificate: &CertificateDer<'_>) -> u64 {
         name::begins(certificate)
     }
@@ -336,13 +331,13 @@ fn command_for(role: &Role) -> String {
     }
 }
 
-/// A file that is damaged, or something else than its name says.
+/// The error for a corrupt file, or one with the wrong kind of content.
 fn malformed(path: &Path, what: &'static str, why: String) -> IdentityError {
-    let advice = "restore it from a copy, or, unless it is the authority's, make it again with: raftmap cert";
+    let advice = "restore it from a copy, or, unless it belongs to the CA, make it again with: raftmap cert";
     unfit(path, what, format!("{why}; {advice}"))
 }
 
-/// A sound file that cannot be used as it is. `why` says what to do.
+/// The error for an intact file that is unusable as it is. `why` says what to do.
 fn unfit(path: &Path, what: &'static str, why: String) -> IdentityError {
     IdentityError::Malformed { path: path.into(), what, why }
 }

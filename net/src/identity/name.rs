@@ -1,4 +1,4 @@
-//! The name in a certificate, as text and back, and nothing else that looks like one.
+//! Formats and strictly parses the name in a certificate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,10 +9,10 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 const SCHEME: &str = "raftmap://";
 const CLIENT_NAME_MAX: usize = 64;
-/// Stands before the cluster in the common name of an authority.
+/// The prefix of the cluster id in a CA's common name.
 pub(super) const AUTHORITY: &str = "raftmap cluster ";
 
-/// Which cluster: 16 bytes, made from the public key of its first authority. Shown as 32 hex digits.
+/// A cluster's id: 16 bytes derived from the public key of its first CA. Displayed as 32 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -34,10 +34,10 @@ impl FromStr for ClusterId {
     }
 }
 
-/// What a certificate lets its holder be.
+/// The role that a certificate grants its holder.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// A member of the cluster, by its id, at least 1. May also speak as a client.
+    /// A member of the cluster, by its id, at least 1. May also act as a client.
     Node(u64),
     /// A client, by a name of 1 to 64 letters, digits, '.', '_' or '-'.
     Client(String),
@@ -61,18 +61,18 @@ impl FromStr for Role {
             Some(("client", name)) if is_client_name(name) => Some(Role::Client(name.into())),
             _ => None,
         };
-        // Written back it must be the same text: "007" and "+7" are not node 7.
+        // Only the canonical form is accepted: "007" and "+7" are not node 7.
         role.filter(|role| role.to_string() == text)
             .ok_or_else(|| format!("role {text:?} is neither node nor client"))
     }
 }
 
-/// Cluster and role: everything that a certificate says.
+/// The name in a certificate: a cluster and a role.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Name {
-    /// Which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Who in it.
+    /// The node or client within that cluster.
     pub role: Role,
 }
 
@@ -108,17 +108,16 @@ pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<(Name, [u8; 32]),
     Ok((name, *blake3::hash(parsed.public_key().raw).as_bytes()))
 }
 
-/// When a certificate begins to be valid, in seconds since 1970. 0: before that, or it cannot be read.
+/// A certificate's `notBefore`, in seconds since the Unix epoch. 0 if it is earlier or cannot be parsed.
 pub(super) fn begins(certificate: &CertificateDer<'_>) -> u64 {
     let parsed = X509Certificate::from_der(certificate);
     parsed.ok().and_then(|(_, parsed)| parsed.validity().not_before.timestamp().try_into().ok()).unwrap_or(0)
 }
 
-/// What an authority's certificate says.
+/// The parsed fields of a CA certificate.
 pub(super) struct Signer {
-    /// The cluster that it speaks for.
     pub(super) cluster: ClusterId,
-    /// Its key, as certificates hold it.
+    /// The DER-encoded subject public key info.
     pub(super) public_key: Vec<u8>,
     name: Vec<u8>,
     signed_by: Vec<u8>,
@@ -138,30 +137,30 @@ impl Signer {
         })
     }
 
-    /// Whether it took over from another one, which signed its certificate.
+    /// Whether another CA cross-signed this CA, in a rotation.
     pub(super) fn is_vouched_for(&self) -> bool {
         self.signed_by != self.name
     }
 
-    /// Whether it took over from `before`.
+    /// Whether `before` cross-signed this CA.
     pub(super) fn follows(&self, before: &Self) -> bool {
         self.is_vouched_for() && self.signed_by == before.name
     }
 
-    /// Whether it signed this certificate, as far as names tell.
+    /// Whether this CA issued `certificate`. Compares names only; the signature is not verified.
     pub(super) fn has_signed(&self, certificate: &CertificateDer<'_>) -> bool {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.issuer().as_raw() == self.name)
     }
 }
 
-/// A cluster is named by the key of its first authority; later ones have that name in their certificates.
+/// Derives the cluster id from the key of the first CA. Later CAs carry that id in their common name.
 pub(super) fn cluster_of(public_key_info: &[u8]) -> ClusterId {
     let mut id = [0; 16];
     blake3::Hasher::new_derive_key("raftmap cluster id").update(public_key_info).finalize_xof().fill(&mut id);
     ClusterId(id)
 }
 
-/// Two names in one certificate would let its holder choose; so there is one or there is none.
+/// Requires exactly one URI name: with two, the holder could choose its identity.
 fn the_only_uri<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
     let names = certificate
         .subject_alternative_name()

@@ -1,17 +1,15 @@
-//! Another certificate for the same node, while it runs: what its files must hold to take the place of what
-//! it shows.
+//! Certificate renewal on a running node: checks that the files on disk can replace the identity in use.
 
 use std::path::Path;
 
 use super::{Identity, IdentityError, files, malformed};
 
 impl Identity {
-    /// What `dir` holds in the place of this identity of a node: `None` where that is this very one. Reads
-    /// files, so it may block.
+    /// Loads the replacement for this node identity from `dir`; `None` if it is unchanged. Reads files, so it may block.
     ///
     /// # Errors
-    /// [`IdentityError`] when the files are not whole, do not belong together, are another node's or another
-    /// cluster's, or would be believed by nobody: keep to the identity in use then.
+    /// [`IdentityError`] if the files are incomplete, do not match, belong to another node or cluster, or would be rejected by
+    /// peers. Keep the identity in use in that case.
     pub fn renewed(&self, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let found = Self::load_as(dir, self.role())?;
         if found.is_same(self) {
@@ -23,15 +21,15 @@ impl Identity {
             return Err(malformed(
                 &path,
                 "certificate",
-                format!("it is of cluster {theirs}, this node of {ours}"),
+                format!("it belongs to cluster {theirs}, this node to {ours}"),
             ));
         }
         found.check_node(dir)?;
         Ok(Some(found))
     }
 
-    /// Whether a connection that shows one is as good as a connection that shows the other: they are the same, or
-    /// both are made for one role in memory, as the development identity of a client.
+    /// Whether connections made with the two identities are interchangeable: the identities are equal, or are development
+    /// identities with the same name and CAs (a client's is generated in memory).
     pub fn passes_for(&self, other: &Self) -> bool {
         let made_alike = self.0.loopback_only
             && other.0.loopback_only

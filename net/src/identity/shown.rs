@@ -1,21 +1,21 @@
-//! What an identity's files say to people. Its key is not read.
+//! Inspects an identity's files for display. The private key is not read.
 
 use std::path::Path;
 
 use super::name::{self, Signer};
 use super::{Fingerprint, IdentityError, Name, files, malformed};
 
-/// Whose a certificate is, and whom its identity trusts.
+/// A summary of a certificate and of the CAs that its identity trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shown {
     /// Its cluster and role.
     pub name: Name,
-    /// What stands for its key.
+    /// The fingerprint of its public key.
     pub fingerprint: Fingerprint,
-    /// How many authorities the identity trusts; 0 for a certificate alone.
+    /// The number of trusted CAs; 0 for a single certificate file.
     pub authorities: usize,
-    /// Which of them signed the certificate, the oldest being 1; `None` where none did.
+    /// The position of the CA that signed the certificate, the oldest being 1; `None` if no trusted CA did.
     pub signed_by: Option<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! TLS 1.3 over TCP, for clients that speak another protocol than ours and bring certificates of any authority.
+//! TLS 1.3 over TCP, for clients of other protocols, whose certificates may come from any CA.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,14 +16,14 @@ use super::files;
 
 type Cause = Box<dyn std::error::Error + Send + Sync>;
 
-/// The server's side of it.
+/// The server side of TLS over TCP.
 #[derive(Clone, Debug)]
 pub struct TcpTls {
     config: Arc<ServerConfig>,
     checks_clients: bool,
 }
 
-/// A file is missing, or is not what its name says.
+/// A TLS file is missing or invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot use {} for TLS", path.display())]
 pub struct TcpTlsError {
@@ -32,7 +32,7 @@ pub struct TcpTlsError {
 }
 
 impl TcpTls {
-    /// Shows `cert.pem` of `dir`, with `key.pem`. Where there is a `ca.pem`, clients need certificates of it.
+    /// Loads `cert.pem` and `key.pem` from `dir`. If there is a `ca.pem`, clients need a certificate signed by one of its CAs.
     ///
     /// # Errors
     /// See [`TcpTlsError`].
@@ -41,7 +41,7 @@ impl TcpTls {
         let [ca_path, cert_path, key_path] = files::paths(dir);
         let certificates = |path: &Path| Ok::<_, Cause>(files::certificates(path, usize::MAX)?);
         let clients = using(ca_path, |path| {
-            // A link that leads nowhere must not turn the check off.
+            // A dangling symlink must not turn client authentication off.
             if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 return Ok(WebPkiClientVerifier::no_client_auth());
             }
@@ -60,21 +60,21 @@ impl TcpTls {
         })
     }
 
-    /// Whether only clients with a certificate get in.
+    /// Whether client certificates are required (mTLS).
     pub fn checks_clients(&self) -> bool {
         self.checks_clients
     }
 
-    /// The handshake, as long as it takes.
+    /// Performs the TLS handshake, without a timeout.
     ///
     /// # Errors
-    /// The client has gone, or is refused.
+    /// The client disconnected or was rejected.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<>> {
         TlsAcceptor::from(self.config.clone()).accept(stream).await
     }
 }
 
-/// Lets the system end a connection whose other side has vanished, after some minutes.
+/// Enables TCP keepalive, so that a connection to a vanished peer is closed after some minutes.
 ///
 /// # Errors
 /// The connection has ended already.

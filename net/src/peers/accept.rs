@@ -1,5 +1,4 @@
-//! Incoming connections: handshakes bounded in number and time, then each connection to where its protocol
-//! belongs.
+//! Accepts connections: limits the number and duration of handshakes, then dispatches each connection by its ALPN protocol.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,9 +16,9 @@ use crate::stream::{self, CloseCode, StreamError};
 use crate::supervise::Tasks;
 use crate::tls::{self, Alpn};
 
-/// Accepts until the transport stops. An endpoint that ends before that is dead.
+/// Accepts connections until the transport stops. If the endpoint closes earlier, the transport is reported dead.
 pub(super) fn run(shared: Arc<Shared>) -> impl Future<Output = ()> + Send {
-    // Made here, not in the task: a runtime may end before it has begun that.
+    // Created outside the task, because the runtime may shut down before it first polls the task.
     let watch = RuntimeWatch(shared.tasks.clone());
     async move {
         let _watch = watch;
@@ -38,7 +37,7 @@ async fn accept(shared: Arc<Shared>) {
     }
 }
 
-/// Reports the end of the runtime: where this is dropped before the transport was stopped, all tasks were.
+/// Reports a runtime shutdown: if this is dropped before the transport was stopped, all tasks were dropped.
 struct RuntimeWatch(Tasks);
 
 impl Drop for RuntimeWatch {
@@ -49,7 +48,7 @@ impl Drop for RuntimeWatch {
     }
 }
 
-/// Under load an address must first prove that it can hear us; at the bound nobody is let in.
+/// Under load, a QUIC retry first validates the source address. At the handshake limit, new connections are ignored.
 fn admit_handshake(
     shared: &Shared,
     slots: &Arc<Semaphore>,
@@ -62,7 +61,7 @@ fn admit_handshake(
     };
     let loaded = slots.available_permits() < shared.limits.handshakes * 3 / 4;
     if loaded && !incoming.remote_address_validated() && incoming.may_retry() {
-        // It says no only when a retry is not allowed, which was just asked.
+        // Fails only if a retry is not allowed, which was just checked.
         let _ = incoming.retry();
         return None;
     }
@@ -72,11 +71,11 @@ fn admit_handshake(
 async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphorePermit) {
     let addr = incoming.remote_address();
     let shown = shared.trust.shown();
-    // Its first packet alone may be one that no client sends.
+    // `accept` itself can fail, on an invalid first packet.
     let shaken = async { incoming.accept()?.await };
     let connection = match tokio::time::timeout(shared.limits.handshake, shaken).await {
         Ok(Ok(connection)) => connection,
-        // Anybody may try: a failed handshake is worth no more than a debug line.
+        // Any host can attempt a handshake, so a failure is only logged at debug level.
         Ok(Err(error)) => {
             shared.counters.refused.add_one();
             note_certificates(&shared, addr, &error);
@@ -104,20 +103,19 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphore
     }
 }
 
-/// Tells of a member whose certificate this node does not take, or the other way round. Otherwise only the
-/// dialling side would log it.
+/// Logs a certificate rejection between this node and a member, in either direction. Otherwise only the dialler would log it.
 fn note_certificates(shared: &Shared, addr: SocketAddr, error: &ConnectionError) {
     let is_there = |link: &&Arc<Link>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
     let links = shared.links.read();
     if tls::is_about_certificates(error)
         && let Some(link) = links.values().find(is_there)
     {
-        let trouble = "it calls, and one of the two does not take the other's certificate: members need identities by one authority";
+        let trouble = "it dials in, but one side rejects the other's certificate: members need identities from the same CA";
         link.note_trouble(trouble.into());
     }
 }
 
-/// Any node of this cluster, where members may change: one that is no peer of ours may know of newer ones.
+/// Admits a peer connection. If membership can change, any node of the cluster is admitted: it may know a newer configuration.
 async fn welcome_peer(
     shared: &Arc<Shared>,
     connection: Connection,
@@ -133,7 +131,7 @@ async fn welcome_peer(
         return refuse(shared, &connection, &format!("node {node} must not dial node {}", shared.node));
     }
     if is_fixed && shared.links.get(node).is_none() {
-        return refuse(shared, &connection, &format!("node {node} is no peer of node {}", shared.node));
+        return refuse(shared, &connection, &format!("node {node} is not a peer of node {}", shared.node));
     }
     tls::widen_for_peer(&connection);
     let greeting = greet::second(shared, Remote { node, alpn }, connection.clone(), shown);
@@ -152,7 +150,7 @@ async fn welcome_peer(
     }
 }
 
-/// Counts a failed greeting. Refused hellos were counted when they were checked.
+/// Counts a failed hello exchange. Refused hellos were already counted when they were checked.
 fn count(shared: &Shared, error: &GreetError) {
     match error {
         GreetError::Silent(_) => shared.counters.refused.add_one(),

@@ -1,5 +1,4 @@
-//! Dialling a peer: again and again, with back-off, at each of its addresses, until the one node answers that
-//! should.
+//! Dials a peer at each of its addresses, with exponential backoff, until the expected node responds.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
@@ -28,7 +27,7 @@ enum DialError {
         "no answer within {0:?}: is it up, and does UDP pass between the two, in packets of 1,200 bytes?"
     )]
     Timeout(Duration),
-    #[error("who answers is not who should: {}{}", .0, advice(.0))]
+    #[error("the wrong node responded: {}{}", .0, advice(.0))]
     Refused(AdmitError),
     #[error("it is this node's own address")]
     Itself,
@@ -43,25 +42,25 @@ enum DialError {
 fn advice(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
-            "; members need identities by one authority, or, on development identities, one RAFTMAP_DEV_DIR"
+            "; members need identities from the same CA or, with development identities, the same RAFTMAP_DEV_DIR"
         }
-        AdmitError::Role { .. } => "; look at the addresses of the members",
+        AdmitError::Role { .. } => "; check the members' addresses",
         AdmitError::Name(_) | AdmitError::Protocol => "",
     }
 }
 
-/// Between two looks for anybody at all.
+/// Interval between dials to an address whose node id is unknown.
 const SEEK_PAUSE: Duration = Duration::from_secs(1);
-/// The pauses of the larger id of two, each spread over its upper half: the smaller one has at least a second to
-/// dial. Handshakes cost both sides much, so those that come on top of its own are few.
+/// Backoff range of the node with the larger id. Jitter at most halves a wait, so the smaller id has at least a second to dial
+/// first. Handshakes are expensive for both sides, so these extra dials are rare.
 const SECOND: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
-/// So many of the next larger ids dial after that second, and then as often as smaller ones: an emptied node that was
-/// told of nobody listens for three seconds, and then begins a log of its own.
+/// This many of the next larger ids dial after one second, and then as often as smaller ids do. The reason: a node with an empty
+/// data directory and no known peers listens for three seconds, then bootstraps its own log.
 const NEIGHBOURS: usize = 2;
-/// Addresses of one name that are tried.
+/// Limit on the resolved addresses tried for one host name.
 const FOUND_MAX: usize = 8;
 
-/// Dials a node of which only the address is known, while nobody is connected or the handler asks for more peers.
+/// Dials an address whose node id is unknown, while no peer is connected or the handler asks for more peers.
 pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>) {
     let addresses = [address];
     let is_connected = || shared.links.read().values().any(|link| link.standing().is_some());
@@ -82,7 +81,6 @@ pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>) {
     }
 }
 
-/// Dials until a connection stands.
 pub(super) async fn until_connected(
     shared: &Shared,
     link: &Link,
@@ -101,7 +99,7 @@ pub(super) async fn until_connected(
         tokio::time::sleep(pauses.next(shared.handler.seeks_peers()).min(longest)).await;
         match dial_any(shared, Some(link.peer), addresses).await {
             Ok((_, established)) => return established,
-            // Whoever waits for this hears of that, too.
+            // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
             Err(trouble) => {
                 shared.counters.dials_failed.add_one();
@@ -112,8 +110,7 @@ pub(super) async fn until_connected(
     }
 }
 
-/// Tries each address once, for this peer or for anybody else than this node. Otherwise what is wrong with
-/// each.
+/// Tries each address once, expecting `peer` or, if that is `None`, any other node. The error lists each address's failure.
 async fn dial_any(
     shared: &Shared,
     peer: Option<u64>,
@@ -121,7 +118,7 @@ async fn dial_any(
 ) -> Result<(u64, Established), String> {
     let (mut tried, mut troubles) = (Vec::new(), Vec::new());
     for address in addresses {
-        // Anew each time: the machine behind a name may be another one by now.
+        // Resolve on every dial: the name may point to another machine by now.
         let found = match tokio::net::lookup_host(&**address).await {
             Ok(found) => found,
             Err(error) => {
@@ -175,7 +172,7 @@ async fn dial(
     let node = tls::require_node(&certified, None).map_err(refuse)?;
     let remote = Remote { node, alpn };
     if let Err(refusal) = tls::require_node(&certified, peer) {
-        // The handler still sees which node has taken that peer's address: it may be of a restored cluster.
+        // Still show the handler which node now has the peer's address: it may belong to a restored cluster.
         if remote.is_extended() && node != shared.node && shared.trust.check(&connection).is_ok() {
             let _no_link =
                 tokio::time::timeout(limit, greet::introduce(shared, remote, address, &connection)).await;
@@ -191,7 +188,7 @@ async fn dial(
         return Err(DialError::Distrusted(distrust));
     }
     if peer.is_none() && shared.links.get(node).is_some_and(|link| link.standing().is_some()) {
-        stream::close(&connection, CloseCode::Done, "a connection stands already");
+        stream::close(&connection, CloseCode::Done, "already connected");
         return Err(DialError::Connected);
     }
     tls::widen_for_peer(&connection);
@@ -199,7 +196,7 @@ async fn dial(
     Ok((node, greet::within(limit, connection, greeting).await?))
 }
 
-/// What a link waits before each dial.
+/// The backoff before each dial of a link.
 pub(super) struct Pauses {
     backoff: Backoff,
     dials_first: bool,
@@ -213,24 +210,24 @@ impl Pauses {
         Self { backoff: Backoff::new(if dials_first { first } else { SECOND }), dials_first, hurry: true }
     }
 
-    /// The next dial is the first one to new addresses.
+    /// Marks the next dial as the first to new addresses, which may skip the backoff.
     pub(super) fn hurry(&mut self) {
         self.hurry = true;
     }
 
-    /// The connection was a good one.
+    /// Resets the backoff after a healthy connection.
     pub(super) fn reset(&mut self) {
         self.backoff.reset();
     }
 
-    /// Where both sides dial at once, one connection may replace the other. The larger id risks that only while it seeks peers.
+    /// If both sides dial at once, one connection may replace the other. The larger id risks that only while it seeks peers.
     fn next(&mut self, seeks_peers: bool) -> Duration {
         let hurry = std::mem::take(&mut self.hurry) && (self.dials_first || seeks_peers);
         if hurry { Duration::ZERO } else { self.backoff.next() }
     }
 }
 
-/// Waits that double up to a bound, each spread over its upper half, so that nodes do not dial in step.
+/// Capped exponential backoff. Jitter picks from the upper half of each wait, so that nodes do not dial in lockstep.
 struct Backoff {
     range: RangeInclusive<Duration>,
     next: Duration,
@@ -248,7 +245,7 @@ impl Backoff {
     fn next(&mut self) -> Duration {
         let full = self.next;
         self.next = (full * 2).min(*self.range.end());
-        // A new `RandomState` has new random keys: good enough to spread waits.
+        // A new `RandomState` has new random keys: good enough for jitter.
         let spread = RandomState::new().hash_one(()) % 1000;
         full / 2 + full / 2 * u32::try_from(spread).unwrap_or(0) / 1000
     }

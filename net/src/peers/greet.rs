@@ -1,4 +1,4 @@
-//! The first frames of a connection: each side says who it is, and hears whether the other takes it.
+//! The hello exchange that opens a peer connection: each side introduces itself and learns whether the other accepts it.
 //!
 //! | frame | from the side that | `raftmap-peer/2`                     | `raftmap-peer/1`                 |
 //! |-------|--------------------|--------------------------------------|----------------------------------|
@@ -7,8 +7,8 @@
 //! | 3     | accepts            | why it refuses; empty if it does not | none                             |
 //! | 4     | dials              | empty, unless either side refuses    | empty, unless it refuses         |
 //!
-//! A side that refuses closes the connection with its reason. In the newer protocol each side has the other's hello by then,
-//! and can tell what the refusal means for itself.
+//! A side that refuses closes the connection with its reason. In `raftmap-peer/2` each side has the other's hello by then, and
+//! can work out what the refusal means for itself.
 
 use std::time::Duration;
 
@@ -32,9 +32,9 @@ pub(super) struct Established {
     pub(super) send: SendStream,
     pub(super) frames: FrameReader,
     pub(super) hello: Bytes,
-    /// Whether the one with the smaller id dialled.
+    /// Whether the node with the smaller id dialled.
     pub(super) by_smaller: bool,
-    /// What this side showed, or the one before.
+    /// The certificate that this side presented, or its predecessor if a renewal raced with the handshake.
     pub(super) shown: CertificateDer<'static>,
 }
 
@@ -44,7 +44,6 @@ impl Established {
     }
 }
 
-/// Why a connection was not established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GreetError {
     #[error("its hello is refused: {0}")]
@@ -59,7 +58,7 @@ pub(super) enum GreetError {
     Stream(#[from] StreamError),
 }
 
-/// The node at the other end of a connection, and the protocol that the two have agreed on.
+/// The node at the other end of a connection, and the negotiated protocol.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Remote {
     pub(super) node: u64,
@@ -100,7 +99,7 @@ pub(super) async fn first(
     Ok(Established { connection, send, frames, hello, by_smaller: shared.node < remote.node, shown })
 }
 
-/// Exchanges hellos as the dialling side, and shows the other side's to the handler.
+/// Exchanges hellos as the dialling side, and has the handler check the peer's hello.
 pub(super) async fn introduce(
     shared: &Shared,
     remote: Remote,
@@ -116,7 +115,7 @@ pub(super) async fn introduce(
     Ok((send, frames, hello))
 }
 
-/// The accepting side of the hello. No other frame is sent or heard before both sides have agreed.
+/// The accepting side of the hello. No other frame is sent or received before both sides have accepted.
 pub(super) async fn second(
     shared: &Shared,
     remote: Remote,
@@ -126,7 +125,7 @@ pub(super) async fn second(
     let (mut send, recv) = connection.accept_bi().await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
-    // Before the check: what the handler concludes from their hello must not change the one that they judge.
+    // Build our hello before the check: what the handler learns from the peer's hello must not change the one that we send.
     let ours = remote.hello(shared, &connection);
     let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
     if let Some(why) = refusal.clone().filter(|_| !remote.is_extended()) {
@@ -138,7 +137,7 @@ pub(super) async fn second(
         let verdict = refusal.as_ref().map_or_else(Bytes::new, |why| format!("{why:1}").into());
         write_frame(&mut send, HELLO, verdict).await?;
     }
-    // A close would drop what is still on its way: the dialling side ends a refused connection.
+    // Closing would discard frames in flight, so wait for the dialling side to close a refused connection.
     let answer = frames.next().await;
     if let Some(why) = refusal {
         return Err(refuse(&connection, why));
@@ -169,7 +168,7 @@ fn refuse(connection: &Connection, why: String) -> GreetError {
     GreetError::Refused(why)
 }
 
-/// Time for a hello, after which the connection is given up.
+/// Runs a hello exchange with a timeout, and closes the connection if it fails.
 pub(super) async fn within<T>(
     limit: Duration,
     connection: Connection,
@@ -180,7 +179,7 @@ pub(super) async fn within<T>(
         Err(_) => Err(GreetError::Silent(limit)),
     };
     if let Err(error) = &result {
-        // Closed already when the hello was refused; the first reason stays.
+        // If the hello was refused, the connection is already closed and keeps that reason.
         stream::close(&connection, CloseCode::Refused, &error.to_string());
     }
     result

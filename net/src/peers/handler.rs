@@ -1,4 +1,4 @@
-//! What a node hears of its peers, and what it is asked about them.
+//! The events and callbacks through which the transport talks to a node about its peers.
 
 use std::net::SocketAddr;
 
@@ -7,24 +7,23 @@ use bytes::Bytes;
 use super::{SnapshotAccept, SnapshotOffer};
 use crate::stream::Credit;
 
-/// How urgent a frame is. Each class has its own stream, queue and credit, so that none waits behind another.
+/// A frame's priority. Each class has its own stream, queue and credit, which avoids head-of-line blocking between classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Votes, heartbeats and their answers: small and before everything else.
+    /// Votes, heartbeats and their responses: small, and sent before everything else.
     Urgent,
-    /// Entries and what acknowledges them, in order.
+    /// Log entries and their acknowledgements, in order.
     Log,
 }
 
-/// What happens on the wire. For one peer, events come in this order: `Connected`, any number of frames,
-/// `Disconnected`.
+/// A transport event. For one peer, the order is `Connected`, any number of frames, `Disconnected`.
 #[derive(Debug)]
 pub enum Event {
-    /// A connection to `peer` stands, and each has accepted the other's hello.
+    /// A connection to `peer` is established, and each side has accepted the other's hello.
     Connected {
         /// The peer's node id, from its certificate.
         peer: u64,
-        /// What it said first; at most 64 KiB.
+        /// The peer's hello; at most 64 KiB.
         hello: Bytes,
     },
     /// The connection to `peer` is gone; frames sent on it may be lost.
@@ -32,107 +31,105 @@ pub enum Event {
         /// The peer's node id.
         peer: u64,
     },
-    /// A frame came.
+    /// A frame was received.
     Frame {
         /// The sender's node id, from its certificate.
         peer: u64,
         /// The stream it came on.
         class: Class,
-        /// What the sender called it, from [`FIRST_USER_KIND`](crate::frame::FIRST_USER_KIND) on.
+        /// The frame kind chosen by the sender, at least [`FIRST_USER_KIND`](crate::frame::FIRST_USER_KIND).
         kind: u8,
-        /// What it carries: a slice of a larger buffer, so copy what is to be kept for long.
+        /// The payload, a slice of a larger buffer: copy it if it is kept for long.
         payload: Bytes,
-        /// The room that it takes up; drop it when the frame is done with.
+        /// The frame's flow-control credit; drop it once the frame is processed.
         credit: Credit,
     },
 }
 
-/// The node behind the wire, as its peers meet it.
+/// The callbacks that a node implements for its peer connections.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// The first thing said on a new connection to `peer`; at most 64 KiB.
+    /// The hello: the first message on a new connection to `peer`; at most 64 KiB.
     fn hello(&self, peer: u64) -> Bytes;
 
-    /// The same to a peer of version 0.3.0 or later at `addr`, which may be told more. Such a peer gets this hello also where
-    /// its own is refused.
+    /// The hello for a peer of version 0.3.0 or later at `addr`, which may carry more. Such a peer receives it even if its own
+    /// hello is refused.
     fn extended_hello(&self, peer: u64, _addr: SocketAddr) -> Bytes {
         self.hello(peer)
     }
 
-    /// Whether this node looks for peers urgently: it then dials a smaller id without waiting for its call, and the addresses of
-    /// [`Peers::seek`](super::Peers::seek) although a peer is connected. Must not block.
+    /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
+    /// addresses of [`Peers::seek`](super::Peers::seek) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {
         false
     }
 
-    /// Whether members may change. Where they may not, only the smaller id of two dials, and a node that is no
-    /// peer is turned away: a second machine that runs as a member elsewhere reaches nobody. Must not block.
+    /// Whether membership can change. If not, only the smaller id of two dials, and nodes that are not peers are refused, so a
+    /// second machine running as a member at another address reaches no node. Must not block.
     fn members_may_change(&self) -> bool {
         true
     }
 
-    /// Looks at what `peer` said first. Must not block.
+    /// Validates the hello of `peer`. Must not block.
     ///
     /// # Errors
-    /// Why there can be no connection, in words for both sides' logs. It is tried again later, with back-off.
+    /// Why the connection is refused, as text for both sides' logs. It is retried later, with backoff.
     fn check_hello(&self, peer: u64, hello: &[u8]) -> Result<(), String>;
 
-    /// As [`check_hello`](Self::check_hello), for a handler that also looks at where the peer is. `dialled` is the
-    /// address that this node has dialled, as it was given; `None` where the peer has called.
+    /// As [`check_hello`](Self::check_hello), for a handler that also checks the peer's address. `dialled` is the address that
+    /// this node dialled, as configured; `None` for an incoming connection.
     ///
     /// # Errors
-    /// As there.
+    /// As [`check_hello`](Self::check_hello).
     fn check_peer(&self, peer: u64, who: &Rival, _dialled: Option<&str>) -> Result<(), String> {
         self.check_hello(peer, &who.hello)
     }
 
-    /// Whether `newer`, which calls itself `peer`, is another process than `standing`, whose connection
-    /// stands: then it takes that one's place. Must not block.
+    /// Whether `newer`, which claims to be `peer`, is a different process from `standing`, the one currently connected. If so,
+    /// its connection replaces the current one. Must not block.
     ///
     /// # Errors
-    /// Why the connection that stands stays, in words for the other side.
+    /// Why the current connection is kept, as text for the other side.
     fn is_another(&self, _peer: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {
         Ok(standing.hello != newer.hello)
     }
 
-    /// A connection to `peer` stands, which is at `addr` and said `hello`. Comes before all frames of it, as
-    /// an [`Event::Connected`] if nothing else is wanted. Must not block.
+    /// Called when `peer` has connected from `addr` with `hello`, before any frame of that connection. By default it delivers an
+    /// [`Event::Connected`]. Must not block.
     fn connected(&self, peer: u64, _addr: SocketAddr, hello: Bytes) {
         let _nothing_to_refuse = self.event(Event::Connected { peer, hello });
     }
 
-    /// Takes an event. Runs on a transport task: must not block, and a panic in it ends the transport.
+    /// Handles an event. Runs on a transport task: it must not block, and a panic stops the transport.
     ///
     /// # Errors
-    /// What is wrong with a frame, in words for both sides' logs: its connection is closed with them.
+    /// Why a frame is invalid, as text for both sides' logs. The connection is closed with that reason.
     fn event(&self, event: Event) -> Result<(), String>;
 
-    /// Decides on a snapshot that a peer offers. Runs on a thread of its own and may block, as may the
-    /// writer.
+    /// Accepts or refuses a snapshot that a peer offers. Runs on its own thread and may block, as may the writer.
     ///
     /// # Errors
-    /// Why it is not wanted, in words for the sender.
+    /// Why the snapshot is refused, as text for the sender.
     fn snapshot(&self, offer: SnapshotOffer) -> Result<SnapshotAccept, String>;
 
-    /// Two processes call themselves `peer` and take turns in replacing each other's connections. Said at
-    /// most once a minute. Must not block.
+    /// Reports, at most once a minute, two processes that claim to be `peer` and keep displacing each other. Must not block.
     fn rivals(&self, peer: u64, rivals: [Rival; 2]) {
         let [one, other] = rivals.map(|rival| rival.addr);
         tracing::error!(peer, %one, %other, "two processes run as one node: stop one of them");
     }
 }
 
-/// One of several processes with the certificate of one node.
+/// One of possibly several processes that hold the same node's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rival {
-    /// From where it calls.
+    /// The process's remote address.
     pub addr: SocketAddr,
-    /// What it said first.
+    /// The process's hello.
     pub hello: Bytes,
 }
 
 impl Rival {
-    /// Who calls from `addr`, and said `hello`.
+    /// Describes the process that connected from `addr` and sent `hello`.
     pub fn new(addr: SocketAddr, hello: Bytes) -> Self {
         Self { addr, hello }
     }

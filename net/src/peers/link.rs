@@ -1,10 +1,10 @@
-//! One peer: its queues, and the life of each connection to it from the hello to the end.
+//! The link to one peer: its send queues, and the lifecycle of each connection from hello to close.
 //!
 //! | stream                          | opened by       | carries                                             |
 //! |---------------------------------|-----------------|-----------------------------------------------------|
-//! | the first, both ways            | who dials       | the hellos (see `greet`), then urgent frames        |
-//! | one each way                    | each            | log frames                                          |
-//! | one for each snapshot, both ways | who has it     | see `snapshot`                                      |
+//! | the first, both ways            | the dialler     | the hellos (see `greet`), then urgent frames        |
+//! | one each way                    | each side       | log frames                                          |
+//! | one for each snapshot, both ways | its sender     | see `snapshot`                                      |
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -29,30 +29,28 @@ use crate::tls::STREAM_WINDOW;
 
 const URGENT_PRIORITY: i32 = 2;
 const LOG_PRIORITY: i32 = 1;
-/// Connections that end sooner may be many: not each is worth a line in the log.
+/// Connections shorter than this may be flapping, so not every one is logged.
 const BRIEF: Duration = Duration::from_secs(1);
-/// Why connections end whose certificate was renewed.
-pub(super) const NEWLY_SHOWN: &str = "a new certificate is shown";
-/// Different troubles that are remembered, so that none of them is told again and again.
+/// The close reason after a certificate renewal.
+pub(super) const NEWLY_SHOWN: &str = "reconnecting with a new certificate";
+/// Limit on the distinct connection errors that are remembered to avoid logging them repeatedly.
 const TROUBLES_MAX: usize = 8;
 
-/// Accepted connections on their way to the link's task; a peer that fills it is redialling faster than we
-/// can greet.
+/// Accepted connections waiting for the link's task. It fills up only if a peer redials faster than the task takes them.
 pub(super) type Inbox = mpsc::Receiver<Established>;
 const INBOX_LEN: usize = 4;
 
-/// Whom a link is for.
+/// The desired state of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Aim {
     /// A peer, to be dialled at any of these addresses.
     Peer(Arc<[Arc<str>]>),
-    /// A node that called, and that nobody asked to be connected to.
+    /// A node that dialled in but is not a configured peer.
     Guest,
-    /// No longer a peer: its connection is to end.
+    /// No longer a peer: its connection must be closed.
     Gone,
 }
 
-/// One peer.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) peer: u64,
@@ -62,13 +60,13 @@ pub(crate) struct Link {
     current: Mutex<Option<(Connection, Rival)>>,
     pub(super) accepted: mpsc::Sender<Established>,
     pub(super) sending_snapshot: AtomicBool,
-    /// On which connection the latest snapshot was delivered, and when.
+    /// The connection (by stable id) and time of the latest snapshot delivery.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
-    /// Of the log behind that snapshot.
+    /// The rate limit for log frames after that snapshot.
     pub(super) log_pace: Mutex<Option<Pace>>,
-    /// Why there was no connection, since the last one that lasted.
+    /// The connection errors logged since the last established connection.
     troubles: Mutex<Vec<String>>,
-    /// Connections in a row that ended soon.
+    /// The number of consecutive short-lived connections.
     brief: AtomicU32,
 }
 
@@ -102,7 +100,7 @@ impl Link {
         lock(&self.current).as_ref().map(|(connection, _)| connection.clone())
     }
 
-    /// Whose connection stands.
+    /// The process at the other end of the open connection, if any.
     pub(super) fn standing(&self) -> Option<Rival> {
         let current = lock(&self.current);
         current
@@ -119,7 +117,7 @@ impl Link {
         }
     }
 
-    /// Logs why there is no connection, but the same reason only once until there was one.
+    /// Logs a connection error. Each distinct error is logged once until a connection is established.
     pub(super) fn note_trouble(&self, trouble: String) {
         let mut troubles = lock(&self.troubles);
         if troubles.contains(&trouble) {
@@ -137,8 +135,7 @@ impl Link {
         troubles.push(trouble);
     }
 
-    /// Whether it is worth a line that a connection comes or goes: the 1st, 2nd, 4th, 8th ... of those that
-    /// end soon.
+    /// Whether to log a connect or disconnect. Of consecutive short-lived connections, only the 1st, 2nd, 4th, 8th ...
     fn is_news(&self) -> bool {
         let brief = self.brief.load(Ordering::Relaxed);
         brief == 0 || brief.is_power_of_two()
@@ -149,7 +146,7 @@ impl Link {
         self.brief.store(brief, Ordering::Relaxed);
     }
 
-    /// The pause behind so many bytes of log, while it is paced.
+    /// The pause after sending `bytes` of log frames; `None` if the log is not rate limited.
     fn log_sent(&self, bytes: u64) -> Option<Duration> {
         let mut pace = lock(&self.log_pace);
         pace.take_if(|pace| pace.is_over(Instant::now()));
@@ -171,8 +168,7 @@ impl Link {
     }
 }
 
-/// Keeps one peer connected, one connection after the other, until the transport stops or nobody wants it any
-/// more.
+/// Keeps one peer connected, reconnecting as needed, until the transport stops or the link is no longer wanted.
 pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) {
     let (mut next, mut rivals, mut elsewhere) = (None, Rivals::default(), None);
     let mut pauses = Pauses::new(&shared, link.peer);
@@ -190,8 +186,7 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) 
         let (connection, current) = (established.connection.clone(), established.who());
         note_address(&link, current.addr, &mut elsewhere);
         next = carry(&shared, &link, established, &mut inbox).await;
-        // Replaced, though this side has not dialled again: a second process runs as this node, and there is
-        // no hurry.
+        // A replacement that this side did not dial means that a second process runs as this node: keep backing off.
         if !stream::was_replaced(&connection) {
             pauses.reset();
         }
@@ -206,7 +201,7 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) 
     }
 }
 
-/// The next connection, whoever dials it. `None` where there is nobody to wait for.
+/// Waits for the next connection, dialled by either side. `None` if the node is not a peer or the transport is stopping.
 async fn connect(
     shared: &Shared,
     link: &Link,
@@ -218,7 +213,7 @@ async fn connect(
     while !shared.tasks.is_stopping() {
         let Aim::Peer(addresses) = aim.borrow_and_update().clone() else { return inbox.try_recv().ok() };
         tokio::select! {
-            // A dial that has just succeeded is a connection for the other side: it must not be dropped.
+            // Poll the dial first: once it succeeds the other side considers itself connected, so it must not be dropped.
             biased;
             established = dial::until_connected(shared, link, &addresses, pauses), if dials => return Some(established),
             accepted = inbox.recv() => return accepted,
@@ -229,27 +224,25 @@ async fn connect(
     None
 }
 
-/// A peer that calls from another address than it is listed with has moved, or is behind something that hides
-/// it.
+/// Logs a peer that connects from an unlisted address: it has moved, or is behind something like a NAT.
 fn note_address(link: &Link, from: SocketAddr, elsewhere: &mut Option<IpAddr>) {
     let addresses = link.addresses();
-    // A name may stand for any address.
+    // A host name may resolve to any address, so only IP addresses are compared.
     let listed: Option<Vec<SocketAddr>> = addresses.iter().map(|address| address.parse().ok()).collect();
     if listed.is_some_and(|listed| has_moved(&listed, from, elsewhere)) && link.is_news() {
         let listed = addresses.join(", ");
-        tracing::info!(peer = link.peer, %from, listed, "a member calls from another address than this node has for it");
+        tracing::info!(peer = link.peer, %from, listed, "a member connects from an address other than its configured one");
     }
 }
 
-/// Whether a peer listed at some addresses calls from another one for the first time.
+/// Whether the peer connects from an unlisted address, with another IP than the last time it did so.
 fn has_moved(listed: &[SocketAddr], from: SocketAddr, elsewhere: &mut Option<IpAddr>) -> bool {
     let plain = |addr: &SocketAddr| (addr.ip().to_canonical(), addr.port());
     let known = listed.is_empty() || listed.iter().any(|addr| plain(addr) == plain(&from));
     !known && elsewhere.replace(from.ip().to_canonical()) != Some(from.ip().to_canonical())
 }
 
-/// Carries one connection from its first frame to its end. Returns the newer one that replaced it, if one
-/// did.
+/// Serves one connection until it closes. Returns the newer connection that replaced it, if any.
 async fn carry(
     shared: &Arc<Shared>,
     link: &Arc<Link>,
@@ -263,7 +256,7 @@ async fn carry(
         tracing::info!(peer, addr = %who.addr, "peer connected");
     }
     link.open(&connection, who.clone());
-    // One that was on its way while the certificate was renewed stood nowhere to be closed.
+    // A renewal closes only established connections, so it missed one that was still in its handshake.
     if shared.trust.shown() != shown {
         stream::close(&connection, CloseCode::Done, NEWLY_SHOWN);
     }
@@ -283,7 +276,7 @@ async fn carry(
                 Err((code, words)) => stream::close(&newer.connection, code, &words),
             },
             () = gone(&mut aim) => {
-                stream::close(&connection, CloseCode::Done, &format!("no peer of node {} any more", shared.node));
+                stream::close(&connection, CloseCode::Done, &format!("no longer a peer of node {}", shared.node));
                 break None;
             }
             distrust = shared.trust.lost(&connection) => {
@@ -298,7 +291,7 @@ async fn carry(
         stream::close(&connection, CloseCode::Replaced, "replaced by a newer connection");
     }
     link.close();
-    // Every reader is gone before the next connection speaks: no frame of an old connection comes after it.
+    // Stop all readers before the next connection starts, so that no old frame is delivered after a new one.
     streams.shutdown().await;
     let reason = connection.close_reason().map(|error| stream::reason(&error)).unwrap_or_default();
     if link.is_news() {
@@ -309,8 +302,8 @@ async fn carry(
     newer
 }
 
-/// Whether a newer connection takes the place of the one that stands, of which is known who is behind it and
-/// whether the smaller id dialled it. Otherwise how it is closed.
+/// Decides whether `newer` replaces the current connection, given the current one's process and whether the smaller id dialled
+/// it. The error is the code and reason with which to close `newer`.
 fn may_replace(
     shared: &Shared,
     peer: u64,
@@ -319,20 +312,20 @@ fn may_replace(
 ) -> Result<(), (CloseCode, String)> {
     match shared.handler.is_another(peer, standing, &newer.who()) {
         Err(words) => Err((CloseCode::Refused, words)),
-        // Both sides have both, perhaps in another order, and must keep the same one.
+        // Both sides see both connections, perhaps in different orders, and must keep the same one.
         Ok(false) if by_smaller && !newer.by_smaller => {
-            Err((CloseCode::Replaced, "the connection that the smaller id dialled stays".into()))
+            Err((CloseCode::Replaced, "the connection dialled by the smaller id is kept".into()))
         }
         Ok(_) => Ok(()),
     }
 }
 
 async fn gone(aim: &mut watch::Receiver<Aim>) {
-    // An error means that the sender is gone, and it lives in the link.
+    // Cannot fail: the link owns the sender.
     let _ = aim.wait_for(|aim| *aim == Aim::Gone).await;
 }
 
-/// A malformed frame is worth a warning; a stream that ended with its connection is not.
+/// Closes the connection after a stream error. Only a malformed frame is logged.
 fn end(shared: &Shared, connection: &Connection, error: &StreamError) {
     match error {
         fault @ (StreamError::Frame(_) | StreamError::Content(_)) => {
@@ -357,7 +350,7 @@ async fn first_error(streams: &mut Streams) -> StreamError {
     loop {
         match streams.join_next().await {
             Some(Ok(Err(error))) => return error,
-            // Loops that only end with an error; a panic was reported and ends the transport.
+            // The stream tasks only end with an error. A panic has already been reported and stops the transport.
             Some(Ok(Ok(())) | Err(_)) => {}
             None => return StreamError::Ended,
         }
@@ -383,7 +376,7 @@ fn spawn_streams(
 }
 
 async fn write_urgent(link: Arc<Link>, mut send: SendStream) -> Result<(), StreamError> {
-    // It fails on a closed stream only, and then the first write says why.
+    // Fails only on a closed stream, which the first write then reports.
     let _ = send.set_priority(URGENT_PRIORITY);
     write_queue(&mut send, &link.urgent).await
 }

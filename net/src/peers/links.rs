@@ -1,4 +1,4 @@
-//! Whom a node is connected to: links come and go while it runs.
+//! A node's set of peer links, which changes at run time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,10 +8,10 @@ use super::Shared;
 use super::greet::Established;
 use super::link::{self, Aim, Inbox, Link};
 
-/// Links of a node that takes in another node which is no peer of its own.
+/// With this many links, a node refuses connections from further nodes that are not its peers.
 const LINKS_MAX: usize = 64;
 
-/// The links by peer. A link is in here for as long as its task runs, so there is one for a peer at a time.
+/// The links by node id. A link stays in the map while its task runs, so a peer has at most one.
 #[derive(Debug, Default)]
 pub(super) struct Links(RwLock<BTreeMap<u64, Arc<Link>>>);
 
@@ -24,7 +24,6 @@ impl Links {
         self.read().get(&peer).cloned()
     }
 
-    /// Whether a connection to this address stands.
     pub(super) fn is_connected_at(&self, addr: SocketAddr) -> bool {
         self.read().values().any(|link| link.standing().is_some_and(|who| who.addr == addr))
     }
@@ -59,10 +58,10 @@ impl Shared {
         }
     }
 
-    /// Gives a connection that `peer` dialled to its link.
+    /// Passes an established connection with `peer` to its link, creating the link if needed.
     ///
     /// # Errors
-    /// Why it cannot be taken.
+    /// Why the connection is refused.
     pub(super) fn take_in(self: &Arc<Self>, peer: u64, established: Established) -> Result<(), String> {
         let mut links = self.links.write();
         let link = match links.get(&peer) {
@@ -82,7 +81,7 @@ impl Shared {
         link
     }
 
-    /// Lets go of a link without a connection, unless it is wanted after all. Its task ends then.
+    /// Removes a disconnected link, unless it is needed again. Returns whether it was removed, in which case its task ends.
     pub(super) fn forget(&self, link: &Link, inbox: &Inbox) -> bool {
         let mut links = self.links.write();
         if matches!(*link.aim.borrow(), Aim::Peer(_)) {

@@ -1,16 +1,15 @@
-//! A node's end of the wire: one port on which peers and clients meet it, and one connection to each peer.
+//! The node side of the transport: one UDP port for peers and clients, and one connection to each peer.
 //!
-//! Of two nodes the one with the smaller id dials, and the other one after a second without a connection: it
-//! may have moved. A node that [seeks peers](PeerHandler::seeks_peers) dials every new address at once.
-//! Of two connections the one that the smaller id dialled stays; when that one dials again,
-//! the newer connection replaces the older one at once, for it is the one that the other side believes in.
-//! Nodes of this cluster that are no peers are let in as well: they may know of newer members. On a
-//! connection, [`Class::Urgent`] frames have a stream of their own that goes before all others,
-//! [`Class::Log`] frames another, and every snapshot a third, behind both.
+//! Of two nodes, the one with the smaller id dials. The other dials after a second without a connection, as it may have moved. A
+//! node that [seeks peers](PeerHandler::seeks_peers) dials every new address immediately. Of two connections, the one that the
+//! smaller id dialled is kept. If that node dials again, the new connection replaces the old one immediately, because the dialler
+//! uses the new one. Nodes of this cluster that are not peers are admitted too: they may know a newer configuration. On a
+//! connection, [`Class::Urgent`] frames have the stream with the highest priority, [`Class::Log`] frames a second stream, and
+//! each snapshot its own stream with the lowest priority.
 //!
-//! Sending never waits: a frame for a peer that is not connected, or whose queue is full, is dropped and
-//! counted, as any message of Raft may be lost. Receiving is paced by [`Credit`]: a stream is read only while
-//! the frames that came out of it and still wait fit its bound, each stream for itself.
+//! Sending never blocks: a frame for a peer that is disconnected, or whose queue is full, is dropped and counted, since Raft
+//! tolerates message loss. Receiving applies backpressure per stream through [`Credit`]: a stream is read only while its
+//! unprocessed frames fit its limit.
 
 mod accept;
 mod dial;
@@ -54,7 +53,7 @@ pub use snapshot::{
     SnapshotAccept, SnapshotBody, SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter,
 };
 
-/// Who this node is, where it listens and where its peers are.
+/// A node's identity, listen address and peer addresses.
 #[derive(Clone, Debug)]
 pub struct PeerConfig {
     /// The UDP address for peers and clients. Port 0 takes any free one; see [`Peers::local_addr`].
@@ -63,7 +62,7 @@ pub struct PeerConfig {
     pub identity: Identity,
     /// The other nodes by id. This node's own entry may be among them and is ignored.
     pub peers: BTreeMap<u64, SocketAddr>,
-    /// Sizes and waits.
+    /// Size limits and timeouts.
     pub limits: Limits,
 }
 
@@ -74,9 +73,9 @@ pub enum StartError {
     #[error("limits contradict each other")]
     Limits(#[from] LimitsError),
     /// The identity is a client's. Use a node's.
-    #[error("identity is {0}, a node needs a node's; make one with: raftmap cert node")]
+    #[error("identity is {0}, but a node identity is needed; make one with: raftmap cert node")]
     NotANode(Role),
-    /// The identity's parts do not fit together.
+    /// The identity's certificate, key and CAs do not match.
     #[error("identity cannot be used")]
     Identity(#[from] TlsError),
     /// The address cannot be listened on. Free it or choose another.
@@ -84,19 +83,19 @@ pub enum StartError {
     Bind {
         /// The address.
         addr: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
 }
 
-/// Why a node keeps to the identity that it has.
+/// Why a renewed identity was rejected. The node keeps its current identity.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RenewError {
-    /// Members that are connected would not be believed any more. Give them new certificates first.
-    #[error("{} connected with a certificate by an authority that it lacks: give every member a new one first", nodes(.0))]
+    /// These connected members would no longer be trusted. Give them new certificates first.
+    #[error("{} connected with a certificate from a CA that the new ca.pem lacks: give every member a new certificate first", nodes(.0))]
     Strangers(Vec<u64>),
-    /// The identity's parts do not fit together.
+    /// The identity's certificate, key and CAs do not match.
     #[error(transparent)]
     Identity(#[from] TlsError),
 }
@@ -106,49 +105,47 @@ fn nodes(ids: &[u64]) -> String {
     if ids.len() == 1 { format!("node {} is", ids.join("")) } else { format!("nodes {} are", ids.join(", ")) }
 }
 
-/// Who or what is in the way.
+/// A hint on the likely cause of a bind error.
 fn advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::AddrInUse => "; is another node running there?",
         ErrorKind::AddrNotAvailable => {
-            ", which is no address of this machine; behind a NAT, or in a container, listen on 0.0.0.0"
+            ", which is not an address of this machine; behind a NAT, or in a container, listen on 0.0.0.0"
         }
         ErrorKind::PermissionDenied => "; ports below 1024 need a privilege",
         _ => "",
     }
 }
 
-/// An address that is held, and not yet answered on: whoever else wants it finds out before touching
-/// anything.
+/// A bound port that is not served yet. Binding early lets a second process detect the conflict before it changes anything.
 #[derive(Debug)]
 pub struct Port {
     bound: Bound,
 }
 
 impl Port {
-    /// Takes `listen`, waiting up to `patience` for a process or transport that has it and may be ending.
+    /// Binds `listen`. `patience` is the timeout for a process or transport that holds the address to release it.
     ///
     /// # Errors
     /// [`StartError::Bind`].
     ///
     /// # Panics
-    /// Without a tokio runtime that has time and I/O enabled: here rather than when something depends on
-    /// them.
+    /// Outside a tokio runtime with time and I/O enabled. Panicking here is better than later, when something depends on them.
     pub async fn bind(listen: SocketAddr, limits: &Limits, patience: Duration) -> Result<Self, StartError> {
         let bound = Bound::patiently(listen, limits.socket_buffer, patience).await.and_then(Bound::proven);
         bound.map(|bound| Self { bound }).map_err(|source| StartError::Bind { addr: listen, source })
     }
 
-    /// The address that is held.
+    /// The bound address.
     ///
     /// # Errors
-    /// Whatever the system says of a dead socket.
+    /// The operating system's error if the socket is broken.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.bound.local_addr()
     }
 }
 
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's running transport. Dropping it closes every connection without waiting.
 #[derive(Debug)]
@@ -156,16 +153,15 @@ pub struct Peers {
     shared: Arc<Shared>,
 }
 
-/// What the tasks of one transport have in common.
+/// The state shared by the tasks of one transport.
 pub(crate) struct Shared {
     node: u64,
-    /// The one that it started with. A renewed one has the same name and may be shown to the same addresses.
+    /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     pub(crate) identity: Identity,
     pub(crate) limits: Limits,
     endpoint: Endpoint,
-    /// Whether the endpoint stays within this machine.
+    /// Whether the endpoint listens on a loopback address.
     local: bool,
-    /// Read at each dial.
     dial_config: Mutex<quinn::ClientConfig>,
     pub(crate) trust: Trust,
     links: Links,
@@ -185,16 +181,14 @@ impl std::fmt::Debug for Shared {
 }
 
 impl Peers {
-    /// Listens, starts to dial, and from then on calls `handler` and `clients`. `on_dead` is called once if
-    /// the transport stops working, by a panic or a dead socket: the node must stop then, for it no longer
-    /// hears.
+    /// Listens, starts dialling, and from then on calls `handler` and `clients`. `on_dead` is called once if a panic or a broken
+    /// socket stops the transport. The node must then stop, because it no longer receives anything.
     ///
-    /// `runtime` has I/O and time enabled; dropping it ends the transport as a kill would, without a goodbye,
-    /// and `on_dead` hears of it. Blocks for up to a second while the address is still held by a transport
-    /// that is just ending.
+    /// `runtime` must have I/O and time enabled. Dropping it ends the transport like a kill, without notifying peers, and calls
+    /// `on_dead`. Blocks for up to a second if a stopping transport still holds the address.
     ///
     /// # Errors
-    /// [`StartError`]; nothing runs then.
+    /// [`StartError`]; nothing was started.
     pub fn start(
         config: PeerConfig,
         handler: Arc<dyn PeerHandler>,
@@ -208,11 +202,10 @@ impl Peers {
         Self::start_on(Port { bound }, config, handler, clients, on_dead, runtime)
     }
 
-    /// As [`start`](Self::start), on a port that is held already: `config.listen` is where it was bound. Does
-    /// not block.
+    /// As [`start`](Self::start), on a port that is already bound to `config.listen`. Does not block.
     ///
     /// # Errors
-    /// [`StartError`]; nothing runs then.
+    /// [`StartError`]; nothing was started.
     pub fn start_on(
         port: Port,
         config: PeerConfig,
@@ -259,17 +252,17 @@ impl Peers {
         Ok(Peers { shared })
     }
 
-    /// Shows `identity` in every handshake from now on, and believes whom it trusts; connections of others end.
-    /// Members see another certificate at once: they are connected anew, within a few milliseconds. It is one
-    /// that [`Identity::renewed`] gave for the identity in use.
+    /// Presents `identity` and trusts its CAs from now on; connections that are no longer trusted are closed. If the certificate
+    /// changed, peers are reconnected within a few milliseconds so that they see it. `identity` must come from
+    /// [`Identity::renewed`], called on the identity in use.
     ///
     /// # Errors
-    /// [`RenewError`]; nothing changes then.
+    /// [`RenewError`]; nothing is changed.
     pub fn renew(&self, identity: &Identity) -> Result<(), RenewError> {
         let Shared { limits, local, endpoint, dial_config, trust, links, .. } = &*self.shared;
         let links: Vec<_> = links.read().values().cloned().collect();
         let connections = || links.iter().filter_map(|link| link.connection());
-        // A node that is no member holds nothing up: its connection ends.
+        // Only members can block a renewal. Another node's connection is simply closed.
         let members = links.iter().filter(|link| matches!(*link.aim.borrow(), link::Aim::Peer(_)));
         let is_stranger = |connection| trust::check(identity, &connection).is_err();
         let strangers: Vec<u64> =
@@ -288,35 +281,35 @@ impl Peers {
         Ok(())
     }
 
-    /// Ends every connection, to be made anew within a few milliseconds: what this node says first has changed.
-    /// Never blocks, may be called from any thread.
+    /// Closes every peer connection because this node's hello has changed. Peers reconnect within a few milliseconds. Never
+    /// blocks, may be called from any thread.
     pub fn meet_again(&self) {
         let links: Vec<_> = self.shared.links.read().values().cloned().collect();
         for connection in links.iter().filter_map(|link| link.connection()) {
-            stream::close(&connection, CloseCode::Done, "another hello is said");
+            stream::close(&connection, CloseCode::Done, "reconnecting with a new hello");
         }
     }
 
-    /// Ends the connection to `peer`, if one stands, and tells the peer why. It is dialled again, with back-off. Never blocks,
-    /// may be called from any thread.
+    /// Closes the connection to `peer`, if any, and sends it `reason`. The peer is dialled again, with backoff. Never blocks, may
+    /// be called from any thread.
     pub fn disconnect(&self, peer: u64, reason: &str) {
         if let Some(connection) = self.shared.links.get(peer).and_then(|link| link.connection()) {
             stream::close(&connection, CloseCode::Refused, reason);
         }
     }
 
-    /// Believes all keys but these from now on, each as [`Certified::fingerprint`] has it: connections that were made
-    /// by one of them end, and no more are accepted. Never blocks, may be called from any thread.
+    /// Replaces the set of revoked keys, given as in [`Certified::fingerprint`]. Connections that use a revoked key are closed,
+    /// and new ones are refused. Never blocks, may be called from any thread.
     pub fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
         self.shared.trust.revoke(keys);
     }
 
-    /// What stands for the key that this node shows.
+    /// The fingerprint of this node's key.
     pub fn own_key(&self) -> Fingerprint {
         self.shared.trust.own_key()
     }
 
-    /// What stands for the key of each node that is connected, and of this one.
+    /// The key fingerprints of this node and of every connected node.
     pub fn keys(&self) -> BTreeMap<u64, Fingerprint> {
         let links: Vec<_> = self.shared.links.read().values().cloned().collect();
         let key = |link: &Arc<Link>| {
@@ -327,27 +320,26 @@ impl Peers {
         links.iter().filter_map(key).chain([own]).collect()
     }
 
-    /// Connects to these peers from now on, each at the first of its addresses that works, `host:port` or `ip:port`. Names are
-    /// resolved before each dial. Connections to those who stay stand, also where their addresses change; to
-    /// those who are not named they are closed. Never blocks, may be called from any thread.
+    /// Replaces the set of peers. Each is dialled at the first of its addresses (`host:port` or `ip:port`) that works; names are
+    /// resolved before each dial. Connections to remaining peers stay open, even if their addresses change, and connections to
+    /// removed peers are closed. Never blocks, may be called from any thread.
     pub fn set(&self, peers: BTreeMap<u64, Vec<Arc<str>>>) {
         self.shared.set(peers);
     }
 
-    /// Looks for nodes at these addresses, once a second while nobody is connected or
-    /// [`PeerHandler::seeks_peers`]: whoever answers is let in as if it had called. Never blocks, may be called from any thread.
+    /// Dials these addresses to discover nodes, once a second while no peer is connected or [`PeerHandler::seeks_peers`] is true.
+    /// A node that responds is admitted as if it had dialled in. Never blocks, may be called from any thread.
     pub fn seek(&self, addresses: Vec<Arc<str>>) {
         for address in addresses {
             self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), address));
         }
     }
 
-    /// Queues one frame for `to`; its payload is `parts`, one behind the other. Never blocks, may be called
-    /// from any thread. Returns whether the frame was queued: it may still be lost with its connection.
+    /// Queues one frame for `to`, whose payload is the concatenation of `parts`. Never blocks, may be called from any thread.
+    /// Returns whether the frame was queued; it is still lost if the connection fails.
     ///
-    /// A frame is dropped and counted when `to` is unknown or not connected, when the queue of its class is
-    /// full, or when it exceeds the largest frame of its class. `kind` is at least
-    /// [`frame::FIRST_USER_KIND`].
+    /// A frame is dropped and counted when `to` is unknown or not connected, when the queue of its class is full, or when it
+    /// exceeds the frame size limit of its class. `kind` is at least [`frame::FIRST_USER_KIND`].
     pub fn send(&self, to: u64, class: Class, kind: u8, parts: &[Bytes]) -> bool {
         debug_assert!(kind >= frame::FIRST_USER_KIND, "kind {kind} is the transport's own");
         let counters = &self.shared.counters;
@@ -363,14 +355,12 @@ impl Peers {
         false
     }
 
-    /// Starts to send a snapshot on a stream of its own, behind everything else that goes to `to`.
-    /// `announcement` (at most 64 KiB) is what the receiver decides by; `body` is the whole file, of which
-    /// only what the receiver lacks is sent. `report` hears of progress and, exactly once and last, of the
-    /// end.
+    /// Starts sending a snapshot to `to`, on its own stream with the lowest priority. The receiver accepts or refuses it based on
+    /// `announcement` (at most 64 KiB). `body` is the whole file, of which only the part that the receiver lacks is sent.
+    /// `report` is called with the progress and finally, exactly once, with the result.
     ///
     /// # Errors
-    /// [`SnapshotError::NotConnected`], or [`SnapshotError::Busy`] while another transfer to `to` is under
-    /// way; `report` hears nothing then.
+    /// [`SnapshotError::NotConnected`], or [`SnapshotError::Busy`] during another transfer to `to`; `report` is not called.
     pub fn send_snapshot(
         &self,
         to: u64,
@@ -381,10 +371,10 @@ impl Peers {
         self.send_snapshot_from(to, announcement, Arc::new(body), report)
     }
 
-    /// As [`send_snapshot`](Self::send_snapshot), of a body that is read as it goes.
+    /// As [`send_snapshot`](Self::send_snapshot), with a body that is read incrementally.
     ///
     /// # Errors
-    /// As there. One of reading ends the transfer as [`SnapshotError::Lost`].
+    /// As [`send_snapshot`](Self::send_snapshot). A read error ends the transfer with [`SnapshotError::Lost`].
     pub fn send_snapshot_from(
         &self,
         to: u64,
@@ -396,12 +386,12 @@ impl Peers {
         snapshot::send(&self.shared, &link, announcement, body, report)
     }
 
-    /// Whether a connection to `peer` stands.
+    /// Whether `peer` is connected.
     pub fn is_connected(&self, peer: u64) -> bool {
         self.shared.links.get(peer).is_some_and(|link| link.connection().is_some())
     }
 
-    /// Where `peer` is, if a connection to it stands.
+    /// The remote address of `peer`, if it is connected.
     pub fn address(&self, peer: u64) -> Option<SocketAddr> {
         self.shared.links.get(peer)?.standing().map(|who| who.addr)
     }
@@ -409,25 +399,24 @@ impl Peers {
     /// The address that is listened on.
     ///
     /// # Errors
-    /// Whatever the system says of a dead socket.
+    /// The operating system's error if the socket is broken.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.shared.endpoint.local_addr()
     }
 
-    /// What was counted since the start.
+    /// The transport's counters since it started.
     pub fn stats(&self) -> Stats {
         self.shared.counters.read()
     }
 
-    /// The same by name, with the counters that [`Stats`] does not have.
+    /// All counters by name, including those that [`Stats`] lacks.
     pub fn counters(&self) -> Vec<(&'static str, u64)> {
         let mut counters = self.shared.counters.named();
         counters.push(("net_datagrams_sent", self.shared.tasks.datagrams_sent()));
         counters
     }
 
-    /// Closes every connection, tells the other sides, and returns when all tasks have ended, within a
-    /// second. Needs no particular executor around it.
+    /// Closes every connection, notifies the other sides, and waits up to a second for all tasks to end. Works on any executor.
     pub async fn shutdown(&self) {
         self.shared.stop();
         let shared = self.shared.clone();
@@ -435,10 +424,10 @@ impl Peers {
             shared.tasks.stopped().await;
             shared.endpoint.wait_idle().await;
         };
-        let ended = async move { tokio::time::timeout(SHUTDOWN_PATIENCE, ended).await.is_ok() };
+        let ended = async move { tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok() };
         // An error means that the runtime is gone, and every task with it.
         if let Ok(false) = self.shared.tasks.handle().spawn(ended).await {
-            tracing::warn!("the transport's tasks did not end within {SHUTDOWN_PATIENCE:?}");
+            tracing::warn!("the transport's tasks did not end within {SHUTDOWN_TIMEOUT:?}");
         }
     }
 }

@@ -1,15 +1,14 @@
-//! Two processes with one node's certificate: a machine that was cloned, or an old copy that was started
-//! again. Each replaces the other's connection, for ever. A restart never looks like that: its hello is new,
-//! and the process that it replaced does not come back.
+//! Detects two processes with the same node certificate: a cloned machine, or a stale copy that was started again. They replace
+//! each other's connection endlessly. A restart looks different: its hello is new, and the replaced process does not return.
 
 use std::time::{Duration, Instant};
 
 use super::Rival;
 
-/// How often two rivals are reported again.
+/// Minimum interval between two reports of rivals.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// Who had the connection lately.
+/// Tracks the process whose connection was replaced last.
 #[derive(Debug, Default)]
 pub(super) struct Rivals {
     replaced: Option<Rival>,
@@ -17,8 +16,7 @@ pub(super) struct Rivals {
 }
 
 impl Rivals {
-    /// `newer` took the place of `older`, whose connection stood. Returns both if they take turns, once in a
-    /// while.
+    /// Records that `newer` replaced the open connection of `older`. Returns both if they alternate, at most once per `PAUSE`.
     pub(super) fn replace(&mut self, older: Rival, newer: &Rival, now: Instant) -> Option<[Rival; 2]> {
         let returned = older != *newer && self.replaced.as_ref() == Some(newer);
         self.replaced = Some(older.clone());
@@ -30,7 +28,7 @@ impl Rivals {
         Some([older, newer.clone()])
     }
 
-    /// A connection ended by itself.
+    /// Records that a connection closed without being replaced.
     pub(super) fn ended(&mut self) {
         self.replaced = None;
     }

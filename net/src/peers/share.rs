@@ -1,31 +1,31 @@
-//! A snapshot's share of the way to its receiver, and that of the log behind it.
+//! Rate limiting for a snapshot transfer and for the log entries that follow it.
 //!
-//! At full speed they fill the queue before the narrowest place, and every entry to another member waits behind them. So
-//! a snapshot goes at full speed for a moment, to see what the way carries, and then at a part of that. Delays would be the
-//! finer sign, but others' traffic could starve it by them.
+//! At full speed they fill the queue at the network's bottleneck, which delays the entries sent to every other member. So a
+//! snapshot briefly probes the bandwidth at full speed, then continues at a fraction of it. Latency would be a finer signal, but
+//! would let other traffic starve the snapshot.
 
 use std::time::{Duration, Instant};
 
 use crate::tls::STREAM_WINDOW;
 
-/// Bytes handed to a stream between two pauses: few enough that nobody waits long behind them, enough to be cheap.
+/// Bytes written to a stream between two pauses: few enough not to delay other traffic, enough to be efficient.
 pub(super) const PIECE: usize = 64 * 1024;
-/// The part that it takes of what a probe finds, which is some 5 % less than the way carries.
+/// The fraction of the probed bandwidth to use. A probe underestimates the real bandwidth by about 5 %.
 const SHARE: f64 = 0.85;
-/// The most that a stream has taken and not delivered.
+/// Maximum bytes in flight on a stream.
 const UNDER_WAY: u64 = STREAM_WINDOW as u64;
-/// A probe lasts for so long, and so many bytes, at least.
+/// The minimum duration and the minimum bytes of a probe.
 const PROBE: (Duration, u64) = (Duration::from_millis(60), 4 * UNDER_WAY);
-/// Between two probes, and so a snapshot's longest pause.
+/// Interval between two probes, and therefore a snapshot's longest pause.
 const PACED: Duration = Duration::from_secs(2);
-/// For so long at most the log keeps the snapshot's pace. It is not measured anew: the log may have little to send.
+/// How long the log keeps the snapshot's rate limit at most. The rate is not probed again: the log may have little to send.
 const BEHIND: Duration = Duration::from_secs(30);
-/// A pace that has held nothing back for so long is over: the member has caught up, and commits may wait for it.
+/// A rate limit that caused no pause for this long is lifted: the member has caught up, and commits may depend on it.
 const ABREAST: Duration = Duration::from_secs(3);
-/// Lost time that is made up for: timers are late by as much.
+/// The most lost time that is made up for: timers fire about this late.
 const SLACK: Duration = Duration::from_millis(4);
 
-/// So many bytes a second, for a while.
+/// A temporary rate limit, in bytes per second.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     rate: f64,
@@ -40,7 +40,7 @@ impl Pace {
         now >= self.until.min(self.held + ABREAST)
     }
 
-    /// The stream has taken so many bytes by `now`. Returns the pause before the next ones.
+    /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
     pub(super) fn sent(&mut self, now: Instant, bytes: u64) -> Duration {
         let lost = (now - self.next).saturating_sub(SLACK);
         self.next = self.until.min(self.next + lost + Duration::from_secs_f64(bytes as f64 / self.rate));
@@ -51,10 +51,10 @@ impl Pace {
     }
 }
 
-/// See the module's description.
+/// The rate limiter of one snapshot transfer, which alternates between probing and pacing.
 pub(super) struct Share {
     phase: Phase,
-    /// Bytes a second that the way has carried at least, in the latest probes. The best counts: any may have met a slow sync.
+    /// Lower bounds on the bandwidth (bytes per second) from the latest probes. The best is used: any may have hit a slow fsync.
     probes: [Option<f64>; 3],
 }
 
@@ -77,7 +77,7 @@ impl Share {
             Phase::Probing { since, bytes: taken } => {
                 *taken += bytes;
                 if now - *since >= PROBE.0 && *taken >= PROBE.1 {
-                    // Only what has surely arrived counts: a pace above the way's would hold for three probes.
+                    // Count only bytes that have certainly arrived: an overestimate would last for three probes.
                     let carried = (*taken - UNDER_WAY) as f64 / (now - *since).as_secs_f64();
                     self.probes.rotate_right(1);
                     self.probes[0] = Some(carried);
@@ -92,7 +92,7 @@ impl Share {
         Duration::ZERO
     }
 
-    /// The pace of the log behind a snapshot that has arrived. None behind a short one, whose probes are too few to trust.
+    /// The rate limit for the log after a delivered snapshot. `None` after a short snapshot, which had too few probes.
     pub(super) fn for_log(&self, now: Instant) -> Option<Pace> {
         self.probes.iter().all(Option::is_some).then(|| self.pace(now, BEHIND))
     }

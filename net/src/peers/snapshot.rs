@@ -1,15 +1,14 @@
-//! One snapshot over one stream of its own, behind everything else on the connection.
+//! Snapshot transfer: each snapshot has its own stream, with the lowest priority on the connection.
 //!
 //! ```text
 //! sender                                        receiver
 //! OFFER    length of the body (u64), announcement ->
-//!                                               <- ACCEPT  offset to go on from (u64), or REFUSE  reason
-//! the body from that offset, bare               ->
+//!                                               <- ACCEPT  resume offset (u64), or REFUSE  reason
+//! the body from that offset, unframed           ->
 //! end of the stream                             ->
 //!                                               <- DONE, or REFUSE  reason
 //! ```
-//! Numbers are little-endian. The bare bytes need no checksum here: the receiver checks the file by its
-//! digest.
+//! Numbers are little-endian. The unframed body needs no checksum here: the receiver verifies the file's digest.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,35 +33,35 @@ const RECEIVE_CHUNK: usize = 256 * 1024;
 /// Chunks that may wait for the writer.
 const CHUNKS_WAITING: usize = 4;
 /// Largest announcement or reason, in bytes.
-const WORDS_MAX: usize = 64 * 1024;
-/// A snapshot so soon after one that the same connection delivered goes at full speed: the log has outrun the first.
+const TEXT_MAX: usize = 64 * 1024;
+/// A snapshot this soon after another on the same connection is not rate limited: the log has outrun the first snapshot.
 const OUTRUN: Duration = Duration::from_secs(60);
 
 /// A snapshot that a peer would like to send.
 #[derive(Clone, Debug)]
 pub struct SnapshotOffer {
-    /// Who offers it.
+    /// The sender's node id.
     pub peer: u64,
-    /// What it says about it; at most 64 KiB.
+    /// The sender's description of the snapshot; at most 64 KiB.
     pub announcement: Bytes,
     /// Length of the whole body in bytes, as the sender claims.
     pub length: u64,
 }
 
-/// The receiver's answer to a [`SnapshotOffer`].
+/// The receiver's acceptance of a [`SnapshotOffer`].
 pub struct SnapshotAccept {
-    /// How many bytes of the body are here already: the sender leaves them out. At most the body's length.
+    /// The resume offset: the receiver already has this many bytes, which the sender skips. At most the body's length.
     pub offset: u64,
-    /// Takes the rest.
+    /// Receives the rest of the body.
     pub writer: Box<dyn SnapshotWriter>,
 }
 
-/// The body of a snapshot on its way out. It is read in order, on a thread that may wait for a disk.
+/// The body of an outgoing snapshot. It is read in order, on a thread that may block on disk I/O.
 pub trait SnapshotBody: Send + Sync + 'static {
-    /// Bytes in it; always the same.
+    /// The length in bytes, which must not change.
     fn length(&self) -> u64;
 
-    /// `length` bytes from `offset` on, all of which are within it.
+    /// Reads `length` bytes at `offset`. The range is always within the body.
     ///
     /// # Errors
     /// Why the transfer cannot go on.
@@ -80,26 +79,26 @@ impl SnapshotBody for Bytes {
     }
 }
 
-/// Takes the body of a snapshot. Its calls come one after the other on a thread of its own, and may block.
-/// When it is dropped without [`finish`](Self::finish), the transfer broke off; it may be offered again.
+/// Receives the body of a snapshot. Its methods are called sequentially on a dedicated thread, and may block. If it is dropped
+/// without [`finish`](Self::finish), the transfer was interrupted, and the snapshot may be offered again.
 pub trait SnapshotWriter: Send {
     /// Takes the next bytes of the body.
     ///
     /// # Errors
-    /// Why the transfer is to end, in words for the sender.
+    /// Why the transfer is aborted, as text for the sender.
     fn chunk(&mut self, bytes: Bytes) -> Result<(), String>;
 
-    /// The body is whole.
+    /// Called when the body is complete.
     ///
     /// # Errors
-    /// Why it is not kept, in words for the sender.
+    /// Why the snapshot is rejected, as text for the sender.
     fn finish(self: Box<Self>) -> Result<(), String>;
 }
 
-/// How a transfer goes, for its sender.
+/// The progress or result of a transfer, reported to its sender.
 #[derive(Debug)]
 pub enum SnapshotReport {
-    /// This many bytes of the body are on their way or were there before.
+    /// This many bytes of the body have been sent, or were already at the receiver.
     Progress {
         /// Counted from the start of the body.
         sent: u64,
@@ -111,20 +110,20 @@ pub enum SnapshotReport {
 /// Why a snapshot was not transferred.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum SnapshotError {
-    /// Nothing connects to that node at the moment. Try again when it is connected.
+    /// The node is not connected. Retry once it is.
     #[error("not connected")]
     NotConnected,
     /// Another transfer to the same node is under way. Wait for its end.
     #[error("another transfer to the same node is under way")]
     Busy,
-    /// The receiver does not want it, or could not keep it.
+    /// The receiver refused the snapshot, or could not store it.
     #[error("refused by the receiver: {0}")]
     Refused(String),
-    /// Nothing moved for too long. Try again.
-    #[error("nothing moved for {0:?}")]
+    /// The transfer made no progress for too long. Retry.
+    #[error("no progress for {0:?}")]
     Stalled(Duration),
-    /// The connection broke off. Try again when it is back.
-    #[error("transfer broke off: {0}")]
+    /// The connection was lost. Retry after it is reestablished.
+    #[error("transfer interrupted: {0}")]
     Lost(String),
 }
 
@@ -160,7 +159,7 @@ pub(super) fn send(
             *lock(&link.log_pace) = share.and_then(|share| share.for_log(now));
             shared.counters.snapshots_sent.add_one();
         }
-        // Free before the report, so that its receiver may start the next one.
+        // Clear the flag first, so that the `report` callback can start the next transfer.
         link.sending_snapshot.store(false, Ordering::SeqCst);
         report(SnapshotReport::Ended(sent));
     });
@@ -178,9 +177,9 @@ async fn offer(
     let stall = shared.limits.snapshot_stall;
     let opened = timed(stall, connection.open_bi()).await?;
     let (mut send, recv) = opened.map_err(|error| SnapshotError::Lost(error.to_string()))?;
-    // It fails on a closed stream only, and then the first write says why.
+    // Fails only on a closed stream, which the first write then reports.
     let _ = send.set_priority(PRIORITY);
-    let mut answers = FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, WORDS_MAX);
+    let mut answers = FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, TEXT_MAX);
 
     let mut words = BytesMut::with_capacity(8 + announcement.len());
     words.put_u64_le(body.length());
@@ -203,7 +202,7 @@ fn accepted_offset(answer: Frame, length: u64) -> Result<u64, SnapshotError> {
     offset
         .map(u64::from_le_bytes)
         .filter(|offset| *offset <= length)
-        .ok_or_else(|| SnapshotError::Lost("the receiver asks for an offset behind the end".into()))
+        .ok_or_else(|| SnapshotError::Lost("the receiver asks for an offset past the end".into()))
 }
 
 async fn send_body(
@@ -225,7 +224,7 @@ async fn send_body(
         sent += length;
         tokio::select! {
             biased;
-            // Before the end of the body any answer is a refusal: the rest need not be sent.
+            // Any response before the end of the body is a refusal: the rest need not be sent.
             answer = answers.next() => return Err(refusal(&answer?)),
             written = timed(stall, send.write_chunk(chunk)) => written?.map_err(StreamError::from)?,
         }
@@ -238,7 +237,7 @@ async fn send_body(
     send.finish().map_err(|error| SnapshotError::Lost(error.to_string()))
 }
 
-/// The next piece of the body, aside: the disk may be slow, and the runtime has others to serve.
+/// Reads the next piece of the body on a blocking thread, so that a slow disk does not stall the runtime.
 async fn read(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, SnapshotError> {
     let (body, length) = (body.clone(), READ_CHUNK.min(body.length() - offset) as usize);
     let read = tokio::task::spawn_blocking(move || body.read(offset, length));
@@ -256,7 +255,7 @@ fn refusal(answer: &Frame) -> SnapshotError {
         SNAPSHOT_REFUSE => {
             SnapshotError::Refused(String::from_utf8_lossy(&answer.payload).escape_debug().to_string())
         }
-        kind => SnapshotError::Lost(format!("answer of kind {kind} out of turn")),
+        kind => SnapshotError::Lost(format!("unexpected response of kind {kind}")),
     }
 }
 
@@ -291,8 +290,8 @@ pub(super) async fn receive_all(
                     tracing::warn!(peer, reason, "snapshot refused");
                 }
                 let mut words = Bytes::from(reason);
-                words.truncate(WORDS_MAX);
-                // The sender may be gone already: then it needs no answer.
+                words.truncate(TEXT_MAX);
+                // The sender may be gone already, in which case it needs no response.
                 let _ = write_frame(&mut send, SNAPSHOT_REFUSE, words).await;
             }
             Err(error) => tracing::info!(peer, %error, "snapshot not received"),
@@ -300,7 +299,7 @@ pub(super) async fn receive_all(
     }
 }
 
-/// Whether the offer is one that no member makes. A truncated one is different: its sender gave up.
+/// Whether the offer violates the protocol. A truncated offer does not: its sender gave up.
 fn is_malformed(error: &StreamError) -> bool {
     match error {
         StreamError::Frame(error) => !matches!(error, FrameError::Truncated(_)),
@@ -313,17 +312,17 @@ fn is_malformed(error: &StreamError) -> bool {
     }
 }
 
-/// The sender gave up in the middle of an offer, or other traffic goes before it: it will offer again.
-/// Counted, since that may go on for ever.
+/// Counts an incomplete offer: the sender gave up or other traffic starved it, and it will offer again. This can repeat
+/// indefinitely, so logging is rate limited.
 fn broke_off(shared: &Shared, peer: u64, error: &dyn std::fmt::Display) {
     if shared.counters.snapshots_refused.add_one_worth_a_line() {
-        tracing::info!(peer, %error, "the offer of a snapshot broke off");
+        tracing::info!(peer, %error, "snapshot offer interrupted");
     }
 }
 
-/// What a peer offers, and the stream that the body comes on.
+/// Reads a peer's offer. Also returns the stream that will carry the body.
 async fn offered(peer: u64, recv: RecvStream) -> Result<(SnapshotOffer, RecvStream), StreamError> {
-    let mut frames = FrameReader::new(recv, SNAPSHOT_OFFER..=SNAPSHOT_OFFER, 8 + WORDS_MAX);
+    let mut frames = FrameReader::new(recv, SNAPSHOT_OFFER..=SNAPSHOT_OFFER, 8 + TEXT_MAX);
     let mut words = frames.next().await?.payload;
     let body = frames.into_stream()?;
     let length = words.split_to(8.min(words.len()));
@@ -348,12 +347,12 @@ async fn receive(
     copy_body(stall, &mut recv, length - offset, &mut writing).await?;
     timed(shared.limits.snapshot_verdict, writing.finish()).await??;
     write_frame(send, SNAPSHOT_DONE, Bytes::new()).await?;
-    // The answer is kept until the other side has it; a failure means that it is gone.
+    // QUIC retransmits the response until the sender has it; an error means that the sender is gone.
     let _ = send.finish();
     Ok(())
 }
 
-/// Exactly `left` bytes and then the end of the stream.
+/// Copies exactly `left` bytes to the writer, and then expects the end of the stream.
 async fn copy_body(
     stall: Duration,
     recv: &mut RecvStream,
@@ -384,7 +383,7 @@ async fn copy_body(
     Ok(())
 }
 
-/// The writer on its thread, fed through a bounded queue. Dropped early, it makes the thread drop the writer.
+/// A handle to the writer's thread, fed through a bounded queue. Dropping it early makes the thread drop the writer.
 struct Writing {
     chunks: Option<mpsc::Sender<Option<Bytes>>>,
     accepted: Option<oneshot::Receiver<u64>>,
@@ -401,7 +400,7 @@ impl Writing {
         tokio::task::spawn_blocking(move || {
             let _alarm = alarm;
             let verdict = write_all(&shared, offer, accept, inbox);
-            // Nobody may be waiting any more.
+            // The receiving task may be gone.
             let _ = judge.send(verdict);
         });
         Writing { chunks: Some(chunks), accepted: Some(accepted), verdict: Some(verdict) }
@@ -451,7 +450,7 @@ impl Writing {
     }
 }
 
-/// Runs on the blocking thread: decides, takes every chunk, and finishes when told that the body is whole.
+/// Runs on the blocking thread: asks the handler about the offer, writes every chunk, and finishes when the body is complete.
 fn write_all(
     shared: &Shared,
     offer: SnapshotOffer,
@@ -460,15 +459,15 @@ fn write_all(
 ) -> Result<(), String> {
     let SnapshotAccept { offset, mut writer } = shared.handler.snapshot(offer)?;
     if accept.send(offset).is_err() {
-        return Err("the transfer broke off".into());
+        return Err("the transfer was interrupted".into());
     }
     while let Some(given) = inbox.blocking_recv() {
         match given {
-            // Broken off: what still waits would be written for nobody.
+            // The transfer was interrupted: skip the queued chunks.
             _ if inbox.is_closed() => break,
             Some(chunk) => writer.chunk(chunk)?,
             None => return writer.finish(),
         }
     }
-    Err("the transfer broke off".into())
+    Err("the transfer was interrupted".into())
 }

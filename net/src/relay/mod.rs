@@ -1,6 +1,5 @@
-//! A small UDP relay that stands in for a bad network, so that no privileges are needed to have one: it cuts,
-//! loses, delays, doubles and reorders, in each direction for itself. For tests, of this project and of
-//! applications.
+//! A UDP relay that injects network faults without needing privileges: partitions, loss, delay, duplication and reordering,
+//! separately for each direction. A direction's fault settings are its [`Weather`]. For tests of raftmap and of applications.
 //!
 //! ```text
 //! source ──> [listen | one socket for each source] ──> target
@@ -8,12 +7,10 @@
 //!        <──   back:  its weather, seed and counts   <──
 //! ```
 //!
-//! Whoever is given the relay's address instead of the target's speaks to the target through it. The target
-//! sees each source under one address of the relay's, which stays the same for as long as the source is heard
-//! of, as QUIC wants it. Which datagram meets which fate depends on the seed and on the order in which they
-//! come.
+//! A source reaches the target by sending to the relay's address. The target sees each source under one relay address, which is
+//! stable while the source is active, as QUIC requires. The faults depend on the seed and on the order in which datagrams arrive.
 //!
-//! One relay before each of several servers is enough to part them: a source may have weather of its own.
+//! One relay in front of each server is enough to partition a cluster, because faults can be set per source.
 
 mod queue;
 mod road;
@@ -34,14 +31,14 @@ use way::Way;
 
 pub use way::{Counts, Weather};
 
-/// Sources known at a time, each with a socket; one more takes the place of the one that was silent longest.
+/// Limit on concurrent sources, each with its own socket. A further source evicts the least recently active one.
 pub const SOURCES_MAX: usize = 512;
 /// Larger than any datagram.
 const DATAGRAM_MAX: usize = 64 * 1024;
-/// Wanted size of each socket buffer: less loses bursts, which is weather nobody asked for.
+/// Requested size of each socket buffer. A smaller buffer would drop bursts, adding unintended loss.
 const SOCKET_BUFFER: usize = 1 << 20;
 
-/// A running relay. It ends when dropped, and with it what is under way.
+/// A running relay. Dropping it stops the relay and discards delayed datagrams.
 #[derive(Debug)]
 pub struct Relay {
     address: SocketAddr,
@@ -51,8 +48,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// A relay at `listen` (port 0: any free one) to `target`, in good weather both ways. Runs on the tokio
-    /// runtime that it is called in.
+    /// Starts a relay from `listen` (port 0: any free port) to `target`, without faults. Runs on the current tokio runtime.
     ///
     /// # Errors
     /// The address cannot be listened on.
@@ -72,45 +68,44 @@ impl Relay {
         Ok(Self { address, target, roads, task })
     }
 
-    /// Where it listens.
+    /// The address that the relay listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where it leads.
+    /// The address that the relay forwards to.
     pub fn target(&self) -> SocketAddr {
         self.target
     }
 
-    /// Changes the weather on the way to the target. What is under way still arrives.
+    /// Sets the faults towards the target. Datagrams in flight still arrive.
     pub fn set_there(&self, weather: Weather) {
         self.roads.usual().there.set(weather);
     }
 
-    /// Changes the weather on the way back.
+    /// Sets the faults from the target back to the sources.
     pub fn set_back(&self, weather: Weather) {
         self.roads.usual().back.set(weather);
     }
 
-    /// Gives one source weather of its own, on the way to the target and on the way back: from then on that of
-    /// all others means nothing to it.
+    /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.
     pub fn set_apart(&self, source: SocketAddr, there: Weather, back: Weather) {
         let road = self.roads.apart(source);
         road.there.set(there);
         road.back.set(back);
     }
 
-    /// The weather on the way to the target, and on the way back, of all who have none of their own.
+    /// The default fault settings, towards the target and back.
     pub fn weather(&self) -> (Weather, Weather) {
         self.roads.usual().weather()
     }
 
-    /// The weather of one source, as it was set apart or as all have it.
+    /// The fault settings in effect for one source, towards the target and back.
     pub fn weather_of(&self, source: SocketAddr) -> (Weather, Weather) {
         self.roads.of(source).weather()
     }
 
-    /// What happened on the way to the target, and on the way back, to the datagrams of all sources.
+    /// The datagram counters over all sources, towards the target and back.
     pub fn counts(&self) -> (Counts, Counts) {
         self.roads.counts()
     }
@@ -125,12 +120,12 @@ impl Drop for Relay {
 async fn socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(address)?;
     let buffers = socket2::SockRef::from(&socket);
-    // Less than wanted is what the system allows, and works.
+    // The system may grant smaller buffers, which still work.
     let _smaller = buffers.set_recv_buffer_size(SOCKET_BUFFER);
     let _smaller = buffers.set_send_buffer_size(SOCKET_BUFFER);
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
-    // Only then does it take a datagram without being waited for.
+    // `try_send_to` only succeeds once the socket has been seen writable.
     socket.writable().await?;
     Ok(socket)
 }
@@ -142,12 +137,12 @@ struct Crossing {
     roads: Arc<Roads>,
     queue: Queue,
     sources: BTreeMap<SocketAddr, Source>,
-    /// The ways back and the queue's; they end with this.
+    /// The return-path tasks and the delay queue's task, aborted on drop.
     tasks: JoinSet<()>,
 }
 
 struct Source {
-    /// What the target knows this source as.
+    /// The socket from which this source's datagrams are sent to the target.
     behind: Arc<UdpSocket>,
     heard: Instant,
     returning: tokio::task::AbortHandle,
@@ -158,7 +153,7 @@ impl Crossing {
         self.tasks.spawn(self.queue.clone().run());
         let mut buffer = vec![0; DATAGRAM_MAX];
         loop {
-            // An error here is some earlier datagram's, which is lost like others are.
+            // An error here concerns an earlier datagram, which simply counts as lost.
             let Ok((length, from)) = self.front.recv_from(&mut buffer).await else { continue };
             let Some(datagram) = buffer.get(..length) else { continue };
             let Ok(behind) = self.behind(from).await else { continue };
@@ -166,7 +161,7 @@ impl Crossing {
         }
     }
 
-    /// The socket that stands for a source, made where it is new.
+    /// The target-facing socket of a source, created on first use.
     async fn behind(&mut self, from: SocketAddr) -> io::Result<Arc<UdpSocket>> {
         if let Some(source) = self.sources.get_mut(&from) {
             source.heard = Instant::now();
@@ -192,7 +187,7 @@ impl Crossing {
     }
 
     fn make_room(&mut self) {
-        // Those that ended are taken out of the set.
+        // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
         if self.sources.len() < SOURCES_MAX {
             return;
@@ -204,7 +199,7 @@ impl Crossing {
     }
 }
 
-/// The way back to one source.
+/// The return path to one source.
 struct Returning {
     behind: Arc<UdpSocket>,
     front: Arc<UdpSocket>,
@@ -228,7 +223,7 @@ impl Returning {
     }
 }
 
-/// Lets a datagram meet its fate.
+/// Forwards, delays, duplicates or drops a datagram, as drawn by `way`.
 fn pass(way: &Arc<Way>, queue: &Queue, through: &Arc<UdpSocket>, to: SocketAddr, datagram: &[u8]) {
     let fate = way.fate();
     for after in [fate.first, fate.copy].into_iter().flatten() {

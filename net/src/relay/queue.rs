@@ -1,4 +1,4 @@
-//! Datagrams that are under way for a while, in the order in which they are due.
+//! The relay's delay queue: datagrams ordered by the time they are due.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -12,14 +12,14 @@ use tokio::time::Instant;
 
 use super::way::Way;
 
-/// Bytes under way in one relay; a datagram above that is lost.
+/// Limit on the delayed bytes in one relay; a datagram that does not fit is dropped.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Datagrams under way. Cheap to clone.
+/// Delayed datagrams. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Queue {
     waiting: Arc<Mutex<Waiting>>,
-    /// One came that is due before all others.
+    /// Notified when a new datagram is due before all others.
     sooner: Arc<Notify>,
 }
 
@@ -32,7 +32,7 @@ struct Waiting {
 
 struct Delayed {
     due: Instant,
-    /// Those due at one time leave in the order in which they came.
+    /// Arrival order, which breaks ties between equal due times.
     number: u64,
     way: Arc<Way>,
     through: Arc<UdpSocket>,
@@ -46,11 +46,11 @@ impl Queue {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        // Pushes and pops are whole also after a panic elsewhere.
+        // A panic elsewhere cannot leave the heap inconsistent.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a datagram for a while; `false`: there is no room for it.
+    /// Queues a datagram to be sent `after` from now. Returns `false` if the queue is full.
     pub(super) fn push(
         &self,
         after: Duration,
@@ -77,7 +77,7 @@ impl Queue {
         true
     }
 
-    /// Sends each when it is due, without end.
+    /// Sends each datagram when it is due. Never returns.
     pub(super) async fn run(self) {
         loop {
             match self.send_due() {
@@ -90,7 +90,7 @@ impl Queue {
         }
     }
 
-    /// Sends what is due, and says when the next one is.
+    /// Sends the datagrams that are due, and returns when the next one is.
     fn send_due(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut waiting = self.waiting();
@@ -106,7 +106,7 @@ impl Queue {
     }
 }
 
-/// The soonest is the greatest: a [`BinaryHeap`] gives its greatest first.
+/// Reversed, because [`BinaryHeap`] is a max-heap and the earliest datagram must come first.
 impl Ord for Delayed {
     fn cmp(&self, other: &Self) -> Ordering {
         (other.due, other.number).cmp(&(self.due, self.number))

@@ -1,4 +1,4 @@
-//! Which weather a source has: its own, or that of all.
+//! Maps each source to its fault settings: its own, or the default.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ pub(super) struct Road {
 }
 
 impl Road {
-    /// Different dice for the two directions of one seed.
+    /// The two directions get different random sequences from one seed.
     fn new(seed: u64) -> Self {
         Self { there: Arc::new(Way::new(seed)), back: Arc::new(Way::new(!seed)) }
     }
@@ -24,7 +24,7 @@ impl Road {
     }
 }
 
-/// The road of most sources, and those of the sources that were set apart.
+/// The default road, and the roads of sources with their own fault settings.
 #[derive(Debug)]
 pub(super) struct Roads {
     seed: u64,
@@ -38,7 +38,7 @@ impl Roads {
     }
 
     fn all_apart(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Road>> {
-        // Roads are whole also after a panic elsewhere.
+        // A panic elsewhere cannot leave the map inconsistent.
         self.apart.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -46,7 +46,7 @@ impl Roads {
         &self.usual
     }
 
-    /// The road of a source that is to have one of its own.
+    /// The source's own road, created on first use.
     pub(super) fn apart(&self, source: SocketAddr) -> Road {
         let mut apart = self.all_apart();
         let seed = self.seed.wrapping_add(1 + apart.len() as u64);

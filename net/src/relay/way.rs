@@ -1,32 +1,32 @@
-//! One direction of a relay: what becomes of a datagram on it, drawn from a seed, and counted.
+//! One direction of a relay: draws each datagram's faults from a seeded generator, and counts them.
 
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A datagram that is to be overtaken stays behind for up to this long.
+/// The longest extra delay of a datagram that is held back for reordering.
 const HELD_MAX: Duration = Duration::from_millis(20);
 
-/// How one direction treats datagrams. The default one passes each on at once.
+/// The network faults injected in one direction. The default forwards every datagram immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Weather {
-    /// Nothing passes.
+    /// Drops every datagram: a partition.
     pub cut: bool,
-    /// Each takes at least this long,
+    /// The minimum delay of each datagram.
     pub delay: Duration,
-    /// ... and up to this much more, each for itself, so that they overtake each other.
+    /// The maximum random extra delay, drawn per datagram, which reorders them.
     pub jitter: Duration,
-    /// So many of a thousand are lost.
+    /// Datagrams lost, per thousand.
     pub lost_per_mille: u16,
-    /// So many of a thousand arrive twice.
+    /// Datagrams duplicated, per thousand.
     pub doubled_per_mille: u16,
-    /// So many of a thousand are held back for up to 20 ms, and are overtaken.
+    /// Datagrams held back for up to 20 ms so that others overtake them, per thousand.
     pub held_per_mille: u16,
 }
 
 impl Weather {
-    /// Nothing passes.
+    /// A partition: every datagram is dropped.
     pub const CUT: Self = Self {
         cut: true,
         delay: Duration::ZERO,
@@ -37,14 +37,14 @@ impl Weather {
     };
 }
 
-/// What one direction did so far, in datagrams.
+/// The datagram counters of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Came in.
+    /// Received.
     pub came: u64,
-    /// Went out, copies included.
+    /// Sent, including duplicates.
     pub went: u64,
-    /// Dropped by a cut.
+    /// Dropped by a partition.
     pub cut: u64,
     /// Dropped by loss.
     pub lost: u64,
@@ -54,7 +54,7 @@ pub struct Counts {
     pub delayed: u64,
     /// Held back so that others overtake them.
     pub held: u64,
-    /// Dropped because too many waited, or because the system would not take them.
+    /// Dropped because the delay queue was full or the send failed.
     pub overflowed: u64,
 }
 
@@ -72,14 +72,13 @@ impl AddAssign for Counts {
     }
 }
 
-/// When a datagram and its copy are sent, counted from its arrival; `None`: not at all.
+/// The delays after which a datagram and its duplicate are sent; `None`: not sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Fate {
     pub(super) first: Option<Duration>,
     pub(super) copy: Option<Duration>,
 }
 
-/// One direction.
 #[derive(Debug)]
 pub(super) struct Way {
     state: Mutex<(Weather, Dice)>,
@@ -103,13 +102,13 @@ fn count(counter: &AtomicU64) {
 }
 
 impl Way {
-    /// A direction in good weather, with the dice of `seed`.
+    /// A direction without faults, whose generator is seeded with `seed`.
     pub(super) fn new(seed: u64) -> Self {
         Self { state: Mutex::new((Weather::default(), Dice(seed))), counters: Counters::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, (Weather, Dice)> {
-        // Plain numbers: they are whole also after a panic elsewhere.
+        // A panic elsewhere cannot leave these plain numbers inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -121,7 +120,7 @@ impl Way {
         self.state().0
     }
 
-    /// Draws what becomes of a datagram that has just come.
+    /// Draws and counts the faults for a datagram that has just arrived.
     pub(super) fn fate(&self) -> Fate {
         let (fate, told) = {
             let (weather, dice) = &mut *self.state();
@@ -143,7 +142,7 @@ impl Way {
         fate
     }
 
-    /// A datagram was handed to the system, or could not be.
+    /// Counts a successful or failed send.
     pub(super) fn sent(&self, sent: bool) {
         count(if sent { &self.counters.went } else { &self.counters.overflowed });
     }
@@ -185,7 +184,7 @@ fn draw(weather: &Weather, dice: &mut Dice) -> (Fate, Told) {
     (Fate { first: Some(first), copy }, Told::Passed { held })
 }
 
-/// SplitMix64: the same seed, the same fates.
+/// The SplitMix64 generator: deterministic for a given seed.
 #[derive(Debug)]
 struct Dice(u64);
 
@@ -202,7 +201,7 @@ impl Dice {
         per_mille > 0 && self.next() % 1_000 < per_mille.into()
     }
 
-    /// More than nothing, where `most` is.
+    /// A random duration up to `most`, which is nonzero if `most` is.
     fn up_to(&mut self, most: Duration) -> Duration {
         let micros = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
         match micros {
