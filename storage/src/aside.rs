@@ -1,12 +1,12 @@
-//! A damaged directory set aside: its files move into `damaged/` in it, so that a new log can begin in their place.
+//! Quarantine of a damaged log: its files move into the subdirectory `damaged/`, so that a new log can be created in their place.
 //!
-//! Each step may be cut off and repeated:
+//! Each step may be interrupted and repeated:
 //!
-//! 1. every file gets a second name in `damaged.part/`;
-//! 2. `ASIDE` is published: until here the directory is what it was, from here on each open goes on with what follows;
-//! 3. the first names go;
-//! 4. what was in `damaged/` before makes way, and the files get their names there;
-//! 5. `ASIDE` goes, and then `damaged.part/`.
+//! 1. hard-link every file into `damaged.part/`;
+//! 2. publish `ASIDE`, the commit point: before it the directory is unchanged, after it every open completes the remaining steps;
+//! 3. unlink the original names;
+//! 4. empty `damaged/` and link the files into it;
+//! 5. remove `ASIDE`, then `damaged.part/`.
 
 use std::io;
 use std::path::Path;
@@ -16,18 +16,18 @@ use crate::fs::{Claim, File, Fs};
 use crate::recover::take_lock;
 use crate::{boots, forgot, names, node_file, segment, snapshot};
 
-/// Where the files of a damaged directory are kept, in it.
+/// The subdirectory of the data directory that holds quarantined files.
 pub const DAMAGED: &str = "damaged";
-/// Where they are while they move.
+/// The staging directory of a quarantine in progress.
 const PART: &str = "damaged.part";
-/// While it is there, the other files are no log, but on their way.
+/// Marks a quarantine in progress: while it exists, the other files must not be opened as a log.
 pub(crate) const MARK: &str = "ASIDE";
 
-/// Moves every file of a log that does not open into `damaged/`, where [`crate::verify()`] and [`crate::dump`] can look at it.
-/// What was set aside there before goes once the newer files are all there. Files that are no part of a log stay.
+/// Quarantines a log that does not open: moves its files into `damaged/`, where [`crate::verify()`] and [`crate::dump`] can
+/// inspect them. An earlier quarantine is deleted once all the new files are staged. Files that are not part of a log stay.
 ///
 /// # Errors
-/// [`OpenError::InUse`] where somebody has the directory open; the others as they say. It may be called again.
+/// [`OpenError::InUse`] if the directory is open; otherwise see [`OpenError`]. The call may be retried.
 pub fn set_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let _lock = take_lock(fs, dir, Claim::Write)?;
     go_on(fs, dir)?;
@@ -44,15 +44,15 @@ pub fn set_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     go_on(fs, dir)
 }
 
-/// Removes what was set aside. The directory may be in use.
+/// Deletes the quarantined files. The directory may be in use.
 ///
 /// # Errors
-/// The system refuses; it may be called again.
+/// A file system call failed. The call may be retried.
 pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     clear(fs, &dir.join(DAMAGED))
 }
 
-/// Ends what was begun before, in a directory that is locked.
+/// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
 pub(crate) fn go_on<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let (part, damaged) = (dir.join(PART), dir.join(DAMAGED));
     if list(fs, dir)?.iter().any(|name| name == MARK) {
@@ -60,17 +60,17 @@ pub(crate) fn go_on<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
         clear(fs, &damaged)?;
         link_all(fs, &part, &damaged, &list(fs, &part)?)?;
         remove_all(fs, dir, &[MARK.to_owned()])?;
-        tracing::warn!(to = %damaged.display(), "the files of a damaged log were set aside");
+        tracing::warn!(to = %damaged.display(), "quarantined the files of a damaged log");
     }
     clear(fs, &part)
 }
 
-/// Gives files second names in `to`, durably.
+/// Hard-links the files into `to`, durably.
 fn link_all<F: Fs>(fs: &F, from: &Path, to: &Path, names: &[String]) -> Result<(), OpenError> {
     fs.create_dir_all(to).map_err(OpenError::io("make", to))?;
     for name in names {
         let path = to.join(name);
-        fs.link(&from.join(name), &path).map_err(OpenError::io("give a damaged file the name", &path))?;
+        fs.link(&from.join(name), &path).map_err(OpenError::io("link a quarantined file to", &path))?;
     }
     fs.sync_dir(to).map_err(OpenError::io("sync", to))
 }
@@ -83,7 +83,7 @@ fn remove_all<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenErr
     fs.sync_dir(dir).map_err(OpenError::io("sync", dir))
 }
 
-/// Removes a directory of ours, if it is there.
+/// Removes a directory and its files, if it exists.
 fn clear<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     match fs.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -98,7 +98,7 @@ fn list<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     fs.list(dir).map_err(OpenError::io("list", dir))
 }
 
-/// What is there of a log, and of what a node keeps beside it.
+/// The names of the log's files, and of the files that a node keeps beside the log.
 fn ours<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     let is_ours = |name: &String| {
         [node_file::NAME, boots::FILE_NAME, forgot::NAME].contains(&name.as_str())

@@ -1,5 +1,5 @@
-//! How often a directory has been started from: a small counter beside the log, so that others can tell two
-//! lives of one disk apart. Nothing acknowledged depends on it; where it is lost, a node counts on from [`LOST`].
+//! The boot counter: how often a node has started from this data directory, so that peers can tell its runs apart. No
+//! acknowledged data depends on it. If it is lost, the node counts on from [`LOST`].
 //!
 //! `BOOT`: the count (8 bytes, little-endian), CRC-32 of them (4 bytes). Replaced as a whole: temporary file,
 //! sync, rename, directory sync.
@@ -13,8 +13,8 @@ use crate::fs::{File, Fs, read_exact_at, write_all_at};
 /// The counter's file name.
 pub const FILE_NAME: &str = "BOOT";
 
-/// Counts one more start and returns the count, from 1. An absent or unreadable counter begins again; on a
-/// full disk it stays as it was, since a full disk is no reason not to start.
+/// Increments the counter and returns it, from 1. An absent or unreadable counter starts over. On a full disk the file stays
+/// unchanged, since a full disk must not prevent a start.
 ///
 /// # Errors
 /// The new count could not be made durable.
@@ -22,11 +22,10 @@ pub fn count<F: Fs>(fs: &F, dir: &Path) -> io::Result<u64> {
     count_from(fs, dir, 1)
 }
 
-/// What a start counts as where the number before it is lost: more than any directory has seen, so that the others do not
-/// take it for an earlier one.
+/// The count of a start whose counter was lost: higher than any real count, so that peers do not mistake it for an earlier start.
 pub const LOST: u64 = 1 << 32;
 
-/// As [`count`], which an absent or unreadable counter begins at `unknown`.
+/// As [`count`], but an absent or unreadable counter starts at `unknown`.
 ///
 /// # Errors
 /// As [`count`].
@@ -34,7 +33,7 @@ pub fn count_from<F: Fs>(fs: &F, dir: &Path, unknown: u64) -> io::Result<u64> {
     let path = dir.join(FILE_NAME);
     let boots = read(fs, &path).map_or(unknown, |boots| boots.saturating_add(1));
     match write(fs, dir, &path, boots) {
-        Err(error) if is_no_space(&error) => tracing::warn!(boots, "no space to count this start"),
+        Err(error) if is_no_space(&error) => tracing::warn!(boots, "no space to update the boot counter"),
         written => written?,
     }
     Ok(boots)

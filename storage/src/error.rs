@@ -1,4 +1,4 @@
-//! What can go wrong, one variant for each thing a caller would do next.
+//! The log's errors, with one variant for each way a caller would react.
 
 use std::fmt;
 use std::io;
@@ -6,22 +6,21 @@ use std::path::{Path, PathBuf};
 
 use crate::types::{ClusterId, Index, NodeId, Position};
 
-/// What to do with a damaged directory. Emptying it would let a voter vote twice in a term it already voted
-/// in.
-pub const ADVICE: &str = "keep the directory as it is and do not empty it: started beside a majority of the others, \
-                          this member is filled anew; where there is none, see raftmap restore --help";
+/// Advice to the operator of a damaged data directory. Emptying it would let a voter vote twice in the same term.
+pub const ADVICE: &str = "keep the directory as it is and do not empty it: start this member while a quorum of the \
+                          others is running, and it is rebuilt from them; without a quorum, see raftmap restore --help";
 
-/// Bytes that were durable once and are not what was written, and where they are.
+/// Corruption: the location of bytes that were durable and no longer match what was written.
 #[doc(alias("Corruption"))]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// The file.
     pub path: PathBuf,
-    /// First byte of the frame, header or chunk that does not check out.
+    /// Offset of the frame, header or chunk that fails verification.
     pub offset: u64,
-    /// The entry it belongs to, where that can still be told.
+    /// The affected entry, if it can still be identified.
     pub entry: Option<Position>,
-    /// What does not check out.
+    /// Which check failed.
     pub what: String,
 }
 
@@ -35,7 +34,7 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Why a directory was not opened. Nothing of what was acknowledged has been touched.
+/// Why a data directory could not be opened. No acknowledged data has been modified.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another open store holds the directory, in this process or another.
@@ -43,54 +42,54 @@ pub enum OpenError {
     InUse {
         /// The directory.
         path: PathBuf,
-        /// The holder's process id, where it could be read.
+        /// The lock holder's process id, if it could be read.
         pid: Option<u32>,
     },
-    /// Synced bytes are damaged. The files are left as they are.
+    /// Synced data is corrupt. The files are left unchanged.
     #[error("damaged: {0}; {ADVICE}")]
     Damaged(Damage),
     /// The directory belongs to another member, or to another cluster.
     #[error(
         "{} belongs to node {found_node} of cluster {found_cluster}, not to node {wanted_node} of cluster \
-         {wanted_cluster}; give the directory that belongs to this node", path.display()
+         {wanted_cluster}; use this node's own data directory", path.display()
     )]
     WrongIdentity {
-        /// The file that says so.
+        /// The file that records the identity.
         path: PathBuf,
         /// The cluster on disk.
         found_cluster: ClusterId,
         /// The node on disk.
         found_node: NodeId,
-        /// The cluster asked for.
+        /// The expected cluster.
         wanted_cluster: ClusterId,
-        /// The node asked for.
+        /// The expected node.
         wanted_node: NodeId,
     },
-    /// Written by another version of the format.
+    /// A file has an unsupported format version.
     #[error("{} has format version {found}, this program reads {supported}; use the program that wrote it", path.display())]
     Version {
         /// The file.
         path: PathBuf,
-        /// The version in it.
+        /// The file's format version.
         found: u32,
-        /// The version known here.
+        /// The format version that this program supports.
         supported: u32,
     },
-    /// A sound snapshot of a kind that only a later program knows.
+    /// An intact snapshot uses a feature that only a later release supports.
     #[error("{} has {what} that this program does not know; use the program that wrote it", path.display())]
     Unsupported {
         /// The file.
         path: PathBuf,
-        /// What is unknown.
+        /// The unsupported feature.
         what: &'static str,
     },
-    /// Not an opened directory of this store: there is no NODE file in it (offline checks only).
+    /// The directory has no NODE file, so no log was ever opened in it (offline checks only).
     #[error("{} holds no log; nothing was ever acknowledged from it", path.display())]
     Empty {
         /// The directory.
         path: PathBuf,
     },
-    /// No space to make or repair the directory. Free some and open again.
+    /// No disk space to create or repair the directory. Free some and open again.
     #[error("no space left for {}; free some and start again", path.display())]
     NoSpace {
         /// What was being written.
@@ -99,17 +98,17 @@ pub enum OpenError {
     /// An option is out of its range.
     #[error("{what}")]
     Options {
-        /// Which, with both numbers.
+        /// The option, its value and the allowed range.
         what: String,
     },
-    /// The disk or the system refused.
-    #[error("cannot {op} {}; mend that and start again", path.display())]
+    /// A file system call failed.
+    #[error("cannot {op} {}; fix the cause and start again", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         op: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The OS error.
         source: io::Error,
     },
 }
@@ -128,64 +127,63 @@ impl OpenError {
     }
 }
 
-/// Why the log did not take something. After [`StoreError::Io`] every later call answers
-/// [`StoreError::Failed`].
+/// Why the log rejected a call. After [`StoreError::Io`], every later call returns [`StoreError::Failed`].
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// A write or a sync failed: what reached the disk is unknown, and the log takes nothing any more. Stop
-    /// the node; opening the directory again finds out.
+    /// A write or an fsync failed: what reached the disk is unknown, and the log accepts no more writes. Stop the node; recovery
+    /// at the next open determines what is durable.
     #[error(
-        "cannot {op} {} at offset {offset}, and the log takes nothing more; stop, mend the disk, start again",
+        "cannot {op} {} at offset {offset}, and the log accepts no more writes; stop, fix the disk, restart",
         path.display()
     )]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         op: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Where in it; 0 for a directory.
+        /// Offset in the file; 0 for a directory.
         offset: u64,
-        /// The system's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// An earlier call failed, and that is final.
-    #[error("the log has failed before ({first}); stop and start again")]
+    /// An earlier call failed, and the failure is permanent.
+    #[error("the log failed earlier ({first}); restart the node")]
     Failed {
-        /// What failed first.
+        /// The first failure.
         first: String,
     },
-    /// An entry is larger than the log takes. Nothing was queued and nothing has failed.
-    #[error("entry {index} has {len} bytes, the log takes {max}")]
+    /// An entry exceeds the payload limit. Nothing was queued, and the log remains usable.
+    #[error("entry {index} has {len} bytes, over the log's limit of {max}")]
     TooLarge {
-        /// Which.
+        /// The entry's index.
         index: Index,
         /// Bytes of its payload.
         len: u64,
         /// Bytes allowed.
         max: u64,
     },
-    /// A batch that does not follow from what is queued already: a bug of the caller. Nothing was queued.
-    #[error("batch {number} does not follow: {what}")]
+    /// The batch is inconsistent with the batches queued before it: a bug in the caller. Nothing was queued.
+    #[error("batch {number} is out of order: {what}")]
     OutOfOrder {
-        /// The batch.
+        /// The batch number.
         number: u64,
-        /// What does not follow.
+        /// The inconsistency.
         what: String,
     },
 }
 
-/// Why an entry was not read back.
+/// Why an entry could not be read back.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// This segment does not hold it.
+    /// The entry is not in this segment.
     #[error("{} does not hold entry {index}", path.display())]
     Absent {
         /// The segment.
         path: PathBuf,
-        /// The entry asked for.
+        /// The requested entry.
         index: Index,
     },
-    /// Its bytes changed on disk since they were synced.
+    /// The entry's bytes changed on disk after they were synced.
     #[error("damaged: {0}; {ADVICE}")]
     Damaged(Damage),
 }
@@ -197,14 +195,14 @@ fn holder(pid: Option<u32>) -> String {
     }
 }
 
-/// No free file descriptor, of the process or the machine. Only opening says so, so nothing has been done.
+/// The process or the system is out of file descriptors. Only `open` fails this way, so the failed call had no effect.
 pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
     matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
 
-/// No room on the device, or none left in a quota.
+/// The device is full, or a quota is exhausted.
 pub(crate) fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

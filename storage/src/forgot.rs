@@ -1,5 +1,5 @@
-//! `FORGOT`: others remember more of this directory than is in it. It is an older copy, or the disk has lost something that
-//! nothing here bears witness to. While the file is there the directory counts as damaged; the file says why, in words.
+//! The `FORGOT` marker: the data directory was rolled back, so peers remember more than it holds. It is a stale copy, or the disk
+//! lost data without leaving local evidence. While the file exists the directory counts as damaged; its text is the reason.
 
 use std::io;
 use std::path::Path;
@@ -7,15 +7,14 @@ use std::path::Path;
 use crate::error::OpenError;
 use crate::fs::{File, Fs, read_exact_at, write_all_at};
 
-/// The file's name.
 pub(crate) const NAME: &str = "FORGOT";
-/// Bytes of the words that are read back.
-const WORDS_MAX: u64 = 1_024;
+/// Most bytes of the reason that are read back.
+const REASON_MAX: u64 = 1_024;
 
-/// Notes why, while the directory is open. Where that is lost, the others will say it again.
+/// Writes the marker with the reason `why`, while the directory is open. If it is lost, peers will report the rollback again.
 ///
 /// # Errors
-/// What the system says.
+/// Any I/O error.
 pub fn note<F: Fs>(fs: &F, dir: &Path, why: &str) -> io::Result<()> {
     let temp = fs.temp(dir)?;
     write_all_at(&temp, why.as_bytes(), 0)?;
@@ -23,21 +22,21 @@ pub fn note<F: Fs>(fs: &F, dir: &Path, why: &str) -> io::Result<()> {
     fs.persist(temp, &dir.join(NAME)).map(|_| ())
 }
 
-/// What was noted; `None` where nothing was.
+/// The reason recorded in the marker; `None` if there is no marker.
 ///
 /// # Errors
-/// What the system says.
+/// Any I/O error.
 pub fn words<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<String>> {
     let file = match fs.open(&dir.join(NAME), false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
-    let mut words = vec![0; file.len()?.min(WORDS_MAX) as usize];
+    let mut words = vec![0; file.len()?.min(REASON_MAX) as usize];
     read_exact_at(&file, &mut words, 0)?;
     Ok(Some(String::from_utf8_lossy(&words).into_owned()))
 }
 
-/// Refuses such a directory.
+/// Rejects a directory that has the marker as damaged.
 pub(crate) fn check<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(NAME);
     match words(fs, dir).map_err(OpenError::io("read", &path))? {

@@ -1,8 +1,7 @@
-//! The one narrow door to files. The log, its recovery and the snapshot files reach the disk through these
-//! two traits alone, so that the same code runs on the operating system ([`crate::os`]) and on a model disk
-//! that loses, keeps and tears what was not synced.
+//! The file system abstraction. The log, its recovery and the snapshot files reach the disk only through these traits, so that
+//! the same code runs on the operating system ([`crate::os`]) and on a model disk that loses, keeps and tears unsynced writes.
 //!
-//! Nothing here retries: what a failed call left behind is for the caller to treat as unknown.
+//! Nothing here retries: the caller must treat the effect of a failed call as unknown.
 
 use std::fmt;
 use std::io;
@@ -11,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// A file that is open for reading and writing at given places. Positions are absolute; there is no cursor.
+/// An open file with positioned reads and writes. Offsets are absolute; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "a file's length is asked for, never whether it has one")]
 pub trait File: Send + Sync + 'static {
     /// Bytes in the file.
@@ -20,19 +19,18 @@ pub trait File: Send + Sync + 'static {
     /// Reads up to `buf.len()` bytes at `offset`; 0 means the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 
-    /// Writes some of `buf` at `offset` and says how much. Visible to readers at once, durable only after a
-    /// sync.
+    /// Writes some of `buf` at `offset` and returns how much. Visible to readers at once, durable only after a sync.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize>;
 
-    /// `fdatasync`: everything written before this call is on the disk when it returns `Ok`. After an `Err`
-    /// nothing is known of those bytes, and a later `Ok` does not vouch for them.
+    /// `fdatasync`: everything written before this call is durable when it returns `Ok`. After an `Err` the state of those bytes
+    /// is unknown, even if a later call returns `Ok`.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// The whole file as one read-only slice, without copying. The file must neither shrink nor be written to
-    /// while any part of it lives.
+    /// The whole file as one read-only slice, without copying. The file must not shrink or change while any part of the slice
+    /// exists.
     fn map(&self) -> io::Result<Bytes>;
 
-    /// The same, to be read piece by piece. Takes the open file, so that no descriptor more is needed.
+    /// As [`File::map`], but read range by range. Consumes the open file, so that no additional descriptor is needed.
     fn mapped(self) -> io::Result<Arc<dyn Mapped>>
     where
         Self: Sized,
@@ -41,18 +39,17 @@ pub trait File: Send + Sync + 'static {
     }
 }
 
-/// A file that is written no more.
+/// A read-only view of a file that is no longer written.
 #[expect(clippy::len_without_is_empty, reason = "as for files")]
 pub trait Mapped: Send + Sync {
-    /// Bytes in it.
+    /// Bytes in the file.
     fn len(&self) -> usize;
 
-    /// What there is of `length` bytes from `offset` on. What the disk does not give back is an error, never
-    /// a signal.
+    /// Reads up to `length` bytes from `offset` on. An unreadable range is an error, never a signal.
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes>;
 }
 
-/// In memory as it is.
+/// A file that is entirely in memory.
 impl Mapped for Bytes {
     fn len(&self) -> usize {
         self.len()
@@ -64,53 +61,51 @@ impl Mapped for Bytes {
     }
 }
 
-/// Without the megabytes of its content.
+/// Omits the content, which may be megabytes.
 impl fmt::Debug for dyn Mapped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Mapped").field("len", &self.len()).finish_non_exhaustive()
     }
 }
 
-/// The name of the lock file; in it the holder's process id, for people.
+/// The name of the lock file. It holds the lock holder's process id, for information only.
 pub const LOCK: &str = "LOCK";
 
 /// What a directory is locked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Claim {
-    /// To write in it. Waits some seconds for a holder who may be ending.
+    /// For writing. Waits several seconds for a holder that may be exiting.
     Write,
-    /// To look at it while nobody writes: nothing is changed, so a read-only mount will do.
+    /// For inspection while there is no writer. Changes nothing, so it works on a read-only mount.
     Look,
 }
 
-/// Why a directory was not given.
+/// Why a directory could not be locked.
 #[derive(Debug)]
 pub enum LockError {
-    /// Somebody holds it, in this process or another; with the holder's process id where it could be read.
+    /// The lock is already held, by this process or another.
     Held {
-        /// The process that holds the lock.
+        /// The holder's process id, if it could be read.
         pid: Option<u32>,
     },
-    /// The directory could not be opened, or its lock file not be made or locked.
+    /// The directory could not be opened, or its lock file could not be created or locked.
     Io(io::Error),
 }
 
-/// A file system, and what else of the host the store needs.
+/// A file system, and the other host services that the store needs.
 pub trait Fs: Clone + Send + Sync + 'static {
     /// An open file under its final name.
     type File: File;
-    /// A file without its final name yet (`tmp-…` in the same directory); removed when dropped unpersisted,
-    /// as far as the process lives.
+    /// A temporary file (`tmp-…` in the same directory). Dropping it unpersisted removes it; a killed process leaves it behind.
     type Temp: File;
-    /// Held for as long as the value lives.
+    /// A lock that is held until the value is dropped.
     type Lock: Send + 'static;
 
-    /// Makes `dir` and its parents, each entry synced into its parent.
+    /// Creates `dir` and its parents, and syncs each into its parent.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// The names of the files in `dir`, sorted; names that are not UTF-8 are given lossily (they match
-    /// nothing of ours).
+    /// The names of the files in `dir`, sorted. Names that are not UTF-8 are converted lossily (they match none of ours).
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Opens an existing file; `writable` or read-only.
@@ -119,41 +114,39 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// A new empty temporary file in `dir`, mode 0600, named `tmp-…`.
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp>;
 
-    /// Gives `temp` its name, replacing what bore it. A rename and no more: the caller has synced the file
-    /// before, and syncs the directory after.
+    /// Renames `temp` to `to`, replacing any existing file. The caller must sync the file before and the directory after.
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File>;
 
     /// Unlinks a file. Readers that have it open or mapped keep it.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Gives a file a second name, which nothing bears yet.
+    /// Creates a hard link. The new name must not exist.
     fn link(&self, _from: &Path, _to: &Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Removes an empty directory. Where that cannot be done, it may stay.
+    /// Removes an empty directory. An implementation that cannot do so may leave it.
     fn remove_dir(&self, _dir: &Path) -> io::Result<()> {
         Ok(())
     }
 
-    /// Makes the directory's entries durable: names given, replaced and removed before this call.
+    /// Syncs the directory: all renames, links and unlinks before this call become durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Takes the exclusive lock of `path`, waiting at most 250 ms, and writes the process id into it.
     fn lock(&self, path: &Path) -> Result<Self::Lock, LockError>;
 
-    /// Takes `dir` for this process alone: whatever becomes of the files in it, where the file system can
-    /// tell.
+    /// Locks `dir` exclusively. Where the file system allows, the lock holds even if the files in `dir` are replaced.
     fn claim(&self, dir: &Path, _claim: Claim) -> Result<Self::Lock, LockError> {
         self.lock(&dir.join(LOCK))
     }
 
-    /// Why what is synced in `dir` may not outlast a power cut, where that is known.
+    /// Why synced data in `dir` may not survive a power cut, if a reason is known.
     fn fleeting(&self, _dir: &Path) -> Option<String> {
         None
     }
 
-    /// Bytes that may still be written below `dir`; `u64::MAX` where nobody counts them.
+    /// Bytes that may still be written below `dir`; `u64::MAX` if the file system reports no limit.
     fn available_space(&self, dir: &Path) -> io::Result<u64>;
 
     /// 16 random bytes for disk ids and salts; seeded in a model.

@@ -1,5 +1,5 @@
-//! The bodies of the fuzz targets in `fuzz/`. They stand here so that `cargo test` runs the same code over
-//! the same corpora, without nightly. Each takes any bytes, and panics where the code is wrong.
+//! The bodies of the fuzz targets in `fuzz/`. They live here so that `cargo test` runs the same code over the same corpora,
+//! without nightly. Each takes arbitrary bytes, and panics on a bug.
 
 #![allow(clippy::panic, reason = "a fuzz target tells what is wrong by panicking")]
 
@@ -23,8 +23,7 @@ use crate::types::{
 use crate::verify::{DumpLine, dump, verify};
 use crate::{Options, Wal};
 
-/// The log decoder. Whatever the bytes are, reading them does not panic; what it takes for a frame is what
-/// the encoder makes of it again, bit for bit.
+/// Fuzzes the frame decoder: no input makes it panic, and every accepted frame encodes to the same bytes again.
 ///
 /// Input: salt (8 bytes), segment id (4), offset (4), then the file.
 pub fn record(data: &[u8]) {
@@ -41,7 +40,7 @@ pub fn record(data: &[u8]) {
     let offset = u64::from(number(12)) % (file.len() as u64 + 1) / 8 * 8;
     check_frame(&seed, file, offset);
     record::highest_promise(&seed, file, offset);
-    // Few inputs have the right checksums; so also with them put right.
+    // Few inputs have valid checksums, so test again with the checksums fixed.
     let mut sealed = file.to_vec();
     if seal_frame(&seed, &mut sealed, offset) {
         let Found::Valid(frame) = record::read(&seed, &sealed, offset) else {
@@ -63,8 +62,7 @@ fn check_frame(seed: &Seed, file: &[u8], offset: u64) {
     assert_eq!(file.get(start..start + again.len()), Some(&again[..]), "{said:?} is encoded otherwise");
 }
 
-/// Makes what stands at `offset` a frame with sound checksums: kind, place, term and payload stay what they
-/// are.
+/// Turns the bytes at `offset` into a frame with valid checksums. Kind, index, term and payload stay unchanged.
 fn seal_frame(seed: &Seed, file: &mut [u8], offset: u64) -> bool {
     const HEADER: usize = FRAME_HEADER as usize;
     let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= HEADER) else {
@@ -92,10 +90,9 @@ fn seal_frame(seed: &Seed, file: &mut [u8], offset: u64) -> bool {
     true
 }
 
-/// Opening a directory that holds anything. It does not panic; it opens or says why not; opening again says
-/// the same; and the offline check, before, says the same again. Where a log of ours was damaged and not
-/// forged, what opens holds every entry that an intact frame behind it knows to be on the disk. Returns the
-/// bytes of the directory, for whoever watches memory.
+/// Fuzzes recovery on an arbitrary directory: no panic, and a second open and an earlier offline check must agree with it.
+/// If a template log was damaged but not forged, the opened log must hold every entry that a later intact frame proves durable.
+/// Returns the directory's size in bytes, for the memory check.
 ///
 /// Input: the number of the log to begin with, then edits of 8 bytes each, see `edit`. An odd number above
 /// 127 stands for an empty directory and files given raw, see `raw`.
@@ -134,20 +131,20 @@ pub fn wal_open(data: &[u8]) -> u64 {
                 "another log offline"
             );
         }
-        // Whose log it is, only opening asks.
+        // Only opening checks the identity.
         (_, Err(refused)) if refused.contains(" belongs to node ") => {}
         (Err(error), Err(refused)) => {
             assert_eq!(&error.to_string(), refused, "the offline check says otherwise");
             assert!(refused.contains(&*dir().to_string_lossy()), "it does not say where: {refused}");
         }
-        // Nothing in it, or only what is left of an unfinished making: opening makes it.
+        // The directory is empty or its creation was interrupted: opening creates the log.
         (Err(_), Ok(told)) => assert_eq!(told.1, Position::ZERO, "refused offline, opened with entries"),
         (Ok(_), Err(refused)) => panic!("sound offline, and not opened: {refused}"),
     }
     size
 }
 
-/// What is read of a damaged log is what was written, as far as it was never replaced.
+/// Checks that entries salvaged from a damaged log equal the written ones, unless they were replaced.
 fn check_salvage(fs: &ModelFs, damaged: Option<&Template>) {
     let Ok(mut found) = salvage(fs.kill(), dir(), KEEP) else { return };
     let last = found.last(Index(u64::MAX));
@@ -165,8 +162,8 @@ fn check_salvage(fs: &ModelFs, damaged: Option<&Template>) {
     }
 }
 
-/// Bytes of memory that [`wal_open`] may take for a directory of so many bytes: the disk's copies, and the
-/// log's own. The fixed part covers the logs that are made once.
+/// The memory that [`wal_open`] may use for a directory of `directory` bytes: the model disk's copies, and the log's own. The
+/// fixed part covers the template logs, which are built once.
 pub fn memory_bound(directory: u64) -> u64 {
     32 * directory + 8 * 1024 * 1024
 }
@@ -193,7 +190,7 @@ fn every_entry(recovered: &Recovered) -> Vec<Entry> {
     entries.map(|entry| entry.unwrap_or_else(|| panic!("an entry of an opened log is not there"))).collect()
 }
 
-/// Entry 9 of each log begins with it.
+/// The first payload byte of entry 9 in each template log.
 const KEEP: u8 = 9;
 
 fn dir() -> &'static Path {
@@ -233,7 +230,7 @@ fn raw(mut data: &[u8]) -> ModelFs {
     fs
 }
 
-/// Kinds of edits, and those that make checksums sound again: what they leave may be another log.
+/// Kinds of edits, and those that fix the checksums, which may produce a different valid log.
 const EDITS: u8 = 10;
 const FORGING: [u8; 2] = [8, 9];
 
@@ -280,25 +277,25 @@ fn seal_in_place(bytes: &mut [u8], offset: u64) {
     }
 }
 
-/// Logs to begin with: made, little in it, some segments with a snapshot, and one that was killed.
+/// The template logs: just created, a few entries, several segments with a snapshot, and one that was killed.
 fn templates() -> &'static [Template] {
     static TEMPLATES: OnceLock<Vec<Template>> = OnceLock::new();
     let made = |number| Template::of(template(number).unwrap_or_else(|| ModelFs::new(1)));
     TEMPLATES.get_or_init(|| (0..4).map(made).collect())
 }
 
-/// A log, its entries, and where its frames stand.
+/// A log, its entries, and the locations of its frames.
 struct Template {
     fs: ModelFs,
     entries: Vec<Entry>,
     frames: Vec<Stands>,
 }
 
-/// A frame in its place.
+/// A frame and its location.
 struct Stands {
     at: Lsn,
     bytes: Vec<u8>,
-    /// The entry it speaks of.
+    /// The entry it refers to.
     position: Position,
     durable: Lsn,
 }
@@ -317,8 +314,7 @@ impl Template {
         Self { fs, entries, frames }
     }
 
-    /// The entries whose frames end where, by a frame that is still intact in `fs`, everything is on the
-    /// disk.
+    /// The entries that a frame which is still intact in `fs` proves durable.
     fn proven(&self, fs: &ModelFs) -> Vec<&Entry> {
         let intact = |frame: &&Stands| {
             bytes_at(fs, frame.at, frame.bytes.len() as u64).is_some_and(|bytes| bytes == frame.bytes)
@@ -345,7 +341,7 @@ fn template(number: u64) -> Option<ModelFs> {
     for index in 1..=entries {
         append(&mut wal, index)?;
         if index == 8 {
-            // One with a roster, one without.
+            // One with a configuration, one without.
             mark_snapshot(&fs, &mut wal, index, if number == 2 { b"roster" } else { b"" })?;
         }
     }

@@ -1,11 +1,11 @@
-//! raftmap's disk: the write-ahead log of term, vote and entries, snapshot files, the directory lock.
+//! raftmap's storage layer: the write-ahead log (term, vote and entries), snapshot files and the data directory's lock.
 //!
-//! This crate knows no Raft roles and no network. [`types`] holds the words that the whole project shares. `FORMAT.md`
-//! beside the sources describes every byte.
+//! This crate has no notion of Raft roles or the network. [`types`] holds the basic types that the whole project shares.
+//! `FORMAT.md` in the crate's root specifies the on-disk format.
 //!
-//! [`open`] takes a directory and returns a [`Wal`] with what it [`Recovered`]. Batches go in by [`Wal::push`], become
-//! durable by [`Wal::sync`], and older entries are read back from [`SealedSegment`]s. [`verify()`] and [`dump`] look at
-//! a directory that nobody has open. No thread is started here.
+//! [`open`] opens a data directory and returns a [`Wal`] and the [`Recovered`] state. [`Wal::push`] queues batches, [`Wal::sync`]
+//! makes them durable, and older entries are read back from [`SealedSegment`]s. [`verify()`] and [`dump`] inspect a directory
+//! offline. The crate starts no threads.
 //!
 //! ```
 //! use bytes::Bytes;

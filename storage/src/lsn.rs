@@ -1,22 +1,19 @@
-//! A place in the log on disk: segment and offset, as one number that only grows.
+//! Log sequence numbers (LSNs): a segment id and a file offset, packed into one monotonically increasing number.
 
 use std::fmt;
 
-/// A segment's number. They count from 1, in the order in which they are written, and end at
-/// [`crate::segment::ID_END`].
+/// A segment's number: from 1, in write order, below [`crate::segment::ID_END`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentId(pub(crate) u64);
 
 impl SegmentId {
-    /// The log's first segment.
     pub(crate) const FIRST: Self = Self(1);
 
-    /// The one `count` segments later.
     pub(crate) const fn plus(self, count: u64) -> Self {
         Self(self.0 + count)
     }
 
-    /// The place `offset` bytes into it. Both are below 2^32: [`crate::segment`] sees to it.
+    /// The LSN of `offset` in this segment. [`crate::segment`] ensures that id and offset are both below 2^32.
     pub(crate) const fn at(self, offset: u64) -> Lsn {
         Lsn((self.0 << 32) | (offset & 0xFFFF_FFFF))
     }
@@ -28,7 +25,7 @@ impl fmt::Display for SegmentId {
     }
 }
 
-/// Segment id in the upper 32 bits, offset in the file in the lower 32.
+/// A log sequence number: the segment id in the upper 32 bits, the file offset in the lower 32.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lsn(pub u64);
 
@@ -37,12 +34,12 @@ impl Lsn {
         SegmentId(self.0 >> 32)
     }
 
-    /// The segment.
+    /// The segment id.
     pub const fn segment(self) -> u64 {
         self.segment_id().0
     }
 
-    /// Bytes from the beginning of its file.
+    /// The byte offset in the segment file.
     pub const fn offset(self) -> u64 {
         self.0 & 0xFFFF_FFFF
     }

@@ -1,8 +1,7 @@
-//! Marks at rare branches, for the simulated world: `sometimes!("a log waited for a spare")` notes on this
-//! thread that the branch was taken, and a long run in which no world ever took it is red. Only with the
-//! feature `model`; in every other build nothing is compiled.
+//! Coverage marks for the simulator: `sometimes!("a log waited for a spare")` records on this thread that a rare branch was
+//! taken, and a long run fails if no simulation took it. Compiled only with the feature `model`.
 
-/// This branch is taken now and then.
+/// Records that a rare branch was taken.
 #[cfg(feature = "model")]
 #[doc(hidden)]
 #[macro_export]
@@ -12,7 +11,7 @@ macro_rules! sometimes {
     };
 }
 
-/// This branch is taken now and then.
+/// Compiles to nothing without the feature `model`.
 #[cfg(not(feature = "model"))]
 #[doc(hidden)]
 #[macro_export]
@@ -22,17 +21,17 @@ macro_rules! sometimes {
 
 #[cfg(feature = "model")]
 thread_local! {
-    /// Nothing is kept on a thread that never asked.
+    /// `None` until the thread first calls `take`; no marks are recorded before that.
     static MET: std::cell::RefCell<Option<Vec<&'static str>>> = const { std::cell::RefCell::new(None) };
 }
 
-/// A branch was taken on this thread.
+/// Records that the branch `name` was taken on this thread.
 #[cfg(feature = "model")]
 pub fn met(name: &'static str) {
     MET.with_borrow_mut(|met| met.iter_mut().for_each(|met| met.push(name)));
 }
 
-/// Hands every mark since the last call to `each`; from the first call on they are kept.
+/// Passes every mark recorded since the last call to `each`. The first call starts the recording.
 #[cfg(feature = "model")]
 pub fn take(each: impl FnMut(&'static str)) {
     MET.with_borrow_mut(|met| met.get_or_insert_default().drain(..).for_each(each));

@@ -1,5 +1,5 @@
-//! The names of the files that a node keeps beside its log. This crate does not read them; it knows that they belong to
-//! the data directory, and quarantines them with the log.
+//! The names of the files that a node keeps beside its log. This crate does not read them, but treats them as part of the data
+//! directory and quarantines them with the log.
 
 /// The cluster id.
 pub const CLUSTER: &str = "CLUSTER";

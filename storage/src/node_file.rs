@@ -1,5 +1,5 @@
-//! The NODE file: whose directory this is. Published last when a directory is made, and once more with version 2 where
-//! the directory holds what programs of version 1 do not know: so they refuse it.
+//! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with format
+//! version 2 once the directory holds data that version 1 readers do not support, so that they refuse to open it.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
@@ -20,16 +20,15 @@ use crate::fs::{File, Fs, read_exact_at, write_all_at};
 use crate::segment::IoFailed;
 use crate::types::{ClusterId, DiskId, NodeId};
 
-/// The file's name.
 pub(crate) const NAME: &str = "NODE";
 const LEN: usize = 64;
 const MAGIC: [u8; 8] = *b"RAFTNODE";
-/// What every program reads.
+/// The format version that every release reads.
 const FIRST: u32 = 1;
-/// The log holds entries that are to be kept, or a snapshot a roster.
+/// The log holds `keep` entries (see `open_keeping`), or a snapshot holds a configuration.
 const LATEST: u32 = 2;
 
-/// Whose log a directory holds.
+/// The cluster and node that a data directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster.
@@ -38,7 +37,6 @@ pub struct Identity {
     pub node: NodeId,
 }
 
-/// What the file says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeFile {
     version: u32,
@@ -47,7 +45,7 @@ pub(crate) struct NodeFile {
 }
 
 impl NodeFile {
-    /// Of a directory that every program reads.
+    /// A NODE file of format version 1.
     pub(crate) fn new(disk: DiskId, identity: Identity) -> Self {
         Self { version: FIRST, disk, identity }
     }
@@ -97,8 +95,8 @@ pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), Io
     fs.sync_dir(dir).map_err(IoFailed::naming("sync", dir))
 }
 
-/// Tells programs of version 1 that they cannot read what this directory is about to hold. Where there is no space or no
-/// file descriptor for it, the next open does.
+/// Upgrades NODE to format version 2, so that version 1 readers refuse the directory. If there is no space or no file descriptor
+/// for that, the next open does it.
 pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<(), IoFailed> {
     let raised = still_of(fs, dir, disk).and_then(|node| match node.version {
         LATEST => Ok(()),
@@ -106,19 +104,19 @@ pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<(), IoFai
     });
     match raised {
         Err(failed) if failed.lacks_space() || lacks_descriptors(&failed.source) => {
-            tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot yet tell older programs that they cannot read this directory");
+            tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot upgrade NODE to format version 2 yet, so older releases are not kept out");
             Ok(())
         }
         raised => raised,
     }
 }
 
-/// The id that a directory was given when it was made, where that can be read.
+/// The disk id that the directory got when it was created, if it can be read.
 pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
     read(fs, dir).ok().map(|node| node.disk)
 }
 
-/// Reads the file, which exists.
+/// Reads NODE, which must exist.
 pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
     let path = dir.join(NAME);
     let file = fs.open(&path, false).map_err(OpenError::io("open", &path))?;
@@ -131,13 +129,13 @@ pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
     NodeFile::decode(&bytes, &path)
 }
 
-/// What NODE says, where `dir` is still the directory that `disk` was drawn for. Somebody may have moved it from under a
-/// running node and begun another one at its path, whose files are not ours to replace or unlink.
+/// Reads NODE and checks that `dir` still has the id `disk`. An operator may have moved the directory from under a running node
+/// and created another at its path, whose files must not be replaced or unlinked.
 pub(crate) fn still_of<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<NodeFile, IoFailed> {
-    let failed = IoFailed::before("recognize", dir);
+    let failed = IoFailed::before("verify the identity of", dir);
     match read(fs, dir) {
         Ok(node) if node.disk == disk => Ok(node),
-        Ok(_) => Err(failed(io::Error::other("another one was put in its place while it was in use"))),
+        Ok(_) => Err(failed(io::Error::other("another directory was put in its place while in use"))),
         Err(OpenError::Io { op, path, source }) => Err(IoFailed::before(op, &path)(source)),
         Err(error) => Err(failed(io::Error::other(error))),
     }

@@ -1,4 +1,4 @@
-//! The operating system behind the [`Fs`] trait: pread and pwrite, fdatasync, flock, rename.
+//! The [`Fs`] implementation for the operating system: pread and pwrite, fdatasync, flock, rename.
 //!
 //! Local disks only: `flock` and `fdatasync` over a network file system promise less than the log needs.
 
@@ -91,8 +91,7 @@ fn whole(file: &fs::File) -> io::Result<Bytes> {
     mapped.read(0, mapped.len())
 }
 
-/// Refuses a write that begins at the process's limit on the size of files, or behind it: the system would
-/// answer with SIGXFSZ, which ends the whole application.
+/// Rejects a write that starts at or beyond the process's file size limit: it would raise SIGXFSZ, which kills the application.
 fn within_limit(offset: u64) -> io::Result<()> {
     match getrlimit(Resource::Fsize).current {
         Some(limit) if offset >= limit => {
@@ -120,11 +119,11 @@ impl Fs for OsFs {
                 Ok(()) | Err(_) => {}
             }
         }
-        // Also where the directory was there: the process that made it may have been killed before this sync.
+        // Sync even if the directory existed: the process that created it may have been killed before this sync.
         match self.sync_dir(parent) {
-            // A parent that may not be read was not made here.
+            // An unreadable parent was not created by this program.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-            // Nor was a read-only one: squashfs and erofs have nothing to sync, and answer that they cannot.
+            // Nor was a read-only one: squashfs and erofs have nothing to sync, and reject the call.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput && is_read_only(parent) => Ok(()),
             synced => synced,
         }
@@ -136,11 +135,11 @@ impl Fs for OsFs {
             let entry = entry?;
             let kind = match entry.file_type() {
                 Ok(kind) => kind,
-                // Some file systems tell a name's kind only when its file is asked, which may be gone.
+                // Some file systems need a stat for the file type, and the file may be gone by then.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            // Directories are not ours: a file system's root has `lost+found`.
+            // Skip directories: a file system's root has `lost+found`.
             if kind.is_file() || kind.is_symlink() {
                 names.push(entry.file_name().to_string_lossy().into_owned());
             }
@@ -171,7 +170,7 @@ impl Fs for OsFs {
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         match fs::remove_dir(dir) {
-            // Somebody has put something there that is not ours.
+            // The directory has foreign content: leave it.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
             removed => removed,
         }

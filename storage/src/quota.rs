@@ -1,10 +1,8 @@
-//! A bound on what a directory may take, on any file system: at it, writes that would make a file longer fail
-//! as on a full disk. For machines where several directories share a disk and the system offers no quotas,
-//! and for tests of full disks.
+//! A disk quota for a directory, on any file system: at the limit, writes that would extend a file fail as on a full disk. For
+//! machines where several directories share a disk and the system offers no quotas, and for full-disk tests.
 //!
-//! Nothing is counted along the way: whenever a file grows, the lengths of all files in its directory are
-//! added up. So files of others count too, and the room they leave behind is found at once. Growth is rare:
-//! the log writes into segments that were filled with zeros beforehand.
+//! There is no running total: whenever a file grows, the lengths of all files in its directory are added up. So foreign files
+//! count too, and deleting them frees room at once. Growth is rare, since the log writes into preallocated segments.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +13,7 @@ use bytes::Bytes;
 use crate::aside::DAMAGED;
 use crate::fs::{Claim, File, Fs, LockError, Mapped};
 
-/// A file system whose directories take so many bytes at most.
+/// A file system that limits the size of each directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Quota<F> {
     inner: F,
@@ -23,12 +21,12 @@ pub struct Quota<F> {
 }
 
 impl<F: Fs> Quota<F> {
-    /// At most `bytes` in each directory, its files taken by their lengths.
+    /// Limits the sum of the file lengths in each directory to `bytes`.
     pub fn new(inner: F, bytes: u64) -> Self {
         Self { inner, bytes }
     }
 
-    /// Bytes by which files in `dir` may still grow. Those of a damaged log that were set aside count too.
+    /// Bytes by which files in `dir` may still grow. Quarantined files count too.
     fn left(&self, dir: &Path) -> io::Result<u64> {
         let aside = match self.taken(&dir.join(DAMAGED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
@@ -57,7 +55,7 @@ impl<F: Fs> Quota<F> {
     }
 }
 
-/// A file that grows within its directory's bound.
+/// A file whose growth is limited by its directory's quota.
 #[derive(Debug)]
 pub struct Bounded<T, F> {
     file: T,
@@ -74,7 +72,7 @@ impl<T: File, F: Fs> File for Bounded<T, F> {
         self.file.read_at(buf, offset)
     }
 
-    /// As a disk does it: what still fits is written, and only then it is full.
+    /// Like a real disk: writes the part that fits, and fails only if nothing fits.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         let (length, end) = (self.file.len()?, offset.saturating_add(buf.len() as u64));
         if end <= length {

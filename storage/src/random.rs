@@ -1,6 +1,6 @@
-//! Numbers from a seed: the same seed gives the same ones, on every machine and for ever. Not for secrets.
+//! A seeded pseudo-random generator whose output is the same on every machine and in every release. Not for secrets.
 
-/// SplitMix64 (Steele, Lea, Flood 2014), begun at a seed.
+/// SplitMix64 (Steele, Lea, Flood 2014). The field is the state, initially the seed.
 #[derive(Clone, Debug)]
 pub struct SplitMix64(pub u64);
 

@@ -1,19 +1,19 @@
-//! One frame of the log on disk: its bytes, and how they are checked on the way back in.
+//! The log's frames on disk: their encoding, and their verification when read back.
 //!
 //! | offset | bytes | field       | note                                                                  |
 //! |--------|-------|-------------|-----------------------------------------------------------------------|
 //! | 0      | 1     | kind        | see [`Record`]; 0 where nothing was written                           |
 //! | 1      | 3     | reserved    | 0                                                                     |
 //! | 4      | 4     | payload_len | bytes of payload; checked against the file before use                 |
-//! | 8      | 8     | index       | of the entry the frame speaks of, else 0                              |
+//! | 8      | 8     | index       | of the entry the frame refers to, else 0                              |
 //! | 16     | 8     | term        | likewise                                                              |
 //! | 24     | 8     | durable_lsn | everything before it was on the disk when the frame was built         |
 //! | 32     | 4     | payload_crc | CRC-32 of index, term, payload; an entry's is the leader's own        |
 //! | 36     | 4     | header_crc  | CRC-32 of salt, segment id, offset, bytes 0..36: bound to its place   |
 //! | 40     | n     | payload     | then zeros up to a multiple of 8                                      |
 //!
-//! Little-endian throughout. Because salt, segment and offset are in the checksum, a frame copied,
-//! misdirected or left over from another file or place does not pass.
+//! Integers are little-endian. The header checksum covers salt, segment and offset, so a frame that was copied, misdirected or
+//! left over from another file or offset fails verification.
 
 use crate::lsn::{Lsn, SegmentId};
 use crate::segment::Header;
@@ -27,26 +27,19 @@ const OPEN_PAYLOAD: usize = 96;
 const HARD_STATE_PAYLOAD: usize = 16;
 const SNAPSHOT_PAYLOAD: usize = 48;
 const SEAL_PAYLOAD: usize = 8;
-/// Bytes of an OPEN frame.
 pub(crate) const OPEN_LEN: u64 = frame_len(OPEN_PAYLOAD as u64);
-/// Bytes of a HARDSTATE frame.
 pub(crate) const HARD_STATE_LEN: u64 = frame_len(HARD_STATE_PAYLOAD as u64);
-/// Bytes of a TRUNCATE frame.
 pub(crate) const TRUNCATE_LEN: u64 = frame_len(0);
-/// Bytes of a SNAPSHOT frame.
 pub(crate) const SNAPSHOT_LEN: u64 = frame_len(SNAPSHOT_PAYLOAD as u64);
-/// Bytes of a SYNCED frame.
 pub(crate) const SYNCED_LEN: u64 = frame_len(0);
-/// Bytes of a SEAL frame.
 pub(crate) const SEAL_LEN: u64 = frame_len(SEAL_PAYLOAD as u64);
-/// Kept free behind every other frame, so that what was synced can be attested and the segment sealed.
+/// Space kept free after every other frame, so that a witness can always be written and the segment sealed.
 pub(crate) const RESERVE: u64 = SYNCED_LEN + SEAL_LEN;
 
-/// The first frame of a segment: the log's state where the segment begins, so that nothing older is needed to
-/// know it.
+/// The first frame of a segment: the log's state at the start of the segment, so that replay needs no older segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Open {
-    /// Where the segment before this one ends, behind its SEAL; 0:0 for the first.
+    /// The end of the previous segment, after its SEAL; 0:0 in the first segment.
     pub(crate) previous: Lsn,
     /// The log's last entry.
     pub(crate) last: Position,
@@ -54,27 +47,27 @@ pub(crate) struct Open {
     pub(crate) snapshot: Option<SnapshotId>,
 }
 
-/// What a frame says.
+/// A decoded frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Record<'a> {
     /// 1. First in its segment, and only there.
     Open(Open),
     /// 2. New term or vote. The commit index is not kept: Raft does not need it, and a torn batch could contradict it.
     HardState(HardState),
-    /// 3. The log's new last entry: the only way back.
+    /// 3. The log's new last entry: the only way to roll the log back.
     Truncate(Position),
     /// 4. The next entry.
     Entry { position: Position, payload: &'a [u8], payload_crc: u32 },
-    /// 5. A snapshot stands for everything up to its position.
+    /// 5. A snapshot replaces all entries up to its position.
     Snapshot(SnapshotMark),
-    /// 6. Nothing but its durable_lsn.
+    /// 6. A witness: carries only its durable_lsn.
     Synced,
     /// 7. Last in its segment; the next one exists, durably.
     Seal { next: SegmentId },
 }
 
 impl Record<'_> {
-    /// The kind's number and name.
+    /// The kind's number on disk.
     pub(crate) fn kind(&self) -> u8 {
         match self {
             Record::Open(_) => 1,
@@ -102,7 +95,7 @@ pub(crate) fn kind_name(kind: u8) -> &'static str {
     }
 }
 
-/// The part of a frame's checksum that its file gives. Made once per segment, copied for each frame.
+/// The per-file prefix of the header checksum (salt and segment id). Computed once per segment, cloned for each frame.
 #[derive(Clone, Debug)]
 pub(crate) struct Seed {
     segment: SegmentId,
@@ -125,7 +118,7 @@ impl Seed {
     }
 }
 
-/// Appends `record` to `out` as the frame that stands at `offset` of the file.
+/// Appends `record` to `out`, encoded as the frame at `offset` of the file.
 pub(crate) fn encode(record: &Record<'_>, durable: Lsn, seed: &Seed, offset: u64, out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + HEADER, 0);
@@ -145,7 +138,7 @@ pub(crate) fn encode(record: &Record<'_>, durable: Lsn, seed: &Seed, offset: u64
     header[36..40].copy_from_slice(&header_crc.to_le_bytes());
 }
 
-/// The payload's bytes; the header's index and term; the checksum where it comes with the record.
+/// Appends the payload to `out`. Returns the header's index and term, and the payload checksum if the record brings its own.
 fn encode_payload(record: &Record<'_>, out: &mut Vec<u8>) -> (Position, Option<u32>) {
     match record {
         Record::Open(open) => {
@@ -206,28 +199,27 @@ pub(crate) struct Frame<'a> {
     pub(crate) payload_crc: u32,
 }
 
-/// What stands at a place of a segment.
+/// The result of reading a frame at some offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found<'a> {
-    /// A frame that checks out.
     Valid(Frame<'a>),
-    /// Never written: zeros for a header.
+    /// Never written: the header is all zeros.
     Zero,
-    /// Neither. With an intact header the frame still tells what it was.
+    /// Neither valid nor zeros. `kind` and `position` are known if the header is intact.
     Bad { kind: Option<u8>, position: Option<Position>, what: &'static str },
 }
 
-/// Reads what stands at `offset` of `file`, a whole segment from its header on.
+/// Reads the frame at `offset` of `file`, which is a whole segment including its header.
 pub(crate) fn read<'a>(seed: &Seed, file: &'a [u8], offset: u64) -> Found<'a> {
     read_frame(seed, usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default(), offset)
 }
 
-/// The same, where `rest` is what is at hand of the file from `offset` on.
+/// As [`read`], where `rest` is the available part of the file from `offset` on.
 pub(crate) fn read_frame<'a>(seed: &Seed, rest: &'a [u8], offset: u64) -> Found<'a> {
     let Some(header) = rest.first_chunk::<HEADER>() else {
         return match rest.iter().all(|&byte| byte == 0) {
             true => Found::Zero,
-            false => Found::Bad { kind: None, position: None, what: "bytes behind the last frame" },
+            false => Found::Bad { kind: None, position: None, what: "bytes after the last frame" },
         };
     };
     if header.iter().all(|&byte| byte == 0) {
@@ -250,13 +242,13 @@ pub(crate) fn read_frame<'a>(seed: &Seed, rest: &'a [u8], offset: u64) -> Found<
         return bad("the payload does not match its checksum");
     }
     if padding.iter().any(|&byte| byte != 0) {
-        return bad("the padding behind the payload is not zero");
+        return bad("the padding after the payload is not zero");
     }
     let Fields { kind, position, durable, payload_crc, .. } = fields;
     Found::Valid(Frame { kind, position, durable, payload, payload_crc })
 }
 
-/// Bytes of the frame that begins with `header`, if that is true.
+/// The frame length that `header` claims, unverified.
 pub(crate) fn claimed_len(header: &[u8]) -> usize {
     header.first_chunk::<HEADER>().map_or(HEADER, |header| {
         (le32(header, 4) as usize).next_multiple_of(FRAME_ALIGN as usize).saturating_add(HEADER)
@@ -300,16 +292,15 @@ fn le64(bytes: &[u8; HEADER], at: usize) -> u64 {
     u64::from_le_bytes(number)
 }
 
-/// The highest durable_lsn in any frame header of `file` from `offset` on, and where it stands. A header
-/// alone is witness enough: whoever built it knew what was synced, whether or not its payload made it to the
-/// disk. No frame knows of anything behind itself: what says so is a payload's bytes that pass for a header
-/// by chance.
+/// The highest durable_lsn in any frame header of `file` from `offset` on, and that header's offset. A header alone is a valid
+/// witness: the writer knew what was synced, whether or not the payload reached the disk. A durable_lsn above the header's own
+/// LSN is ignored: such a "header" is payload bytes that match the checksum by chance.
 pub(crate) fn highest_promise(seed: &Seed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
     let step = FRAME_ALIGN as usize;
     let mut highest: Option<(Lsn, u64)> = None;
     let mut at = offset.next_multiple_of(FRAME_ALIGN) as usize;
     while let Some(header) = file.get(at..).and_then(|rest| rest.first_chunk::<HEADER>()) {
-        // Nearly all of a file is zeros: many at a time.
+        // Most of a file is zeros: skip them in blocks.
         if file[at..].starts_with(&[0; 256]) {
             at += 256;
             continue;
@@ -332,8 +323,7 @@ impl<'a> Frame<'a> {
         frame_len(self.payload.len() as u64)
     }
 
-    /// What the frame says. An error is a frame that checks out and yet makes no sense: damage, or a later
-    /// format.
+    /// Decodes the frame. An error means valid checksums but invalid fields: damage, or a later format.
     pub(crate) fn record(&self) -> Result<Record<'a>, String> {
         let wrong = || {
             format!(
@@ -376,7 +366,7 @@ impl Take<'_> {
         self.bytes().map(u64::from_le_bytes)
     }
 
-    /// The vote, and whether a snapshot is named.
+    /// The vote, and whether the snapshot flag is set.
     fn vote(&mut self) -> Option<(Option<NodeId>, bool)> {
         let (vote, flags) = (self.number()?, self.number()?);
         let known = flags & !(HAS_VOTE | HAS_SNAPSHOT) == 0 && (flags & HAS_VOTE != 0 || vote == 0);

@@ -1,18 +1,17 @@
-//! Opening a directory: take the lock, verify everything that counts, cut what was never acknowledged, and hand over.
+//! Recovery: lock the directory, verify the log and its snapshot, drop the unacknowledged tail, and start the writer.
 //!
-//! The order is the point (FORMAT.md tells why of each step):
+//! The order of the steps matters (FORMAT.md gives the reasons):
 //!
 //! 1. lock the directory;
 //! 2. read NODE and all segment headers, delete unfinished files ([`survey`]);
-//! 3. sync what is there before reading it: a killed process leaves bytes that can be seen and are not durable;
-//! 4. walk the frames from where the log begins to the first place that is not a frame ([`walk`]), replaying them
-//!    ([`replay`]);
-//! 5. look for a witness behind that place, and decide ([`cases`]);
-//! 6. sync the snapshot and check it;
-//! 7. write the tail again and zeros behind it, attest it ([`repair`]);
-//! 8. only now unlink what is superfluous.
+//! 3. sync the files before reading them: a killed process leaves bytes that are visible but not durable;
+//! 4. walk the frames from the log's start to the first offset without a valid frame ([`walk`]), replaying them ([`replay`]);
+//! 5. look for a witness after that offset (a frame that proves it was synced), to tell damage from a torn tail ([`cases`]);
+//! 6. sync the snapshot and verify it;
+//! 7. rewrite the tail, zero the rest of the segment, and write a witness ([`repair`]);
+//! 8. only now unlink obsolete files.
 //!
-//! Nothing up to step 6 changes what a later open would find, and dying anywhere and opening again gives the same log.
+//! Nothing up to step 6 changes what a later open would find. Recovery is idempotent: a crash at any step leads to the same log.
 
 mod cases;
 mod create;
@@ -41,34 +40,33 @@ use repair::Cleared;
 pub(crate) use survey::{Survey, survey};
 pub(crate) use walk::{Walked, load, walk};
 
-/// What an opened directory holds.
+/// The state recovered from a data directory.
 #[derive(Debug)]
 pub struct Recovered {
     /// The directory's id.
     pub disk_id: DiskId,
-    /// The directory was made just now.
+    /// This call created the log.
     pub fresh: bool,
     /// Term and vote.
     pub hard_state: HardState,
-    /// The snapshot in force; its file is there and was verified.
+    /// The current snapshot; its file exists and was verified.
     pub snapshot: Option<SnapshotId>,
     /// Every entry above the snapshot, the first at `snapshot.index + 1` (1 without one).
     pub log: Vec<EntryMeta>,
     /// The last entry; the snapshot's position where the log is empty.
     pub last: Position,
-    /// Those of `log` that stand in the segment still being written: keep them on the heap.
+    /// The entries of `log` that are in the active segment. The caller must keep them in memory.
     pub tail: Vec<Entry>,
-    /// The full segments, oldest first: every entry of `log` that is not in `tail` can be read from them
-    /// ([`crate::find`]).
+    /// The sealed segments, oldest first. They hold every entry of `log` that is not in `tail` ([`crate::find`]).
     pub sealed: Vec<Arc<SealedSegment>>,
-    /// Bytes behind the log's end that were never acknowledged, and are gone.
+    /// Bytes of the unacknowledged tail that recovery dropped.
     pub dropped_tail_bytes: u64,
 }
 
-/// Opens `dir`, making it if there is nothing yet: takes the lock, verifies everything, repairs the tail.
+/// Opens the log in `dir`, creating it if there is none: takes the lock, verifies everything and repairs the tail.
 ///
 /// # Errors
-/// See [`OpenError`]. Nothing acknowledged was touched, whichever it is.
+/// See [`OpenError`]. No acknowledged data was modified, whatever the error.
 pub fn open<F: Fs>(
     fs: F,
     dir: &Path,
@@ -78,10 +76,10 @@ pub fn open<F: Fs>(
     open_and_keep(fs, dir, identity, options, None).map(|(wal, recovered, _)| (wal, recovered))
 }
 
-/// As [`open`], and hands out every entry above the snapshot whose payload begins with `keep`: whole and in order, also
-/// from sealed segments.
+/// As [`open`], and also returns every entry above the snapshot whose payload begins with `keep`: with payloads, in order,
+/// including those in sealed segments.
 ///
-/// Such entries are not for programs that do not know them: before the first one is on the disk, NODE gets version 2.
+/// Such entries require format version 2: NODE is upgraded before the first one is written, so older releases refuse the log.
 ///
 /// # Errors
 /// As [`open`].
@@ -109,7 +107,7 @@ fn open_and_keep<F: Fs>(
         tracing::error!(
             dir = %dir.display(),
             why,
-            "what is acknowledged here may be gone after a power cut or a restart: use a directory on a disk"
+            "acknowledged writes may be lost in a power cut or a restart: use a directory on a durable disk"
         );
     }
     aside::go_on(&fs, dir)?;
@@ -138,18 +136,18 @@ fn open_and_keep<F: Fs>(
     Ok((resume(fs, options, keep, &survey, walked, cleared, lock)?, recovered, kept))
 }
 
-/// Where the log of a directory ends that somebody has locked. Changes nothing.
+/// The end of the log in a directory that the caller has locked. Changes nothing.
 pub(crate) fn end<F: Fs>(fs: &F, dir: &Path) -> Result<Lsn, OpenError> {
     let walked = walk(fs, &survey(fs, dir)?, None)?;
     check(&walked).map(|()| walked.end)
 }
 
-/// Whether a walked log is sound; the error is the one that [`open`] gives.
+/// Checks that a walked log is intact; the error is the one that [`open`] returns.
 pub(crate) fn check(walked: &Walked) -> Result<(), OpenError> {
     cases::decide(walked).map(|_| ())
 }
 
-/// Takes the directory, or says who has it.
+/// Locks the directory. If it is in use, the error names the holder.
 pub(crate) fn take_lock<F: Fs>(fs: &F, dir: &Path, claim: Claim) -> Result<F::Lock, OpenError> {
     fs.claim(dir, claim).map_err(|error| match error {
         LockError::Held { pid } => OpenError::InUse { path: dir.to_owned(), pid },
@@ -157,8 +155,8 @@ pub(crate) fn take_lock<F: Fs>(fs: &F, dir: &Path, claim: Claim) -> Result<F::Lo
     })
 }
 
-/// The snapshot that the log refers to must exist and be whole: the entries it stands for are gone. Its roster; empty where
-/// it has none.
+/// Verifies that the snapshot that the log refers to exists and is intact, since the entries it covers are gone. Returns its
+/// encoded configuration; empty if it has none.
 pub(crate) fn verify_snapshot<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -179,7 +177,7 @@ pub(crate) fn verify_snapshot<F: Fs>(
         }
         Err(SnapshotError::Io { op, path, source }) => Err(OpenError::Io { op, path, source }),
         Err(SnapshotError::Unsupported { path, what }) => Err(OpenError::Unsupported { path, what }),
-        // What only writing can say.
+        // These errors arise only when a snapshot is written.
         Err(
             other @ (SnapshotError::Mismatch { .. }
             | SnapshotError::TooLarge { .. }
@@ -253,7 +251,7 @@ fn resume<F: Fs>(
     let stale =
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
     let (dir, disk) = (survey.dir.clone(), survey.node.disk);
-    // What is left over is the first purge's business.
+    // The first purge deletes whatever recovery could not.
     let swept = if cleared == Cleared::Wholly { replay.state.base() } else { Position::ZERO };
     Ok(Wal::resume(Resume {
         fs,

@@ -1,8 +1,8 @@
-//! What can still be read of a log, damaged or not: for a restore, which takes from each log what others have lost.
+//! Salvages the readable part of a log, damaged or not, for a restore that takes from each log what the others have lost.
 //!
-//! A sound log is read up to its end. Of a damaged one every frame counts that checks out in its place. What is lost in
-//! between may have been a truncation with entries behind it, so a log with lost places is in [`Piece`]s: what one of them
-//! has before its last entry stood before that in the log, and of two that is not known.
+//! An intact log is read up to its end. In a damaged log, every frame that verifies at its offset is used. A gap may have held a
+//! truncation and new entries, so a log with gaps is split into [`Piece`]s. Entries of one piece were in the log together, in
+//! that order; for entries of different pieces that is unknown.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,8 +20,7 @@ use crate::segment::{self, HEADER_LEN, Header};
 use crate::snapshot;
 use crate::types::{DiskId, Entry, Index, Position, Term};
 
-/// A log that nobody has open, as far as it can be read. Holds the directory for as long as it lives, and changes nothing
-/// in it.
+/// The readable part of an offline log. Holds the directory's lock until it is dropped, and changes nothing in the directory.
 pub struct Salvaged<F: Fs> {
     fs: F,
     dir: PathBuf,
@@ -30,17 +29,17 @@ pub struct Salvaged<F: Fs> {
     damage: Option<Damage>,
     term: Term,
     places: BTreeMap<Index, Place>,
-    /// The piece that is being read, and where it goes on.
+    /// The piece that is being read.
     piece: Piece,
     pieces: u64,
     next: Lsn,
     kept: Vec<Entry>,
-    /// The segment that an entry was read from last.
+    /// Caches the segment from which the last entry was read.
     loaded: Option<(SegmentId, Seed, Vec<u8>)>,
     _lock: F::Lock,
 }
 
-/// A part of a log in which nothing is lost.
+/// Identifies a range of a log without gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece(u64);
 
@@ -49,11 +48,11 @@ pub struct Piece(u64);
 struct Place {
     term: Term,
     piece: Piece,
-    /// Where it stands; `None` where it cannot be read.
+    /// The frame's LSN; `None` if the entry cannot be read.
     at: Option<Lsn>,
 }
 
-/// Reads what there is in `dir`. Entries whose payload begins with `keep` are at hand at once.
+/// Scans the log in `dir`. Entries whose payload begins with `keep` are loaded at once, see [`Salvaged::kept`].
 ///
 /// # Errors
 /// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`] and [`OpenError::Io`], never [`OpenError::Damaged`].
@@ -98,7 +97,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
 }
 
 impl<F: Fs> Salvaged<F> {
-    /// Whose log it is; `None` where that is lost.
+    /// The cluster and node that the log belongs to; `None` if NODE is lost.
     pub fn identity(&self) -> Option<Identity> {
         self.identity
     }
@@ -113,33 +112,33 @@ impl<F: Fs> Salvaged<F> {
         self.places.keys().copied().collect()
     }
 
-    /// Why the log would not open. A damaged snapshot is found out when it is read.
+    /// Why the log would not open. A damaged snapshot is detected only when it is read.
     pub fn damage(&self) -> Option<&Damage> {
         self.damage.as_ref()
     }
 
-    /// The highest term that it tells of.
+    /// The highest term found in the log.
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// The last entry up to `limit` that it has, or once had.
+    /// The last entry up to `limit` that the log has, or once had.
     pub fn last(&self, limit: Index) -> Position {
         let last = self.places.range(..=limit).next_back();
         last.map_or(Position::ZERO, |(index, place)| Position { index: *index, term: place.term })
     }
 
-    /// The term of the entry at `index`, also where the entry itself cannot be read, and the piece that it is in.
+    /// The term and the piece of the entry at `index`, even if the entry itself cannot be read.
     pub fn place(&self, index: Index) -> Option<(Term, Piece)> {
         self.places.get(&index).map(|place| (place.term, place.piece))
     }
 
-    /// The entries to be kept, in order.
+    /// The entries whose payload begins with the `keep` byte, in order.
     pub fn kept(&self) -> &[Entry] {
         &self.kept
     }
 
-    /// The snapshot files in the directory, sound or not, the newest first.
+    /// The snapshot files in the directory, intact or not, newest first.
     pub fn snapshots(&self) -> Result<Vec<PathBuf>, OpenError> {
         let names = self.fs.list(&self.dir).map_err(OpenError::io("list", &self.dir))?;
         let snapshots = names.into_iter().filter(|name| snapshot::parse_file_name(name).is_some());
@@ -160,7 +159,7 @@ impl<F: Fs> Salvaged<F> {
         }
     }
 
-    /// Takes in every frame of a segment before `end`, whatever stands between them.
+    /// Processes every frame of a segment before `end`, and skips the damage between them.
     fn scan(&mut self, id: SegmentId, seed: &Seed, bytes: &[u8], end: Lsn, keep: u8) {
         let mut offset = HEADER_LEN;
         while id.at(offset) < end && offset < bytes.len() as u64 {
@@ -171,21 +170,21 @@ impl<F: Fs> Salvaged<F> {
                     self.take(id.at(offset), &frame, keep);
                     frame.len()
                 }
-                // Its header is intact, and so is what it says of itself.
+                // The header is intact, so the entry's position and length are reliable.
                 Found::Bad { kind: Some(4), position: Some(position), .. } => {
                     let len = record::claimed_len(rest) as u64;
                     self.follow(id.at(offset), len, None);
                     self.put(position, None);
                     len
                 }
-                // Nearly all of a spare is zeros: many at a time.
+                // Most of a spare is zeros: skip them in blocks.
                 Found::Zero if rest.starts_with(&[0; 256]) => 256,
                 Found::Zero | Found::Bad { .. } => STEP,
             };
         }
     }
 
-    /// The next frame begins another piece where something is lost before it.
+    /// Starts a new piece if there is a gap before the frame at `at`.
     fn follow(&mut self, at: Lsn, len: u64, record: Option<Record<'_>>) {
         let follows = match record {
             Some(Record::Open(open)) => open.previous == self.next,
@@ -203,7 +202,7 @@ impl<F: Fs> Salvaged<F> {
             Ok(Record::Open(open)) => {
                 self.term = self.term.max(open.hard_state.term);
                 self.cut(open.last.index);
-                // Two logs that share an entry agree on everything before it, and so do two pieces of one.
+                // Two logs that share an entry agree on everything before it (Log Matching), and so do two pieces of one log.
                 if let Some(place) = self.places.get(&open.last.index).filter(|it| it.term == open.last.term)
                 {
                     self.piece = place.piece;
@@ -229,14 +228,14 @@ impl<F: Fs> Salvaged<F> {
         }
     }
 
-    /// An entry takes the place of all from its index on: the truncation before it may be lost.
+    /// Records an entry, which replaces all entries from its index on: the TRUNCATE frame before it may be lost.
     fn put(&mut self, position: Position, at: Option<Lsn>) {
         self.cut(position.index.prev());
         self.term = self.term.max(position.term);
         self.places.insert(position.index, Place { term: position.term, piece: self.piece, at });
     }
 
-    /// An entry was there, wherever it is.
+    /// Records that an entry existed at `position`, even if its frame was not found.
     fn know(&mut self, position: Position) {
         if position != Position::ZERO {
             let place = Place { term: position.term, piece: self.piece, at: None };
@@ -255,7 +254,7 @@ impl<F: Fs> Salvaged<F> {
     }
 }
 
-/// Where frames may stand.
+/// The scan's step: frames are aligned to it.
 const STEP: u64 = crate::types::FRAME_ALIGN;
 
 fn entry(frame: &Frame<'_>) -> Entry {
@@ -263,8 +262,7 @@ fn entry(frame: &Frame<'_>) -> Entry {
     Entry { position, payload: Bytes::copy_from_slice(frame.payload), payload_crc }
 }
 
-/// A segment with zeros for what the disk does not give back; `None` where its header is lost, and with it the key to its
-/// frames.
+/// Loads a segment, with zeros for unreadable sectors. `None` if its header is lost, and with it the salt that its frames need.
 fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Option<(Header, Vec<u8>)> {
     let file = fs.open(&dir.join(segment::file_name(id)), false).ok()?;
     let mut bytes = vec![0; file.len().ok().filter(|len| *len <= segment::CAPACITY_MAX)? as usize];
@@ -277,7 +275,7 @@ fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Option<(Header, Vec<u8>)> {
             }
         }
     }
-    // Behind its fields a header has zeros, and nobody needs them.
+    // The rest of the header block is padding: ignore damage there.
     bytes.get_mut(segment::FIELDS_LEN..HEADER_LEN as usize)?.fill(0);
     let header = Header::decode(bytes.get(..HEADER_LEN as usize)?).ok().filter(|header| header.id == id)?;
     Some((header, bytes))

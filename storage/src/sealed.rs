@@ -1,4 +1,4 @@
-//! Reading entries back from segments that are written no more, through a read-only map.
+//! Reads entries back from sealed segments, through a read-only map.
 
 use std::fmt;
 use std::io;
@@ -14,11 +14,10 @@ use crate::lsn::SegmentId;
 use crate::record::{self, Found, Record, Seed, read_frame};
 use crate::types::{Entry, Index};
 
-/// Bytes read at once for entries in a row: each read is a system call.
+/// Read-ahead for consecutive entries, since each read is a system call.
 const AHEAD: usize = 64 * 1024;
 
-/// Where in one segment each of its entries stands. What a later frame of the same segment took back is not
-/// in it.
+/// The offset of each entry in one segment. Entries that a later frame of the same segment truncated are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Table {
     first: Index,
@@ -26,7 +25,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Notes the next entry's place.
+    /// Records the next entry's offset.
     pub(crate) fn push(&mut self, index: Index, offset: u64) {
         if self.offsets.is_empty() {
             self.first = index;
@@ -34,12 +33,11 @@ impl Table {
         self.offsets.push(offset as u32); // below 2^30: segment::CAPACITY_MAX
     }
 
-    /// Forgets the entries above `last`.
+    /// Removes the entries above `last`.
     pub(crate) fn truncate(&mut self, last: Index) {
         self.offsets.truncate(last.next().0.saturating_sub(self.first.0) as usize);
     }
 
-    /// Forgets all of them.
     pub(crate) fn clear(&mut self) {
         self.offsets.clear();
     }
@@ -59,8 +57,8 @@ impl Table {
 
 /// One sealed segment, mapped. Cheap to share; stays readable after a purge has unlinked its file.
 ///
-/// Segments may overlap where the log went back: of several that hold an index the newest counts, see
-/// [`find`]. One whose last entry is not above the snapshot in force is of no more use.
+/// Segments may overlap after a truncation: of several that hold an index, the newest is authoritative, see [`find`]. A segment
+/// whose last entry is not above the current snapshot is obsolete.
 pub struct SealedSegment {
     path: PathBuf,
     id: SegmentId,
@@ -69,7 +67,7 @@ pub struct SealedSegment {
     file: Arc<dyn Mapped>,
 }
 
-// Its file is only read, so a panic leaves nothing half done; `dyn Mapped` does not say so.
+// The file is only read, so a panic leaves no broken state; `dyn Mapped` does not declare that.
 impl std::panic::UnwindSafe for SealedSegment {}
 impl std::panic::RefUnwindSafe for SealedSegment {}
 
@@ -104,27 +102,26 @@ impl SealedSegment {
         }
     }
 
-    /// Whether entry `index` stands in it.
+    /// Whether the segment holds entry `index`.
     pub fn holds(&self, index: Index) -> bool {
         self.table.offset(index).is_some()
     }
 
-    /// As many bytes at `offset` as the frame there says it has, and the file holds.
+    /// The frame at `offset`, with the length that its header claims, or up to the end of the file.
     fn frame(&self, offset: usize) -> io::Result<Bytes> {
         let header = self.file.read(offset, record::HEADER)?;
         self.file.read(offset, record::claimed_len(&header))
     }
 
-    /// Entry `index`, checked against both checksums, its payload on the heap. Waits for the disk.
+    /// Reads entry `index`, verifies both checksums and copies the payload to the heap. Blocks on the disk.
     ///
     /// # Errors
-    /// [`ReadError::Absent`] when the segment does not hold it, [`ReadError::Damaged`] when its bytes have
-    /// changed or the disk does not give them back.
+    /// [`ReadError::Absent`] if the segment does not hold the entry, [`ReadError::Damaged`] if it is corrupt or unreadable.
     pub fn entry(&self, index: Index) -> Result<Entry, ReadError> {
         self.checked(index, |offset| self.frame(offset))
     }
 
-    /// Each of these entries as [`SealedSegment::entry`] gives it, with fewer reads.
+    /// As [`SealedSegment::entry`] for each index in the range, with fewer reads.
     pub fn entries(
         &self,
         indexes: RangeInclusive<Index>,
@@ -132,7 +129,7 @@ impl SealedSegment {
         let (mut start, mut ahead) = (0, Ok(Bytes::new()));
         (indexes.start().0..=indexes.end().0).map(move |index| {
             self.checked(Index(index), |offset| {
-                // A bad sector further on withholds no entry before it, and is not tried again for each of them.
+                // If read-ahead fails, read frame by frame: a bad sector must not fail earlier entries, or be retried for each.
                 let Ok(bytes) = &ahead else { return self.frame(offset) };
                 if let Some(frame) = offset.checked_sub(start).and_then(|at| whole_frame(bytes, at)) {
                     return Ok(frame);
@@ -144,7 +141,7 @@ impl SealedSegment {
         })
     }
 
-    /// Entry `index`, from the bytes that `frame_at` gives for its offset.
+    /// Verifies and decodes entry `index` from the bytes that `frame_at` returns for its offset.
     fn checked(
         &self,
         index: Index,
@@ -175,14 +172,14 @@ impl SealedSegment {
     }
 }
 
-/// The frame at `at`, if `bytes` hold as much as it says it has.
+/// The frame at `at`, if `bytes` contains all of its claimed length.
 fn whole_frame(bytes: &Bytes, at: usize) -> Option<Bytes> {
     let rest = bytes.get(at..)?;
     let length = record::claimed_len(rest.get(..record::HEADER)?);
     (length <= rest.len()).then(|| bytes.slice(at..at + length))
 }
 
-/// Without the megabytes of its content.
+/// Omits the content, which may be megabytes.
 impl fmt::Debug for SealedSegment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut out = f.debug_struct("SealedSegment");
@@ -193,8 +190,7 @@ impl fmt::Debug for SealedSegment {
     }
 }
 
-/// The segment that holds the entry in force at `index`: the newest of those that hold it. `sealed` is in the
-/// order in which the segments were sealed.
+/// The segment with the current version of entry `index`: the newest that holds it. `sealed` must be ordered oldest first.
 pub fn find(sealed: &[Arc<SealedSegment>], index: Index) -> Option<&Arc<SealedSegment>> {
     sealed.iter().rev().find(|segment| segment.holds(index))
 }

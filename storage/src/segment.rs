@@ -1,7 +1,7 @@
-//! A segment file before its first frame: its name, its header block, and how one is made.
+//! Segment files: their names, their header block, and how they are created.
 //!
-//! A segment gets its name only when header and zeros are on the disk, so under a name nothing is ever half
-//! made: a bad header, or a length that is not the header's capacity, is damage.
+//! A segment is renamed into place only after its header and zero fill are durable, so a named segment is never incomplete: a bad
+//! header, or a length other than the header's capacity, is damage.
 //!
 //! | offset | bytes | field          | note                                                       |
 //! |--------|-------|----------------|------------------------------------------------------------|
@@ -29,21 +29,20 @@ use crate::wal::Pace;
 
 /// The format this code writes and reads.
 pub(crate) const VERSION: u32 = 1;
-/// Bytes ahead of the first frame.
+/// Bytes before the first frame.
 pub(crate) const HEADER_LEN: u64 = 4096;
-/// Bytes of the header block that carry something.
+/// Bytes of the header block that hold fields.
 pub(crate) const FIELDS_LEN: usize = 64;
 const MAGIC: [u8; 8] = *b"RAFTMAP\x01";
-/// Ids end here, so that an id and an offset share 64 bits.
+/// Exclusive upper bound of segment ids, so that an id and an offset fit into 64 bits.
 pub(crate) const ID_END: SegmentId = SegmentId(1 << 32);
 /// The largest segment; offsets must fit 32 bits with room to spare.
 pub(crate) const CAPACITY_MAX: u64 = 1 << 30;
-/// The smallest that could hold anything: header, OPEN, and the SYNCED and SEAL every segment keeps room for.
+/// The smallest valid segment: header, OPEN, and the space reserved for SYNCED and SEAL.
 pub(crate) const CAPACITY_MIN: u64 = HEADER_LEN + record::OPEN_LEN + record::RESERVE;
 /// Zeros are written in pieces of this many bytes.
 const ZEROS_STEP: usize = 1 << 20;
 
-/// What a segment says of itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) disk: DiskId,
@@ -52,12 +51,12 @@ pub(crate) struct Header {
     pub(crate) capacity: u64,
 }
 
-/// Why a header block was not taken.
+/// Why a header block was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum HeaderError {
     /// Written by another version of this format.
     Version(u32),
-    /// Not what was written.
+    /// Corrupt.
     Bad(&'static str),
 }
 
@@ -87,7 +86,7 @@ impl Header {
         if fields[0..8] != MAGIC {
             return Err(HeaderError::Bad("this is not a segment: wrong magic"));
         }
-        // Before everything else that a version may define: a later one may have moved it.
+        // Check the version before the other fields: a later version may have moved them.
         if u32_at(fields, 8) != VERSION {
             return Err(HeaderError::Version(u32_at(fields, 8)));
         }
@@ -109,7 +108,7 @@ impl Header {
         }
     }
 
-    /// Where frames may end: behind it there is always room for SYNCED and SEAL.
+    /// The offset by which frames must end. The space after it is reserved for SYNCED and SEAL.
     pub(crate) fn frames_end(&self) -> u64 {
         self.capacity - record::RESERVE
     }
@@ -127,24 +126,23 @@ fn u64_at(fields: &[u8; FIELDS_LEN], at: usize) -> u64 {
     u64::from_le_bytes(bytes)
 }
 
-/// The name of segment `id`.
 pub(crate) fn file_name(id: SegmentId) -> String {
     format!("seg-{:016x}.wal", id.0)
 }
 
-/// The id in a segment's name; `None` for every name that [`file_name`] does not make.
+/// The inverse of [`file_name`]; `None` for any name that it does not produce.
 pub(crate) fn parse_file_name(name: &str) -> Option<SegmentId> {
     let digits = name.strip_prefix("seg-")?.strip_suffix(".wal")?;
     let id = SegmentId(u64::from_str_radix(digits, 16).ok()?);
     ((SegmentId::FIRST..ID_END).contains(&id) && file_name(id) == name).then_some(id)
 }
 
-/// Bytes of a segment that holds an entry of `payload_max` bytes, whatever else it must hold.
+/// The smallest segment size that fits an entry of `payload_max` bytes besides the mandatory frames.
 pub(crate) fn capacity_for(payload_max: u32) -> u64 {
     (CAPACITY_MIN + frame_len(u64::from(payload_max))).next_multiple_of(HEADER_LEN)
 }
 
-/// A call that failed, and on what.
+/// A failed file system call, with its operation and path.
 #[derive(Debug)]
 pub(crate) struct IoFailed {
     pub(crate) op: &'static str,
@@ -155,23 +153,22 @@ pub(crate) struct IoFailed {
 }
 
 impl IoFailed {
-    /// Failed on a file that has no name yet, or only looked.
+    /// A failure that left the directory unchanged: of a read, or on a temporary file.
     pub(crate) fn before(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), source, directory_unknown: false }
     }
 
-    /// Failed while names change.
+    /// A failure while directory entries were changing.
     pub(crate) fn naming(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), source, directory_unknown: true }
     }
 
-    /// Failed to change one name. Where there is no space to do so, nothing has changed.
+    /// A failed change of a single name. If the cause is lack of space, nothing has changed.
     pub(crate) fn one_name(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), directory_unknown: !is_no_space(&source), source }
     }
 
-    /// Whether it may be tried again when there is space. A directory sync that failed may not, whatever it
-    /// failed for.
+    /// Whether the call may be retried once there is space. A failed directory sync may never be, whatever its cause.
     pub(crate) fn lacks_space(&self) -> bool {
         is_no_space(&self.source) && !self.directory_unknown
     }
@@ -183,8 +180,7 @@ impl From<IoFailed> for OpenError {
     }
 }
 
-/// Makes a segment, durable under its name: header, then `frames`, then zeros up to its capacity. Replaces
-/// what bore the name.
+/// Creates a segment durably: header, then `frames`, then zeros up to its capacity. Replaces any file of the same name.
 pub(crate) fn make<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -206,14 +202,14 @@ pub(crate) fn make<F: Fs>(
     Ok(file)
 }
 
-/// A file's random number: frames of another file, even of the same id, do not pass for its own.
+/// A random per-file salt for frame checksums, so that frames of another file never verify, even with the same segment id.
 pub(crate) fn salt<F: Fs>(fs: &F) -> io::Result<u64> {
     let [a, b, c, d, e, f, g, h, ..] = fs.entropy()?;
     Ok(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
 }
 
-/// Writes zeros over `range`. Real ones: a hole, or blocks merely reserved, would cost a journal commit when
-/// the log's sync comes to them. Where there is a pace to keep, they are synced on the way.
+/// Writes real zeros over `range`: a hole, or blocks that are merely reserved, would cost a journal commit when the log syncs
+/// them later. With a `pace`, the zeros are synced in steps.
 pub(crate) fn fill_zeros(file: &impl File, range: Range<u64>, pace: Option<&Pace>) -> io::Result<()> {
     let Range { start: mut from, end: to } = range;
     let zeros = vec![0; ZEROS_STEP.min(to.saturating_sub(from) as usize)];

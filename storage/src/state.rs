@@ -1,9 +1,9 @@
-//! What the log says in sum, and which frame may follow which. The writer checks a batch by it before it is
-//! queued, recovery checks every frame by it: one set of rules at both ends.
+//! The log's cumulative state, and the rules for which frame may follow which. The writer validates each batch with these rules
+//! before it queues it, and recovery validates each frame with them.
 
 use crate::types::{HardState, Position, SnapshotId, SnapshotMark};
 
-/// The log's state behind some frame.
+/// The log's state after a given frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogState {
     pub(crate) last: Position,
@@ -12,16 +12,16 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
-    /// The last entry that a snapshot stands for; the place before the first one where there is none.
+    /// The last entry that the current snapshot covers; `Position::ZERO` without a snapshot.
     pub(crate) fn base(&self) -> Position {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
-    /// Terms never go back, and a vote once given stays for its term (Raft paper, Figure 2).
+    /// The term never decreases, and a vote never changes within its term (Raft paper, Figure 2).
     pub(crate) fn set_hard_state(&mut self, new: HardState) -> Result<(), String> {
         let old = self.hard_state;
         if new.term < old.term {
-            return Err(format!("term {} behind term {}", new.term, old.term));
+            return Err(format!("term {} after term {}", new.term, old.term));
         }
         if new.term == old.term && old.vote.is_some() && new.vote != old.vote {
             return Err(format!("another vote in term {}", new.term));
@@ -32,10 +32,9 @@ impl LogState {
 
     pub(crate) fn truncate(&mut self, to: Position) -> Result<(), String> {
         if to.index > self.last.index {
-            return Err(format!("truncation to {to} behind the last entry {}", self.last));
+            return Err(format!("truncation to {to} beyond the last entry {}", self.last));
         }
-        // The snapshot in force here, not the log's final one: a later snapshot may well stand above this
-        // place.
+        // Compare with the snapshot that is current at this frame, not the log's final one, which may be above `to`.
         if to.index < self.base().index {
             return Err(format!("truncation to {to} below the snapshot of {}", self.base()));
         }
@@ -49,11 +48,11 @@ impl LogState {
 
     pub(crate) fn append(&mut self, entry: Position) -> Result<(), String> {
         if self.last.index.0.checked_add(1) != Some(entry.index.0) {
-            return Err(format!("entry {entry} behind {}", self.last));
+            return Err(format!("entry {entry} after {}", self.last));
         }
         if entry.term < self.last.term || entry.term > self.hard_state.term {
             let (last, term) = (self.last, self.hard_state.term);
-            return Err(format!("entry {entry} behind {last} in term {term}"));
+            return Err(format!("entry {entry} after {last} in term {term}"));
         }
         self.last = entry;
         Ok(())
@@ -62,7 +61,7 @@ impl LogState {
     pub(crate) fn mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         let to = mark.snapshot.position;
         if to.index < self.base().index || to.term < self.base().term || to.index.0 == 0 {
-            return Err(format!("snapshot of {to} behind the snapshot of {}", self.base()));
+            return Err(format!("snapshot of {to} after the snapshot of {}", self.base()));
         }
         if to.term > self.hard_state.term {
             return Err(format!("snapshot of {to} in term {}", self.hard_state.term));

@@ -1,5 +1,5 @@
-//! The words the whole project shares, and the one type of each: from the leader to its disk, over the wire,
-//! to the follower's disk and into the map. Nothing here does I/O.
+//! The basic types that the whole project shares: the leader, the disk, the network and the map all use the same ones. Nothing
+//! here does I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,43 +7,41 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A leader's reign. 0 is the time before the first election.
+/// A Raft term. 0 is the time before the first election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Term(pub u64);
 
-/// A place in the log, counted from 1. 0 is the place before the first entry.
+/// A log index, counted from 1. 0 stands for "before the first entry".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Index(pub u64);
 
-/// A member of the cluster, chosen by the operator, at least 1. Never given to another machine or another
-/// disk.
+/// A member's id, chosen by the operator, at least 1. Never reused for another machine or another disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// One cluster among others: 16 bytes that every member carries in its certificate and on its disk.
+/// Identifies a cluster: 16 bytes that every member has in its certificate and in its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// One log directory, drawn at random when it is made: a wiped or replaced disk shows a new one.
+/// Identifies a data directory. Generated randomly with the directory, so a wiped or replaced disk has a new id.
 #[doc(alias("DataDirectoryId"))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DiskId(pub [u8; 16]);
 
-/// An entry's id: where it stands and which reign wrote it. Two logs that share one agree on everything up to
-/// it (the Log Matching property, Raft paper 5.3).
+/// An entry's id: its index and term. Two logs that share one are identical up to that entry (the Log Matching property, Raft
+/// paper 5.3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
-    /// Where the entry stands.
+    /// The entry's index.
     pub index: Index,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
 }
 
-/// What a node must never forget between two lives: its term and whom it voted for in it (Raft paper, Figure
-/// 2).
+/// The Raft state that must survive a restart: the current term and the vote in it (Raft paper, Figure 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HardState {
-    /// The latest term this node has seen. Never goes back.
+    /// The latest term this node has seen. Never decreases.
     pub term: Term,
     /// The candidate that has this node's vote in `term`, if any. Once set it stays for that term.
     pub vote: Option<NodeId>,
@@ -59,26 +57,26 @@ pub const fn frame_len(payload_len: u64) -> u64 {
     FRAME_HEADER + payload_len.next_multiple_of(FRAME_ALIGN)
 }
 
-/// One entry of the replicated log. `payload_crc` is made once, where the entry is born, and checked at every
-/// hop: when it arrives from a peer, when it is read back from disk, before it is applied.
+/// One entry of the replicated log. The leader computes `payload_crc` once, and it is verified at every hop: on arrival from a
+/// peer, when read back from disk, and before the entry is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Where it stands, and the term of the leader that made it.
+    /// The entry's index and term.
     pub position: Position,
-    /// What it carries. Raft does not look inside, except at the first byte (the entry's kind).
+    /// The entry's data. Raft reads only the first byte (the entry's kind).
     pub payload: Bytes,
     /// CRC-32 of (index, term, payload): see [`payload_crc`].
     pub payload_crc: u32,
 }
 
 impl Entry {
-    /// A new entry, its checksum made here. Only a leader makes entries.
+    /// Creates an entry and computes its checksum. Only a leader creates entries.
     pub fn new(position: Position, payload: Bytes) -> Self {
         let payload_crc = payload_crc(position, &payload);
         Self { position, payload, payload_crc }
     }
 
-    /// Whether the payload is still what the leader wrote, for this place and term.
+    /// Whether the checksum still matches the index, term and payload.
     pub fn is_intact(&self) -> bool {
         payload_crc(self.position, &self.payload) == self.payload_crc
     }
@@ -98,11 +96,10 @@ pub fn payload_crc(position: Position, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// What the log remembers of an entry without its payload: enough to answer for its term and its bytes on
-/// disk.
+/// An entry's metadata: enough to look up its term and its size on disk without the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
     /// Bytes of its payload, without frame header and padding.
     pub payload_len: u32,
@@ -111,11 +108,11 @@ pub struct EntryMeta {
 /// The cluster's members. Fixed by the bootstrap entry; snapshots carry them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// The members whose votes and copies count towards a majority.
+    /// The members that count towards a quorum, for elections and for replication.
     pub voters: BTreeSet<NodeId>,
 }
 
-/// A snapshot file, named by what it holds: everything up to and including `position`.
+/// Identifies a snapshot file, which covers the log up to and including `position`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SnapshotId {
     /// The last entry whose effect the snapshot contains.
@@ -126,27 +123,26 @@ pub struct SnapshotId {
     pub digest: [u8; 32],
 }
 
-/// A snapshot's record in the log: from here on it stands for everything up to its position.
+/// A snapshot's record in the log: from this record on, the snapshot replaces all entries up to its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotMark {
     /// The published file. It must be durable under its name before the mark is written.
     pub snapshot: SnapshotId,
-    /// The log is empty from here on: the snapshot came from a leader and the entries held here did not match
-    /// it.
+    /// Discard the whole log: the snapshot was installed from a leader, and the local entries did not match it.
     pub reset: bool,
 }
 
-/// What one `Ready` asks of the disk, carried out in the order of its fields. Every prefix of it is a legal
-/// Raft state, so a crash may cut it at any frame.
+/// The writes that one `Ready` requires, applied in field order. Every prefix is a valid Raft state, so a crash may cut the batch
+/// at any frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     /// New term or vote.
     pub hard_state: Option<HardState>,
-    /// The log's new last entry: everything above it goes. The only way back.
+    /// The log's new last entry: all entries above it are discarded. This is the only way to roll the log back.
     pub truncate: Option<Position>,
-    /// Entries, contiguous, right behind the last one.
+    /// Contiguous entries that directly follow the last one.
     pub entries: Vec<Entry>,
-    /// A snapshot that counts from now on.
+    /// A snapshot that becomes the current one.
     pub snapshot: Option<SnapshotMark>,
 }
 
@@ -158,22 +154,22 @@ impl Term {
 }
 
 impl Index {
-    /// The place after this one.
+    /// The next index.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The place before this one; 0 stays 0.
+    /// The previous index; 0 stays 0.
     pub fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 }
 
 impl Position {
-    /// The place before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self { index: Index(0), term: Term(0) };
 
-    /// The entry at `index` made in `term`.
+    /// The position of the entry at `index` in `term`.
     pub const fn new(index: u64, term: u64) -> Self {
         Self { index: Index(index), term: Term(term) }
     }

@@ -1,5 +1,4 @@
-//! Looking at a directory that nobody has open: the same recovery, without its repairs, and the frames one by
-//! one.
+//! Offline inspection of a data directory: recovery's checks without its repairs, and a dump of the frames.
 
 use std::path::{Path, PathBuf};
 
@@ -13,67 +12,64 @@ use crate::segment::HEADER_LEN;
 use crate::snapshot;
 use crate::types::{HardState, Position, SnapshotId};
 
-/// One thing that was checked and found sound.
+/// A file that was verified and is intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
     /// A segment of the log.
     Segment {
         /// The file.
         path: PathBuf,
-        /// Its part in the log.
+        /// Its role in the log.
         part: Part,
     },
     /// A snapshot file.
     Snapshot {
         /// The file.
         path: PathBuf,
-        /// The log refers to it; others are unlinked at the next open.
+        /// This is the current snapshot, which the log refers to. Others are unlinked at the next open.
         in_force: bool,
     },
 }
 
-/// A segment's part in the log.
+/// A segment's role in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// The log goes on behind it.
+    /// Sealed: the log continues in the next segment.
     Sealed,
     /// The log ends in it.
     Tail,
-    /// Not begun yet.
+    /// Preallocated, not used yet.
     Spare,
     /// Left over from a purge: unlinked at the next open.
     Superfluous,
 }
 
-/// What a sound directory holds.
+/// The contents of an intact data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// Whose directory it is.
+    /// The cluster and node that the directory belongs to.
     pub identity: Identity,
-    /// Frames that recovery walks.
+    /// The number of frames that recovery replays.
     pub frames: u64,
     /// The last entry.
     pub last: Position,
     /// Term and vote.
     pub hard_state: HardState,
-    /// The snapshot in force.
+    /// The current snapshot.
     pub snapshot: Option<SnapshotId>,
-    /// Bytes behind the log's end that were never acknowledged: the next open drops them. Not damage.
+    /// Bytes of the unacknowledged tail, which the next open drops. Not damage.
     pub tail_bytes: u64,
 }
 
-/// Who has `dir` open, if anybody does: [`OpenError::InUse`]. Changes nothing, and waits a quarter of a
-/// second at most.
+/// Returns [`OpenError::InUse`], with the holder, if `dir` is open. Changes nothing, and waits at most 250 ms.
 pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
     recover::take_lock(fs, dir, Claim::Look).err().filter(|error| matches!(error, OpenError::InUse { .. }))
 }
 
-/// Checks a directory as [`crate::open`] does and changes nothing in it. `report` hears of each file that is
-/// sound.
+/// Checks a directory as [`crate::open`] does, without changing it. Calls `report` for each intact file.
 ///
 /// # Errors
-/// What opening would say, in the same words; [`OpenError::InUse`] when somebody has the directory open;
-/// [`OpenError::Empty`] when there is no log in it.
+/// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log.
 pub fn verify<F: Fs>(fs: F, dir: &Path, mut report: impl FnMut(Finding)) -> Result<Summary, OpenError> {
     let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
     crate::forgot::check(&fs, dir)?;
@@ -103,7 +99,7 @@ pub fn verify<F: Fs>(fs: F, dir: &Path, mut report: impl FnMut(Finding)) -> Resu
     })
 }
 
-/// Snapshots that the log does not refer to do not count, sound or not: a crash may leave one.
+/// Damage in a snapshot that the log does not refer to is not an error: a crash may leave such a file.
 fn report_snapshots<F: Fs>(
     fs: &F,
     survey: &Survey,
@@ -131,33 +127,32 @@ pub enum DumpLine {
         /// Bytes of the file.
         capacity: u64,
     },
-    /// A frame that checks out by itself.
+    /// A frame with valid checksums, not checked against its neighbours.
     Frame {
-        /// Where it stands.
+        /// Its LSN.
         at: Lsn,
         /// Its kind's name.
         kind: &'static str,
-        /// The entry it speaks of; 0@0 where it speaks of none.
+        /// The entry it refers to; 0@0 if none.
         position: Position,
         /// Bytes of its payload.
         payload_len: u64,
-        /// What it knew to be durable.
+        /// Its durable_lsn: everything before this LSN was synced when the frame was built.
         durable: Lsn,
     },
     /// No more frames in this segment.
     End {
         /// Where they end.
         at: Lsn,
-        /// What stands there; `None` for zeros or the end of the file.
+        /// Why the bytes there are not a frame; `None` for zeros or the end of the file.
         what: Option<&'static str>,
     },
 }
 
-/// Shows every frame of every segment, in order, up to the first place in each that is no frame. Changes
-/// nothing.
+/// Calls `show` for every frame of every segment, in order, up to the first invalid frame of each. Changes nothing.
 ///
 /// # Errors
-/// As [`verify`], as far as NODE and segment headers go: damaged frames are shown, not refused.
+/// As [`verify`], but only for NODE and segment headers: a damaged frame is shown, and is not an error.
 pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<(), OpenError> {
     let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
     let survey = recover::survey(&fs, dir)?;

@@ -1,16 +1,16 @@
-//! The writer's side of the log: a queue of batches in, one write and one fdatasync for as many as fit, and a
-//! word on what is durable now.
+//! The writer of the write-ahead log. It queues batches, group-commits as many as fit with one write and one fdatasync, and
+//! reports what is durable.
 //!
-//! One thread owns it. Nothing here waits: making spare segments and unlinking old ones are [`Chore`]s that
-//! any thread may run, so a rotation costs the writer no more than any other batch.
+//! One thread owns the log. Preallocating segments (*spares*) and deleting compacted ones (a *purge*) are [`Chore`]s that any
+//! thread may run, so a segment rotation costs the writer no more than any other batch. Invariants:
 //!
-//! 1. `durable` moves in one place, after a successful fdatasync, and never passes bytes that it did not cover.
-//! 2. Before a batch is reported durable, a frame that says so stands behind it (SYNCED, or OPEN in the next segment):
-//!    written, not synced. A killed process thus leaves no acknowledged byte without a witness.
-//! 3. Behind every frame there is room for SYNCED and SEAL.
-//! 4. The first failed write or sync is final. A write in place for which the file system has no room is not: where
-//!    that copies on write, it may. Nothing was promised of those bytes, no sync has covered them, and they are made again
-//!    as they were, at their place. So whatever part of them a crash leaves is the torn end of an unfinished write.
+//! 1. `durable` advances in one place, after a successful fdatasync, and only over the bytes that it covered.
+//! 2. Before a batch is reported durable, a *witness* is written (not synced) after it: a frame that records the sync, SYNCED or
+//!    the next segment's OPEN. So a killed process leaves no acknowledged byte without a witness.
+//! 3. After every frame there is room for SYNCED and SEAL.
+//! 4. The first failed write or sync is fatal, except for an in-place write that finds no space, as it can on a copy-on-write
+//!    file system. Those bytes were neither synced nor acknowledged, and the retry writes the same bytes at the same offset. So
+//!    any part of them that a crash leaves is an ordinary torn tail.
 
 mod chore;
 mod latch;
@@ -42,57 +42,56 @@ use crate::types::{Batch, DiskId, Entry, Index, Position};
 use queue::Queue;
 use write::Write;
 
-/// A disk with room for this many more segments is not nearly full: no node takes in more than they hold
-/// before it writes.
+/// A disk with room for this many more segments is not nearly full: no node accepts more than that before it writes.
 const PLENTY: u64 = 8;
-/// Bytes kept for hard states and no-ops when the log takes in no other entries: a few dozen elections.
+/// Bytes reserved for hard states and no-ops once the log accepts no other entries: enough for a few dozen elections.
 const FOR_VOTES: u64 = 4096;
 
-/// A log, open for writing. Dropping it lets go of the directory, at once and without flushing, as a kill
-/// would; [`Wal::idle`] before that is a clean stop.
+/// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
+/// clean shutdown, call [`Wal::idle`] first.
 pub struct Wal<F: Fs> {
     fs: F,
     dir: PathBuf,
     options: Options,
-    /// The first byte of entries that programs of version 1 do not know; `None` once NODE tells them.
+    /// The first payload byte of entries that require format version 2; `None` once NODE has been upgraded.
     unknown: Option<u8>,
     disk: DiskId,
     latch: Latch,
     active: Active<F>,
-    /// Segments that recovery would walk, oldest first, the active one last.
+    /// The segments that recovery would replay, oldest first, the active one last.
     live: VecDeque<Live>,
-    /// Ready for use, in the order of their ids, right behind the active one's.
+    /// Preallocated segments, with consecutive ids that follow the active segment's.
     spares: VecDeque<Spare<F>>,
-    /// Spares of an earlier life, with their bytes: each is made anew before its turn comes.
+    /// Spares left by an earlier run, with their sizes. Each is recreated before it is used.
     stale: Vec<(SegmentId, u64)>,
     queue: Queue,
-    /// State behind the last frame that left the queue.
+    /// The state after the last frame that left the queue.
     written: LogState,
-    /// State behind the last frame that is durable and has its witness: what a purge goes by.
+    /// The state after the last frame that is durable and has its witness. Purges are based on it.
     settled: LogState,
-    /// The write for which the file system had no room.
+    /// A write that found no space and must be retried.
     unfinished: Option<Write>,
-    /// Every frame before this place is on the disk.
+    /// Every frame before this LSN is durable.
     durable: Lsn,
-    /// A witness stands behind `durable` that is not synced itself.
+    /// The witness after `durable` is not synced yet.
     unsynced_witness: bool,
     /// Reused for every write. Belongs to the unfinished one, if there is one.
     buffer: Vec<u8>,
     chore_out: bool,
     pace: Arc<Pace>,
-    /// Steps of chores that [`Wal::chore_got_on`] has reported.
+    /// The number of chore steps that [`Wal::chore_got_on`] has reported.
     steps_told: u64,
     no_space: NoSpace,
-    /// Bytes that were free on the disk when the last spare had been made; 0 before the first.
+    /// Free bytes on the disk after the last spare was created; 0 before the first.
     free: u64,
     /// The last purge found no space to unlink; the next one waits for [`Wal::retry_chores`].
     purge_waits: bool,
-    /// The system was short of something; every chore waits for [`Wal::retry_chores`].
+    /// A chore met a transient resource shortage; all chores wait for [`Wal::retry_chores`].
     chores_wait: bool,
-    /// The snapshot below which files have been unlinked.
+    /// Snapshot files below this position have been unlinked.
     swept: Position,
     counters: Counters,
-    /// Chores hold it too: one still running must not meet the directory's next owner.
+    /// Shared with chores, so that the directory stays locked until a running chore has finished.
     lock: Arc<Mutex<F::Lock>>,
 }
 
@@ -102,12 +101,12 @@ pub(crate) struct Active<F: Fs> {
     pub(crate) path: PathBuf,
     pub(crate) file: F::File,
     pub(crate) seed: Seed,
-    /// Where the next frame goes.
+    /// The offset of the next frame.
     pub(crate) offset: u64,
     pub(crate) table: Table,
     /// Bytes of the largest frame written since the segment became active.
     pub(crate) largest: u64,
-    /// A SNAPSHOT record stands in it: rotating soon lets the segments before it go.
+    /// The segment has a SNAPSHOT record, so rotating early lets the segments before it be purged.
     pub(crate) holds_snapshot: bool,
 }
 
@@ -116,7 +115,7 @@ pub(crate) struct Active<F: Fs> {
 pub(crate) struct Live {
     pub(crate) id: SegmentId,
     pub(crate) bytes: u64,
-    /// The log's last index where the segment begins.
+    /// The log's last index at the start of the segment.
     pub(crate) before: Index,
 }
 
@@ -132,18 +131,17 @@ pub(crate) struct Spare<F: Fs> {
     file: F::File,
 }
 
-/// What is known about space for spares.
+/// Whether the last attempt to create a spare found disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NoSpace {
-    /// The last attempt went well.
     Fine,
-    /// The last attempt failed; the next one waits for [`Wal::retry_chores`] or a purge.
+    /// No space; the next attempt waits for [`Wal::retry_chores`] or a purge.
     Wait,
-    /// The last attempt failed; it may be tried again.
+    /// No space; a retry is allowed now.
     Retry,
 }
 
-/// A share of the directory's lock, see [`Wal::guard`].
+/// A shared handle on the directory's lock, see [`Wal::guard`].
 pub struct DirGuard<F: Fs> {
     fs: F,
     dir: PathBuf,
@@ -152,11 +150,10 @@ pub struct DirGuard<F: Fs> {
 }
 
 impl<F: Fs> DirGuard<F> {
-    /// Whether the directory that was locked is still the one at its path. Ask before a file there gets its
-    /// name.
+    /// Checks that the directory at the path is still the one that was locked. Call it before renaming a file into place.
     ///
     /// # Errors
-    /// Another one was put in its place, or it cannot be told.
+    /// The directory was replaced, or its identity cannot be read.
     pub fn check(&self) -> io::Result<()> {
         self.recognize().map_err(|failed| failed.source)
     }
@@ -165,7 +162,7 @@ impl<F: Fs> DirGuard<F> {
         node_file::still_of(&self.fs, &self.dir, self.disk).map(|_| ())
     }
 
-    /// The same, and tells programs of version 1 that they cannot read what is about to get its name there.
+    /// As `recognize`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
     pub(crate) fn raise(&self) -> Result<(), IoFailed> {
         node_file::raise(&self.fs, &self.dir, self.disk)
     }
@@ -178,23 +175,22 @@ impl<F: Fs> Clone for DirGuard<F> {
     }
 }
 
-/// What [`Wal::sync`] has achieved.
+/// The result of one [`Wal::sync`].
 #[derive(Debug, Default)]
 #[must_use]
 pub struct Synced {
-    /// The highest batch number that is now wholly durable, with all before it; `None` if that did not move.
+    /// The highest batch number that is now fully durable, with all before it; `None` if it did not advance.
     pub through: Option<u64>,
-    /// A segment that is full now: its entries may be read back from it.
+    /// A segment that was just sealed: its entries can be read back from it.
     pub sealed: Option<Arc<SealedSegment>>,
-    /// The disk took a write and synced it, be it a part of a batch, or had no room for it.
+    /// The disk responded: it completed a write and a sync (possibly of part of a batch), or reported that it is full.
     pub answered: bool,
-    /// What is queued next has no place, and no spare is ready: run the next chore, then call `sync` again.
-    /// With [`Wal::no_space`] that may take until somebody frees some; a call now and then shows whether the
-    /// disk still answers.
+    /// The next queued frame does not fit and no spare is ready: run the next chore, then call `sync` again. With
+    /// [`Wal::no_space`] this lasts until space is freed; call `sync` periodically to probe whether the disk still responds.
     pub waiting_for_spare: bool,
 }
 
-/// Everything recovery hands over to the writer.
+/// The state that recovery passes to the writer.
 pub(crate) struct Resume<F: Fs> {
     pub(crate) fs: F,
     pub(crate) dir: PathBuf,
@@ -243,8 +239,7 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Queues a batch behind those queued before; how many may wait is for the caller to bound. `number`
-    /// comes back in [`Synced::through`] once it is durable.
+    /// Queues a batch. The caller must bound the queue's length. [`Synced::through`] reports `number` once the batch is durable.
     ///
     /// # Errors
     /// [`StoreError::TooLarge`] and [`StoreError::OutOfOrder`] refuse the batch and change nothing;
@@ -263,8 +258,7 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
-    /// Takes payloads of up to `payload_max` bytes from now on, if that is more than before; at most 256 MiB. New segments
-    /// have room for one.
+    /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.
     pub fn allow(&mut self, payload_max: u32) {
         let Options { payload_max: before, segment_bytes, .. } = &mut self.options;
         *before = payload_max.min(PAYLOAD_MAX).max(*before);
@@ -276,8 +270,8 @@ impl<F: Fs> Wal<F> {
         !self.queue.is_empty() || self.unfinished.is_some()
     }
 
-    /// Lets a chore that found no space be tried again. Call it about twice a second after
-    /// [`ChoreDone::no_space`]; what a purge frees is tried at once.
+    /// Allows a chore that found no space to be retried. Call it about twice a second after [`ChoreDone::no_space`]. A purge that
+    /// frees space triggers a retry at once.
     pub fn retry_chores(&mut self) {
         (self.purge_waits, self.chores_wait) = (false, false);
         if self.no_space == NoSpace::Wait {
@@ -286,15 +280,14 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Whether no spare is left and none could be made for want of space, or a write found none. Refuse
-    /// proposals then; hard states still go into what is left of the segment (see [`Wal::room`]).
+    /// Whether the disk is full: no spare is left and none could be created, or a write found no space. Reject proposals then;
+    /// hard states still go into the rest of the active segment (see [`Wal::room`]).
     pub fn no_space(&self) -> bool {
         self.no_space != NoSpace::Fine && self.spares.is_empty() || self.unfinished.is_some()
     }
 
-    /// On a nearly full disk: bytes of frames for which the log has segments ready, the queue not subtracted.
-    /// `None` on a disk with room for more segments than anybody fills. Take in no more than this: votes
-    /// cannot pass entries that wait for space.
+    /// On a nearly full disk, the frame bytes that fit into the allocated segments, not counting the queue. `None` if the disk
+    /// has room for plenty more segments. Accept no more than this: a vote cannot overtake entries that wait for space.
     pub fn places(&self) -> Option<u64> {
         let Options { segment_bytes, .. } = self.options;
         if self.free / segment_bytes >= PLENTY {
@@ -305,13 +298,13 @@ impl<F: Fs> Wal<F> {
         Some(self.room().saturating_sub(FOR_VOTES) + self.spares.len() as u64 * each)
     }
 
-    /// Bytes that were free on the disk when the last segment had been made; 0 before the first.
+    /// Free bytes on the disk after the last segment was created; 0 before the first.
     pub fn free_bytes(&self) -> u64 {
         self.free
     }
 
-    /// Whether the chore that is out has done a step since the last call. While the log waits for a segment
-    /// in the making, this shows that the disk works.
+    /// Whether the running chore has made progress since the last call. While the log waits for a spare to be created, this shows
+    /// that the disk still works.
     pub fn chore_got_on(&mut self) -> bool {
         let steps = self.pace.steps();
         std::mem::replace(&mut self.steps_told, steps) != steps
@@ -322,7 +315,7 @@ impl<F: Fs> Wal<F> {
         self.active.header.frames_end().saturating_sub(self.active.offset)
     }
 
-    /// Bytes the directory takes: segments in use, spares, the snapshot in force.
+    /// The directory's disk usage in bytes: segments in use, spares and the current snapshot.
     pub fn disk_bytes(&self) -> u64 {
         let live: u64 = self.live.iter().map(|segment| segment.bytes).sum();
         let spares: u64 = self.spares.iter().map(|spare| spare.header.capacity).sum();
@@ -330,16 +323,16 @@ impl<F: Fs> Wal<F> {
         live + spares + stale + self.written.snapshot.map_or(0, |snapshot| snapshot.length)
     }
 
-    /// Bytes of frames, of any kind, that recovery would walk: what a snapshot would let go. Hard states and
-    /// truncations count too, so a log that grows by them alone is seen growing.
+    /// Bytes of frames that recovery would replay, which is what compaction would free. Hard states and truncations count too, so
+    /// a log that grows by them alone is seen to grow.
     pub fn log_bytes(&self) -> u64 {
         let sealed: u64 =
             self.live.iter().rev().skip(1).map(|segment| segment.bytes.saturating_sub(HEADER_LEN)).sum();
         sealed + (self.active.offset - HEADER_LEN)
     }
 
-    /// Keeps the directory locked for as long as it lives, beyond the log itself: for whoever else writes
-    /// there.
+    /// A guard that keeps the directory locked while it exists, even after the log is dropped. For other writers to the
+    /// directory.
     pub fn guard(&self) -> DirGuard<F> {
         let (fs, dir) = (self.fs.clone(), self.dir.clone());
         DirGuard { fs, dir, disk: self.disk, _lock: self.lock.clone() }
@@ -355,7 +348,7 @@ impl<F: Fs> Wal<F> {
         &self.dir
     }
 
-    /// Everything before this place is on the disk.
+    /// Everything before this LSN is durable.
     pub fn durable(&self) -> Lsn {
         self.durable
     }

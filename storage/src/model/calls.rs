@@ -1,4 +1,4 @@
-//! The calls themselves: the file traits on the model disk, and what each fault does to them.
+//! The file traits on the model disk, and the effect of each fault on them.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +10,7 @@ use super::random::Random;
 use super::{ModelFile, ModelFs, ModelLock, ModelTemp};
 use crate::fs::{Claim, File, Fs, LOCK, LockError};
 
-/// What a failing sync does with what it was to write.
+/// What a sync does with the dirty data.
 enum SyncFate {
     Whole,
     Dropped(Option<Random>),
@@ -33,7 +33,7 @@ fn sync_fate(effect: Option<Effect>) -> (SyncFate, io::Result<()>) {
     }
 }
 
-/// Calls that either fail or do not.
+/// The result of a call that can only succeed or fail outright.
 fn plain(effect: Option<Effect>) -> io::Result<()> {
     match effect {
         Some(effect @ (Effect::Eio | Effect::Enospc)) => Err(effect.error()),
@@ -102,7 +102,7 @@ impl File for ModelFile {
     }
 }
 
-/// One bit is seen wrong, among those that say something.
+/// Flips one bit in the bytes before the trailing zeros.
 fn misread(bytes: &mut [u8], mut random: Random) {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
     if let Some(byte) = bytes.get_mut(random.below(end) as usize) {
@@ -186,7 +186,7 @@ impl Fs for ModelFs {
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
-            // A name may be left over from another life.
+            // A name may be left over from before a crash.
             let path = loop {
                 state.temps += 1;
                 let path = dir.join(format!("tmp-{:06}", state.temps));
@@ -203,7 +203,7 @@ impl Fs for ModelFs {
         let from = temp.file.path.clone();
         self.call(Op::Persist, to, None, |state, effect| {
             let failed = plain(effect);
-            // One that finds no space changes nothing.
+            // A rename that finds no space changes nothing.
             if failed.is_ok() || effect != Some(Effect::Enospc) && state.random.one_in(2) {
                 state.disk.rename(&from, to);
                 temp.persisted = true;
@@ -231,7 +231,7 @@ impl Fs for ModelFs {
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        // It stays: names that a power cut brings back need it.
+        // The directory stays: names that a power cut brings back need it.
         self.call(Op::RemoveDir, dir, None, |_, effect| plain(effect))
     }
 
@@ -239,7 +239,7 @@ impl Fs for ModelFs {
         self.call(Op::SyncDir, dir, None, |state, effect| {
             let (fate, result) = sync_fate(effect);
             match fate {
-                // These speak of sectors, and a directory has none here.
+                // `Lied` and `Strayed` affect sectors, and a model directory has none.
                 SyncFate::Whole | SyncFate::Lied(_) | SyncFate::Strayed(_) => state.disk.sync_directory(dir),
                 SyncFate::Dropped(None) => state.disk.sync_directory_dropping(dir, || false),
                 SyncFate::Dropped(Some(mut random)) => {

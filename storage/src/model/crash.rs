@@ -1,5 +1,4 @@
-//! Power cuts: every outcome that a disk in a given state may have, all of them where they are few, a seeded
-//! sample where they are many.
+//! Power cuts: the possible outcomes for a disk in a given state, enumerated if they are few, sampled by a seed if they are many.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,13 +13,13 @@ pub enum Cut {
     LoseAll,
     /// All of it is there.
     KeepAll,
-    /// Each sector, length and name goes its own way, by this seed.
+    /// Each sector, length and name is kept or lost independently, by this seed.
     Some(u64),
-    /// The same, and sectors may be torn within: the front new, the rest old.
+    /// As `Some`, and a sector may be torn: its front new, the rest old.
     Torn(u64),
 }
 
-/// One thing that a power cut decides.
+/// One unsynced item that a power cut may keep or lose.
 #[derive(Clone, Debug)]
 enum Fact {
     Length(InodeId),
@@ -28,12 +27,12 @@ enum Fact {
     Name(PathBuf),
 }
 
-/// Everything that a power cut decides, and between how many outcomes each.
+/// All unsynced items, each with its number of possible outcomes.
 pub(super) struct Facts(Vec<(Fact, u64)>);
 
 impl Facts {
-    /// The undecided facts of `disk`. The content of a file that can only have a `tmp-` name is not among
-    /// them: nobody reads it after a crash.
+    /// The unsynced items of `disk`. The content of a file that can only have a `tmp-` name is left out: it is never read after a
+    /// crash.
     pub(super) fn of(disk: &Disk) -> Self {
         let mut facts = Vec::new();
         for (path, name) in &disk.names {

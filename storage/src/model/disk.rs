@@ -1,10 +1,9 @@
-//! What a disk holds, and what the page cache shows in front of it: two images of every file and of every
-//! name, and the sectors and names in between, each of which a power cut may keep or lose on its own.
+//! The disk and its page cache: a durable and a cached image of every file and every name, and the dirty sectors and names, each
+//! of which a power cut may keep or lose independently.
 //!
-//! A dirty sector remembers every version it went through since the last sync, because writeback may have
-//! stopped at any of them. After a sync that failed, sectors are *lost*: the cache shows the new bytes and
-//! calls them clean, the disk holds the old ones. A later write to the same page takes them along again, as a
-//! real page cache does.
+//! A dirty sector keeps every version since the last sync, because writeback may have stopped at any of them. After a failed
+//! sync, sectors are *lost*: the cache shows the new bytes and marks them clean, while the disk holds the old ones. A later write
+//! to the same page makes them dirty again, as in a real page cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,7 +15,7 @@ use super::random::Random;
 
 /// Bytes that a disk writes whole or not at all.
 pub const SECTOR: usize = 512;
-/// Bytes that the page cache writes back together.
+/// Sectors that the page cache writes back together.
 const PAGE_SECTORS: u64 = 8;
 
 pub(super) type InodeId = u64;
@@ -33,15 +32,15 @@ pub(super) struct Inode {
     pub(super) dirty: BTreeMap<u64, Vec<Sector>>,
     /// The length in the cache is not on the disk yet.
     pub(super) dirty_length: bool,
-    /// Clean in the cache's eyes, but not what the disk holds.
+    /// Sectors that are clean in the cache but differ from the disk.
     lost: BTreeSet<u64>,
     /// Reading these is an error.
     pub(super) unreadable: BTreeSet<u64>,
-    /// Every open file has a share of it.
+    /// Each open file holds a clone, so the reference count shows whether the inode is open.
     pub(super) open: Arc<()>,
 }
 
-/// One name: what it leads to.
+/// A directory entry: the inode it refers to, in the cache and on the disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Name {
     pub(super) current: Option<InodeId>,
@@ -66,7 +65,7 @@ impl Inode {
         Self { cached: bytes.clone(), durable: bytes, ..Self::default() }
     }
 
-    /// Other bytes, on the disk and in the cache; bad sectors stay bad, and open files open.
+    /// Replaces the content, on the disk and in the cache. Bad sectors stay bad, and open files stay open.
     pub(super) fn replace(&mut self, bytes: Vec<u8>) {
         let (unreadable, open) = (std::mem::take(&mut self.unreadable), self.open.clone());
         *self = Self { unreadable, open, ..Self::settled(bytes) };
@@ -124,7 +123,7 @@ impl Inode {
         }
     }
 
-    /// A sync that says yes, and of some sectors it is not true: `reaches` says of which it is.
+    /// A sync that reports success but persists only the sectors for which `reaches` returns true.
     pub(super) fn sync_lying(&mut self, mut reaches: impl FnMut() -> bool) {
         let dropped: Vec<u64> = self.dirty.keys().copied().filter(|_| !reaches()).collect();
         let before: Vec<Sector> = dropped.iter().map(|sector| self.durable.sector(*sector)).collect();
@@ -134,7 +133,7 @@ impl Inode {
         }
     }
 
-    /// The disk holds `bytes` at `sector`, and the cache does not know.
+    /// Puts `bytes` at `sector` on the disk only, bypassing the cache.
     fn place(&mut self, sector: u64, bytes: &Sector) {
         self.settle(sector, bytes);
         if !self.dirty.contains_key(&sector) {
@@ -142,7 +141,7 @@ impl Inode {
         }
     }
 
-    /// A bit turns over on the disk. Whoever reads from the cache does not see it before that page has left.
+    /// Flips a bit on the disk. Readers do not see it until the page is evicted.
     pub(super) fn rot(&mut self, byte: usize, bit: u8) -> bool {
         let sector = (byte / SECTOR) as u64;
         let mut bytes = self.durable.sector(sector);
@@ -154,7 +153,7 @@ impl Inode {
         true
     }
 
-    /// The cache forgets its clean pages, and so the lost ones show what the disk holds.
+    /// Evicts clean pages, so that lost sectors show what the disk holds.
     pub(super) fn evict(&mut self) {
         for sector in std::mem::take(&mut self.lost) {
             self.cached.put_sector(sector, &self.durable.sector(sector));
@@ -185,7 +184,7 @@ impl Inode {
         self.durable.put_sector(sector, bytes);
     }
 
-    /// The cache is gone: what the disk holds is all there is.
+    /// Drops the cache: only the durable content remains.
     pub(super) fn forget_cache(&mut self) {
         self.cached = self.durable.clone();
         self.dirty.clear();
@@ -270,7 +269,7 @@ impl Disk {
         self.drop_dead_files();
     }
 
-    /// A sync of which one sector lands elsewhere.
+    /// A sync with one misdirected write: one sector lands at another offset or in another file.
     pub(super) fn sync_straying(&mut self, id: InodeId, random: &mut Random) {
         let whole: Vec<InodeId> = self.inodes.keys().copied().collect();
         let target = if random.one_in(2) { id } else { pick(&whole, random).unwrap_or(id) };
@@ -303,12 +302,12 @@ impl Disk {
         self.names.iter_mut().map(|(path, name)| (path.as_path(), name)).filter_map(inside)
     }
 
-    /// Names that lead nowhere, now and after any crash.
+    /// Removes names that refer to no inode, now or after any crash.
     fn drop_dead_names(&mut self) {
         self.names.retain(|_, name| name.current.is_some() || name.candidates().next().is_some());
     }
 
-    /// Files that no name leads to, now or after any crash, and that nobody has open.
+    /// Removes inodes that are not open and that no name refers to, now or after any crash.
     fn drop_dead_files(&mut self) {
         let named: BTreeSet<InodeId> =
             self.names.values().flat_map(|name| name.candidates().chain(name.current)).collect();
@@ -347,7 +346,7 @@ impl Disk {
         *hasher.finalize().as_bytes()
     }
 
-    /// The machine starts again from what the disk holds.
+    /// Simulates a reboot: only the durable state remains.
     pub(super) fn forget_cache(&mut self) {
         for name in self.names.values_mut() {
             name.current = name.durable;
@@ -359,14 +358,14 @@ impl Disk {
         self.inodes.values_mut().for_each(Inode::forget_cache);
     }
 
-    /// Clean pages leave the cache, each file's with even odds.
+    /// Evicts each file's clean pages with probability 1/2.
     pub(super) fn evict_some(&mut self, random: &mut Random) {
         self.inodes.values_mut().filter(|_| random.one_in(2)).for_each(Inode::evict);
     }
 }
 
-/// From the first byte in which two runs of sectors differ to the last. The simulator asks after every sync, so equal
-/// bytes are passed over a block at a time.
+/// The range from the first to the last byte in which two runs of sectors differ. The simulator calls this after every sync, so
+/// equal bytes are skipped a block at a time.
 fn differing(one: &[u8], other: &[u8]) -> Range<usize> {
     const BLOCK: usize = 32;
     let blocks = || one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);

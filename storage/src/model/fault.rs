@@ -1,4 +1,4 @@
-//! Faults on order: which call fails, and how.
+//! Fault injection: which call fails, and how.
 
 use std::io;
 
@@ -42,28 +42,27 @@ impl Op {
 /// How a call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// An input/output error. A write may have got through in part; a sync has dropped everything, as
-    /// [`Effect::SyncDropped`]; a rename may have happened.
+    /// An I/O error. A write may have partly succeeded; a sync has dropped everything, as with [`Effect::SyncDropped`]; a rename
+    /// may have happened.
     Eio,
-    /// No space left; otherwise the same, but for a rename, which has not happened.
+    /// No space left. As `Eio`, except that a rename has not happened.
     Enospc,
-    /// A read or write does only a part, and says so. Other calls do not notice.
+    /// A short read or write. Other calls are unaffected.
     Short,
-    /// A sync fails, its pages are marked clean without being written: readers see the new bytes, the disk
-    /// keeps the old ones, later syncs succeed. Other calls do not notice.
+    /// A sync fails and its pages are marked clean without being written: readers see the new bytes, the disk keeps the old ones,
+    /// later syncs succeed. Other calls are unaffected.
     SyncDropped,
-    /// The same, but by this seed some of it reached the disk.
+    /// As `SyncDropped`, but some sectors, chosen by this seed, reached the disk.
     SyncDroppedSome(u64),
-    /// A sync fails although everything reached the disk. Other calls do not notice.
+    /// A sync fails although everything reached the disk. Other calls are unaffected.
     SyncKept,
-    /// A sync says that all went well, and by this seed some sectors never reach the disk: they are lost as
-    /// after [`Effect::SyncDropped`], and nobody is told. Other calls do not notice.
+    /// A sync reports success, but some sectors, chosen by this seed, never reach the disk: they are silently lost as after
+    /// [`Effect::SyncDropped`]. Other calls are unaffected.
     SyncLied(u64),
-    /// A sync says that all went well, and one sector landed elsewhere, in this file or another, by this
-    /// seed: its own place keeps the old bytes. The cache still shows what was written. Other calls do not
-    /// notice.
+    /// A sync reports success, but one sector, chosen by this seed, is misdirected within this file or into another, and its own
+    /// offset keeps the old bytes. The cache still shows what was written. Other calls are unaffected.
     SyncStrayed(u64),
-    /// What a map shows has one wrong bit, by this seed; the disk is sound. Other calls do not notice.
+    /// A map shows one flipped bit, chosen by this seed; the disk is intact. Other calls are unaffected.
     Misread(u64),
 }
 
@@ -81,20 +80,20 @@ impl Effect {
     }
 }
 
-/// One fault on order.
+/// A scheduled fault.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// Only calls of this kind count; `None` counts all.
     pub on: Option<Op>,
-    /// Calls that go well before it strikes.
+    /// The number of calls that succeed before the fault fires.
     pub after: u64,
     /// What happens then.
     pub effect: Effect,
-    /// Whether it goes on striking from then on.
+    /// Whether the fault keeps firing on every later call.
     pub lasting: bool,
 }
 
-/// The faults on order, counted down as calls come in.
+/// The scheduled faults, counted down as calls come in.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan(Vec<Fault>);
 
@@ -111,7 +110,7 @@ impl Plan {
         self.0.clear();
     }
 
-    /// Counts one call, and says what befalls it.
+    /// Counts one call, and returns the fault to inject into it, if any.
     pub(super) fn strike(&mut self, op: Op) -> Option<Effect> {
         let mut struck = None;
         self.0.retain_mut(|fault| {

@@ -1,5 +1,4 @@
-//! A file's bytes, in pages that copies share until one of them is written: a disk is copied often and
-//! changed little.
+//! A file's bytes, in copy-on-write pages: a model disk is copied often and changed little.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,7 +6,7 @@ use super::disk::{SECTOR, Sector};
 
 const PAGE: usize = 4_096;
 
-/// See the module's description. Bytes of the last page beyond the length are 0.
+/// Bytes of the last page beyond `length` are 0.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Image {
     pages: Vec<Arc<Page>>,
@@ -17,7 +16,7 @@ pub(super) struct Image {
 #[derive(Clone, Debug)]
 struct Page {
     bytes: [u8; PAGE],
-    /// Of `bytes`, once it was asked for: the copies that share the page share the work.
+    /// The hash of `bytes`, computed lazily and shared by all copies of the page.
     hash: OnceLock<blake3::Hash>,
 }
 
@@ -30,7 +29,7 @@ impl Image {
         self.length == 0
     }
 
-    /// Longer by zeros, if it is shorter than this.
+    /// Extends the file with zeros to `length`, if it is shorter.
     pub(super) fn grow(&mut self, length: usize) {
         let pages = length.div_ceil(PAGE);
         if pages > self.pages.len() {
@@ -58,7 +57,7 @@ impl Image {
         changed
     }
 
-    /// Reads what there is from `offset` on.
+    /// Reads from `offset` on, up to the end of the file.
     pub(super) fn read(&self, offset: usize, buf: &mut [u8]) -> usize {
         let length = buf.len().min(self.length.saturating_sub(offset));
         let mut done = 0;
@@ -94,7 +93,7 @@ impl Image {
         sector
     }
 
-    /// Puts what of the sector lies within the length.
+    /// Writes the part of the sector that lies within the file's length.
     pub(super) fn put_sector(&mut self, number: u64, sector: &Sector) {
         let start = number as usize * SECTOR;
         let there = self.length.saturating_sub(start).min(SECTOR);

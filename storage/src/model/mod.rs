@@ -1,14 +1,12 @@
-//! A disk in memory that does what disks do: it loses, keeps and tears what was not synced, fails calls, runs
-//! full, flips bits. For tests, fuzzing and the simulator; behind the feature `model`, so never in a release.
+//! An in-memory disk with fault injection: it loses, keeps and tears unsynced writes, fails calls, runs full and flips bits. For
+//! tests, fuzzing and the simulator; needs the feature `model`, so it is never in a release.
 //!
-//! A [`ModelFs`] is a handle; clones share the disk. Crashes do not touch it: [`ModelFs::kill`],
-//! [`ModelFs::cut`] and [`ModelFs::cuts`] give new disks, as they would be found afterwards, with every lock
-//! free, no faults on order and the calls counted from 0. So one run can be crashed at each of its calls:
-//! [`ModelFs::keep_photos`].
+//! A [`ModelFs`] is a handle; clones share the disk. Crashes do not modify it: [`ModelFs::kill`], [`ModelFs::cut`] and
+//! [`ModelFs::cuts`] return new disks in the post-crash state, with all locks free, no faults scheduled and the call count at 0.
+//! So one run can be crashed at each of its calls: see [`ModelFs::keep_photos`].
 //!
-//! What it assumes: a 512-byte sector is written whole or not at all (unless tearing is asked for) and harms
-//! no neighbour; a completed sync holds. Names, lengths and sectors survive or go independently of each
-//! other.
+//! Assumptions: a 512-byte sector is written atomically (unless tearing is requested) and does not affect its neighbours; a
+//! completed sync is durable. Names, lengths and sectors survive or are lost independently of each other.
 
 mod calls;
 mod crash;
@@ -32,7 +30,7 @@ use fault::Plan;
 pub use fault::{Effect, Fault, Op};
 pub use random::Random;
 
-/// Struck calls that are remembered: a lasting fault strikes for ever.
+/// Limit on the recorded faulted calls, since a lasting fault fires indefinitely.
 const STRUCK_MAX: usize = 64;
 
 /// A handle on a model disk.
@@ -48,7 +46,7 @@ pub struct ModelFile {
     inode: InodeId,
     path: PathBuf,
     writable: bool,
-    /// While it is there, the file outlives its names.
+    /// Keeps the inode alive after its last name is unlinked.
     _open: Arc<()>,
 }
 
@@ -66,7 +64,7 @@ pub struct ModelLock {
     dir: PathBuf,
 }
 
-/// One call, as it went by.
+/// One traced call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// The call's number, from 1.
@@ -77,7 +75,7 @@ pub struct Step {
     pub path: PathBuf,
     /// For reads and writes: where and how much.
     pub range: Option<(u64, usize)>,
-    /// What befell it, if a fault was on order.
+    /// The fault injected into the call, if any.
     pub effect: Option<Effect>,
 }
 
@@ -87,7 +85,7 @@ struct State {
     plan: Plan,
     random: Random,
     quota: Option<u64>,
-    /// A write found no room, since the last question.
+    /// A write hit the quota since the last `take_met_quota`.
     met_quota: bool,
     locked: BTreeSet<PathBuf>,
     calls: u64,
@@ -126,7 +124,7 @@ impl ModelFs {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A new disk, with `change` of this one's content.
+    /// A new disk whose content is `change` applied to this disk's.
     fn fork(&self, change: impl FnOnce(&Disk, &mut Random) -> Disk) -> Self {
         let mut state = self.state();
         let mut random = Random::new(state.random.next_u64());
@@ -140,8 +138,8 @@ impl ModelFs {
         self.fork(|disk, _| disk.clone())
     }
 
-    /// As [`ModelFs::kill`], and meanwhile clean pages left the cache of some files: where a failed sync
-    /// dropped bytes, readers now see what the disk holds.
+    /// As [`ModelFs::kill`], and the clean pages of some files are evicted from the cache: where a failed sync dropped bytes,
+    /// readers now see what the disk holds.
     pub fn kill_and_evict(&self) -> Self {
         self.fork(|disk, random| {
             let mut disk = disk.clone();
@@ -155,8 +153,8 @@ impl ModelFs {
         self.fork(|disk, _| Facts::of(disk).cut(disk, cut))
     }
 
-    /// The outcomes of a power cut: all of them if there are at most `bound`, otherwise losing all, keeping
-    /// all, and a sample by `seed`, `bound` together.
+    /// The outcomes of a power cut: all of them if there are at most `bound`. Otherwise `bound` outcomes: lose everything, keep
+    /// everything, and a sample chosen by `seed`.
     pub fn cuts(&self, bound: u64, seed: u64) -> impl Iterator<Item = Self> + use<> {
         let disk = self.state().disk.clone();
         let facts = Facts::of(&disk);
@@ -179,14 +177,14 @@ impl ModelFs {
         Facts::of(&self.state().disk).outcomes()
     }
 
-    /// From now on the disk is remembered as it is behind each call that changes it.
+    /// From now on, records a copy of the disk (a "photo") after each call that changes it.
     pub fn keep_photos(&self) {
         let mut state = self.state();
         state.photos = Some(vec![(state.calls, state.disk.clone())]);
     }
 
-    /// The disks remembered, oldest first, each with the number of calls made by then. The first is the one
-    /// at [`ModelFs::keep_photos`]. No more are taken.
+    /// Stops recording and returns the copies, oldest first, each with the number of calls made by then. The first copy is the
+    /// disk at [`ModelFs::keep_photos`].
     pub fn take_photos(&self) -> Vec<(u64, Self)> {
         let mut state = self.state();
         let quota = state.quota;
@@ -198,37 +196,37 @@ impl ModelFs {
             .collect()
     }
 
-    /// Orders a fault.
+    /// Schedules a fault.
     pub fn fail(&self, fault: Fault) {
         self.state().plan.add(fault);
     }
 
-    /// Orders one fault for the call that follows `after` more calls of any kind.
+    /// Schedules one fault for the call that follows `after` more calls of any kind.
     pub fn fail_nth(&self, after: u64, effect: Effect) {
         self.fail(Fault { on: None, after, effect, lasting: false });
     }
 
-    /// Cancels all faults that did not strike.
+    /// Cancels all scheduled faults.
     pub fn heal(&self) {
         self.state().plan.clear();
     }
 
-    /// The calls that faults struck since the last question, the first ones of many.
+    /// The calls that were faulted since this was last called; only the first 64.
     pub fn take_struck(&self) -> Vec<(Op, Effect)> {
         std::mem::take(&mut self.state().struck)
     }
 
-    /// Bytes that all files together may have; `None` for no bound.
+    /// Limits the total size of all files; `None` for no limit.
     pub fn set_quota(&self, bytes: Option<u64>) {
         self.state().quota = bytes;
     }
 
-    /// Whether a write found less room than it needed since the last question.
+    /// Whether a write hit the quota since this was last called.
     pub fn take_met_quota(&self) -> bool {
         std::mem::take(&mut self.state().met_quota)
     }
 
-    /// Whether no fault is on order and no bound is set.
+    /// Whether no fault is scheduled and no quota is set.
     pub fn is_well(&self) -> bool {
         let state = self.state();
         state.plan.is_empty() && state.quota.is_none()
@@ -249,8 +247,8 @@ impl ModelFs {
         self.state().disk.used()
     }
 
-    /// Of each of these files what readers see and the disk does not hold, where there is any: from the first
-    /// such byte to the last, without the sectors between them that are synced.
+    /// For each file that `which` selects and that has any, the bytes that are visible but not durable: from the first such byte
+    /// to the last, without the synced sectors in between.
     pub fn unsynced(&self, which: impl Fn(&Path) -> bool) -> Vec<Vec<u8>> {
         let state = self.state();
         let files = state
@@ -262,7 +260,7 @@ impl ModelFs {
         dirty.map(|(_, inode)| inode.unsynced()).filter(|bytes| !bytes.is_empty()).collect()
     }
 
-    /// From now on calls are remembered for [`ModelFs::trace`].
+    /// From now on, records calls for [`ModelFs::trace`].
     pub fn keep_trace(&self) {
         self.state().trace = Some(Vec::new());
     }
@@ -272,7 +270,7 @@ impl ModelFs {
         self.state().trace.clone().unwrap_or_default()
     }
 
-    /// Equal for disks that hold the same and would do the same in a crash.
+    /// A hash that is equal for disks with the same content and the same possible crash outcomes.
     pub fn fingerprint(&self) -> [u8; 32] {
         self.state().disk.fingerprint()
     }
@@ -304,7 +302,7 @@ impl ModelFs {
         self.state().disk.names.remove(path);
     }
 
-    /// Flips one bit, in the cache and on the disk. Says whether there was one.
+    /// Flips one bit, in the cache and on the disk. Returns whether the bit exists.
     pub fn flip(&self, path: &Path, byte: usize, bit: u8) -> bool {
         self.damage(path, |bytes| {
             let byte = bytes.get_mut(byte);
@@ -312,8 +310,7 @@ impl ModelFs {
         })
     }
 
-    /// Turns one bit over on the disk alone: the cache shows it once that page has left it. Says whether
-    /// there was one.
+    /// Flips one bit on the disk only: readers see it once the page is evicted. Returns whether the bit exists.
     pub fn rot(&self, path: &Path, byte: usize, bit: u8) -> bool {
         let mut state = self.state();
         let inode = state.disk.find(path);
@@ -321,8 +318,7 @@ impl ModelFs {
         inode.is_some_and(|inode| inode.rot(byte, bit))
     }
 
-    /// Changes a file's bytes behind everybody's back, in the cache and on the disk; `false` if it is not
-    /// there.
+    /// Changes a file's bytes directly, in the cache and on the disk. Returns `false` if the file does not exist.
     pub fn damage(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
         let mut state = self.state();
         let Some(inode) = state.disk.find(path) else { return false };
@@ -342,7 +338,7 @@ impl ModelFs {
         }
     }
 
-    /// Counts a call and lets a fault strike it, then does it.
+    /// Counts a call, picks the fault that is due for it, if any, and runs it.
     fn call<T>(
         &self,
         op: Op,

@@ -1,7 +1,7 @@
-//! Who has a directory: `flock` on the directory itself and on the file `LOCK` in it.
+//! The data directory's lock: `flock` on the directory itself and on the file `LOCK` in it.
 //!
-//! `LOCK` can be unlinked ("stale") and made anew while somebody holds it. The directory cannot be replaced
-//! without what is in it. Programs that lock the file alone are kept out by it, and keep out.
+//! `LOCK` can be deleted as "stale" and recreated while it is held, but the directory cannot be replaced without its contents.
+//! Locking the file as well gives mutual exclusion with programs that lock only the file.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -13,26 +13,25 @@ use rustix::io::Errno;
 
 use crate::fs::{Claim, LOCK, LockError};
 
-/// How long a start waits for the holder to let go: a killed process gives its locks back after its memory, a
-/// second at 4 GiB. Our own tests hold on purpose, and need not wait.
-const PATIENCE: Duration = if cfg!(test) { Duration::from_secs(2) } else { Duration::from_secs(10) };
-/// How long a command that only looks waits: whoever typed it can repeat it.
-const PATIENCE_TO_LOOK: Duration = Duration::from_millis(250);
-/// The time between two attempts.
+/// How long a start waits for the lock. A killed process releases its locks after its memory, which takes a second at 4 GiB. This
+/// crate's tests hold the lock on purpose, so they use a shorter timeout.
+const LOCK_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(2) } else { Duration::from_secs(10) };
+/// How long a read-only command waits for the lock. It is short because the user can repeat the command.
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(10);
 
-/// Holds the directory. The system lets go of it when the process dies, however it dies.
+/// The lock on a directory. The OS releases it when the process exits, however it exits.
 #[derive(Debug)]
 pub struct OsLock(#[expect(dead_code, reason = "held for its drop, which unlocks")] Vec<fs::File>);
 
-/// Takes the directory, and the file in it.
+/// Locks the directory, then the `LOCK` file in it.
 pub(super) fn directory(dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
     let until = Instant::now()
         + match claim {
-            Claim::Write => PATIENCE,
-            Claim::Look => PATIENCE_TO_LOOK,
+            Claim::Write => LOCK_TIMEOUT,
+            Claim::Look => INSPECT_TIMEOUT,
         };
-    // Before LOCK is touched: a new one must not hide who holds the directory.
+    // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
     let directory = fs::File::open(dir).map_err(LockError::Io)?;
     let path = dir.join(LOCK);
     match wait_for(&directory, &path, until) {
@@ -51,19 +50,19 @@ pub(super) fn directory(dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
     Ok(OsLock(vec![directory, file]))
 }
 
-/// Takes a lock file alone.
+/// Locks only a lock file.
 pub(super) fn file(path: &Path) -> Result<OsLock, LockError> {
     let file = writable(path).map_err(LockError::Io)?;
-    wait_for(&file, path, Instant::now() + PATIENCE_TO_LOOK)?;
+    wait_for(&file, path, Instant::now() + INSPECT_TIMEOUT)?;
     name_holder(&file, path);
     Ok(OsLock(vec![file]))
 }
 
-/// Writes the process id into the lock file. It is for people only: on a full disk the lock holds without it.
+/// Writes the process id into the lock file, for information only: on a full disk the lock holds without it.
 fn name_holder(mut file: &fs::File, path: &Path) {
     let named = super::within_limit(0).and_then(|()| file.set_len(0));
     if let Err(error) = named.and_then(|()| writeln!(file, "{}", std::process::id())) {
-        tracing::warn!(path = %path.display(), %error, "the lock file does not tell who holds it");
+        tracing::warn!(path = %path.display(), %error, "cannot write the process id into the lock file");
     }
 }
 
@@ -71,7 +70,7 @@ fn writable(path: &Path) -> io::Result<fs::File> {
     fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-/// The lock file, made for whoever will write. `None` where there is none to look at.
+/// Opens the lock file, and creates it for a writer. `None` if a reader finds none.
 fn lock_file(path: &Path, claim: Claim) -> io::Result<Option<fs::File>> {
     match claim {
         Claim::Write => writable(path).map(Some),
@@ -82,7 +81,7 @@ fn lock_file(path: &Path, claim: Claim) -> io::Result<Option<fs::File>> {
     }
 }
 
-/// flock belongs to the open file, not to the process: a second open here is refused like anybody else's.
+/// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
 fn wait_for(file: &fs::File, names_holder: &Path, until: Instant) -> Result<(), LockError> {
     let mut told = false;
     while let Err(error) = flock(file, FlockOperation::NonBlockingLockExclusive) {
@@ -95,15 +94,15 @@ fn wait_for(file: &fs::File, names_holder: &Path, until: Instant) -> Result<(), 
             return Err(LockError::Held { pid });
         }
         if !std::mem::replace(&mut told, true) {
-            tracing::info!(lock = %names_holder.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to end");
+            tracing::info!(lock = %names_holder.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
         }
         std::thread::sleep(POLL);
     }
     Ok(())
 }
 
-/// The process that took the lock of `dir` last, as far as the lock file tells. It may be gone, or be known
-/// by another id here: for people and tests.
+/// The process that last locked `dir`, according to the lock file. It may have exited, or have another id in this PID namespace:
+/// use this only for diagnostics and tests.
 pub fn lock_holder(dir: &Path) -> Option<u32> {
     holder(&dir.join(LOCK))
 }

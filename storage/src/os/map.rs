@@ -1,8 +1,8 @@
-//! The one place with `unsafe`: a read-only map of a file that nobody writes to any more.
+//! The only `unsafe` code: a read-only memory map of a file that is no longer written.
 //!
-//! Whoever touches a map where the disk does not give the bytes back, or where somebody has cut the file off,
-//! gets SIGBUS, and with it the whole application ends. So each range is populated, which answers with an
-//! error, and copied at once: no slice of the map is given out, for its holder might touch it much later.
+//! Touching a mapped page that is unreadable, or beyond the end of a truncated file, raises SIGBUS and kills the application. So
+//! each range is first populated, which returns an error instead, and then copied at once. No slice of the map is returned,
+//! because its holder might touch it much later.
 #![allow(unsafe_code)] // mmap cannot be had without it; the argument stands beside the call
 
 use std::fs::File;
@@ -15,20 +15,19 @@ use memmap2::{Advice, Mmap};
 
 use crate::fs::Mapped;
 
-/// Maps the whole of `file`. What is returned keeps the file readable, also once it is unlinked.
+/// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
 pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
-    // SAFETY: only sealed segments and published snapshots are mapped. Both are written no more and never
-    // truncated (the directory is locked, and files leave it by unlink alone), so the bytes behind the slice
-    // do not change.
+    // SAFETY: only sealed segments and published snapshots are mapped. Neither is written again or truncated (the directory is
+    // locked, and files leave it only by unlink), so the mapped bytes do not change.
     match unsafe { Mmap::map(&file) } {
-        // Populating nothing tells whether it can be done: since Linux 5.14.
+        // Populating an empty range probes for kernel support (Linux 5.14 and later).
         Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => Ok(Arc::new(Populated(map))),
-        // Nor may there be room for another map.
+        // No kernel support, or no room for another map: fall back to positioned reads.
         Ok(_) | Err(_) => Ok(Arc::new(Positioned::new(file)?)),
     }
 }
 
-/// Only what was populated a moment ago may be touched.
+/// A map of which only a range that was just populated may be touched.
 struct Populated(Mmap);
 
 impl Mapped for Populated {
@@ -41,16 +40,16 @@ impl Mapped for Populated {
         let offset = offset.min(end);
         match self.0.advise_range(Advice::PopulateRead, offset, end - offset) {
             Ok(()) => Ok(Bytes::copy_from_slice(&self.0[offset..end])),
-            // EFAULT, in the words of whoever would have been hit.
+            // EFAULT means that touching the range would have raised SIGBUS.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
-                Err(io::Error::other("the disk does not give it back, or the file was cut short"))
+                Err(io::Error::other("the disk cannot read it, or the file was cut short"))
             }
             Err(error) => Err(error),
         }
     }
 }
 
-/// Positioned reads, at the price of an open file each.
+/// The fallback: positioned reads, at the cost of one open descriptor per file.
 struct Positioned {
     file: File,
     length: usize,

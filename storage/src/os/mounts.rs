@@ -1,5 +1,4 @@
-//! File systems on which a sync keeps nothing, found in the kernel's list of mounts (proc(5),
-//! `/proc/pid/mountinfo`).
+//! Detects file systems on which fsync gives no durability, from the kernel's mount list (proc(5), `/proc/pid/mountinfo`).
 
 use std::fs::{self, File};
 use std::io;
@@ -14,7 +13,7 @@ pub(super) fn fleeting(dir: &Path) -> Option<String> {
     why(&mounts, mount)
 }
 
-/// The id of the mount that `dir` is on. Its path would not tell where one mount covers another.
+/// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
 fn mount_of(dir: &Path) -> io::Result<u32> {
     let dir = File::open(dir)?;
     let told = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()))?;
@@ -22,11 +21,11 @@ fn mount_of(dir: &Path) -> io::Result<u32> {
     id.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// One line of the list.
+/// One line of `mountinfo`.
 #[derive(Clone, Copy, Debug)]
 struct Mount<'a> {
     id: u32,
-    /// Where it is mounted.
+    /// The mount point.
     at: &'a str,
     /// The kind of file system, as in `tmpfs`.
     kind: &'a str,
@@ -68,7 +67,7 @@ fn why(mounts: &[Mount<'_>], id: u32) -> Option<String> {
                 mount.at
             ));
         }
-        // Live systems write into memory, over a sound disk.
+        // Live systems write to an in-memory layer on top of a real disk.
         let upper = mount.option(|option| option.starts_with("upperdir="))?.strip_prefix("upperdir=")?;
         let below = mounts.iter().filter(|below| below.id != id && Path::new(upper).starts_with(below.at));
         let below = below.max_by_key(|below| below.at.len()).filter(|below| below.is_memory())?;
@@ -76,7 +75,7 @@ fn why(mounts: &[Mount<'_>], id: u32) -> Option<String> {
     }
     // ext4, xfs and btrfs; f2fs has it as the value of another option.
     let unflushed = mount.option(|option| option.ends_with("nobarrier") || option == "barrier=0")?;
-    Some(format!("{} is mounted `{unflushed}`: a device with a cache is not told to write it out", mount.at))
+    Some(format!("{} is mounted `{unflushed}`: fsync does not flush the device's write cache", mount.at))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What to do where the log ends: recovery as a table, a story to each case.
+//! Recovery's decision table for the log's end (clean end, torn tail or damage), with the scenario that leads to each case.
 
 use crate::error::{Damage, OpenError};
 use crate::record::kind_name;
@@ -7,38 +7,37 @@ use crate::types::Position;
 
 use super::walk::{AtEnd, Walked};
 
-/// What stands at the end.
+/// What was found after the last valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     /// Never written.
     Zero,
-    /// Written, but no frame.
+    /// Written, but not a valid frame.
     Bad,
 }
 
-/// Where the end is.
+/// Where in its segment the log ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// Where a segment's OPEN belongs.
     Start,
-    /// Behind frames of the same segment.
+    /// After other frames of the same segment.
     Inside,
 }
 
-/// What the frames around the end know.
+/// What the frames around the log's end prove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Witness {
-    /// A frame behind the end knows that bytes at the end were synced.
+    /// A frame after the end proves that bytes at the end were synced.
     Promised,
-    /// A later segment was begun, so this one was sealed, durably.
+    /// A later segment has its OPEN, so this one was sealed durably.
     Begun,
-    /// Nobody promised anything beyond the end, and something before it is not attested yet.
+    /// No frame proves a sync beyond the end, and some frames before the end have no witness yet.
     Unattested,
-    /// Nobody promised anything beyond the end, and all before it is attested.
+    /// No frame proves a sync beyond the end, and all frames before the end have a witness.
     Attested,
 }
 
-/// What to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Synced bytes are damaged.
@@ -47,41 +46,40 @@ pub(super) enum Step {
     End(Ending),
 }
 
-/// What is to be written at the log's end.
+/// What repair writes at the log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// SYNCED: what stands before is whole, and nobody has said so.
+    /// SYNCED: the last frames are intact but have no witness.
     Attest,
-    /// OPEN: the segment is not begun.
+    /// OPEN: the segment has none yet.
     Open,
-    /// Nothing: the last frame says it all.
+    /// Nothing: the last frame is a witness already.
     Keep,
 }
 
-/// The table.
 pub(super) fn step(found: Found, place: Place, witness: Witness) -> Step {
     match (found, place, witness) {
-        // A bit has rotted, a sector was zeroed, a write went astray: frames behind were built after a sync of this.
+        // Bit rot, a zeroed sector or a misdirected write: later frames were built after these bytes were synced.
         (Found::Zero | Found::Bad, Place::Start | Place::Inside, Witness::Promised) => Step::Refuse,
-        // OPEN is written only once the segment before ends with a durable SEAL. This one's is gone.
+        // OPEN is written only after the previous segment's SEAL is durable, so this segment's SEAL was lost.
         (Found::Zero | Found::Bad, Place::Start | Place::Inside, Witness::Begun) => Step::Refuse,
         // The crash came between the sync of the batch that ended with SEAL and the sync of the next one: OPEN was not
         // written yet, was lost in the cache, or is torn.
         (Found::Zero | Found::Bad, Place::Start, Witness::Unattested | Witness::Attested) => {
             Step::End(Ending::Open)
         }
-        // A clean end whose SYNCED was lost with the power: the batch is whole, synced or not.
+        // A clean end whose SYNCED was lost in a power cut: the batch is complete, synced or not.
         (Found::Zero, Place::Inside, Witness::Unattested) => Step::End(Ending::Attest),
-        // The crash came in the middle of a batch. What is whole of it may stay: every prefix is a state of Raft.
+        // A crash in the middle of a batch. Its complete frames may stay: every prefix is a valid Raft state.
         (Found::Bad, Place::Inside, Witness::Unattested) => Step::End(Ending::Attest),
         // A clean end. Another SYNCED would let a crash loop fill the disk.
         (Found::Zero, Place::Inside, Witness::Attested) => Step::End(Ending::Keep),
-        // The crash came in the middle of a batch, of which nothing is whole.
+        // A crash in the middle of a batch, of which no frame is complete.
         (Found::Bad, Place::Inside, Witness::Attested) => Step::End(Ending::Keep),
     }
 }
 
-/// Looks a walked log up in the table; `Refuse` becomes the error.
+/// Applies the decision table to a walked log; `Refuse` becomes the error.
 pub(super) fn decide(walked: &Walked) -> Result<Ending, OpenError> {
     let found = match walked.at_end {
         AtEnd::Zero => Found::Zero,
@@ -109,7 +107,7 @@ pub(super) fn decide(walked: &Walked) -> Result<Ending, OpenError> {
                 (_, _, Ending::Keep) => sometimes!("a log ended as it was attested"),
                 _ => {}
             }
-            // Only now: behind damage there are entries missing of which the frames left do not know.
+            // Checked last: damage also causes missing entries, and should be reported as the cause.
             walked
                 .replay
                 .check_whole()
@@ -130,12 +128,12 @@ fn damage(walked: &Walked) -> Damage {
     };
     let witness = match walked.promise {
         Some((durable, at)) if durable > walked.end => {
-            format!("the frame at {at} knows that all before {durable} was synced")
+            format!("the frame at {at} proves that all before {durable} was synced")
         }
-        Some(_) | None => format!("segment {} was begun behind it", walked.newest),
+        Some(_) | None => format!("the later segment {} is in use", walked.newest),
     };
     let last = walked.replay.state.last;
-    let what = format!("{what}, behind entry {last}, in synced bytes ({witness})");
+    let what = format!("{what}, after entry {last}, in synced bytes ({witness})");
     Damage { path: walked.tail.path.clone(), offset: walked.end.offset(), entry, what }
 }
 

@@ -1,5 +1,4 @@
-//! Making a directory that was never used. NODE is published last, so a directory without it has acknowledged
-//! nothing.
+//! Creates the log in an unused directory. NODE is published last, so a directory without NODE has acknowledged nothing.
 
 use std::path::Path;
 
@@ -16,7 +15,7 @@ use crate::wal::Pace;
 
 use super::survey::read_segment;
 
-/// What a log begins with.
+/// The OPEN frame of a new log.
 const FIRST: Open = Open {
     previous: Lsn(0),
     last: Position::ZERO,
@@ -24,7 +23,7 @@ const FIRST: Open = Open {
     snapshot: None,
 };
 
-/// Makes the directory's first files, unless they are there. Whether it did.
+/// Creates the first segment and NODE, unless they exist. Returns whether it created them.
 pub(super) fn make_if_new<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -39,9 +38,9 @@ pub(super) fn make_if_new<F: Fs>(
         }
     } else {
         refuse_if_used(fs, dir, &names)?;
-        DiskId(fs.entropy().map_err(OpenError::io("draw an id for", dir))?)
+        DiskId(fs.entropy().map_err(OpenError::io("generate an id for", dir))?)
     };
-    let salt = segment::salt(fs).map_err(OpenError::io("draw a salt for", dir))?;
+    let salt = segment::salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
     let header = Header { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
     let mut frame = Vec::new();
     record::encode(&Record::Open(FIRST), Lsn(0), &Seed::new(&header), HEADER_LEN, &mut frame);
@@ -50,9 +49,9 @@ pub(super) fn make_if_new<F: Fs>(
     Ok(true)
 }
 
-/// The id of a directory that has its NODE and nothing but OPEN behind it: no open of it ever got as far as
-/// SYNCED. It is made once more. If the directory sync behind NODE failed, the names that can be seen now may
-/// not be on the disk, and no later sync would put them there; given anew, they are.
+/// The disk id of a directory that has NODE and only the initial OPEN, so no open ever got as far as SYNCED. Such a directory is
+/// created again: if the directory sync after NODE failed, the visible names may not be on the disk, and no later sync would put
+/// them there. Renaming the files into place again does.
 fn unborn<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -72,13 +71,12 @@ fn unborn<F: Fs>(
         let seed = Seed::new(&header);
         let begins = match record::read(&seed, &bytes, HEADER_LEN) {
             Found::Valid(frame) if frame.record().ok() == Some(Record::Open(FIRST)) => true,
-            // Another term than none was written by somebody who had voted.
+            // Any other first frame means that the log has been used.
             Found::Valid(_) => return Ok(None),
             Found::Zero | Found::Bad { .. } => false,
         };
         let behind = if id == SegmentId::FIRST { HEADER_LEN + OPEN_LEN } else { HEADER_LEN };
-        // The first look is enough in a directory in use, the second one costs a walk through all of the
-        // file.
+        // The first test suffices for a directory in use; the second scans the whole file.
         let used = matches!(record::read(&seed, &bytes, behind), Found::Valid(_))
             || record::highest_promise(&seed, &bytes, behind).is_some();
         if header.disk != node.disk || begins != (id == SegmentId::FIRST) || used {
@@ -88,10 +86,10 @@ fn unborn<F: Fs>(
     Ok(Some(node.disk))
 }
 
-/// Without NODE there may be a first segment with nothing but OPEN in it: its making was interrupted.
-/// Anything more is a directory in use whose NODE is gone.
+/// Without NODE, a first segment with only OPEN in it means that creation was interrupted. Anything more means a used directory
+/// that has lost its NODE.
 pub(super) fn refuse_if_used<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenError> {
-    let missing = || OpenError::damaged(&dir.join(node_file::NAME), 0, "missing from a directory in use");
+    let missing = || OpenError::damaged(&dir.join(node_file::NAME), 0, "missing from a used directory");
     for name in names {
         if snapshot::parse_file_name(name).is_some() {
             return Err(missing());

@@ -1,10 +1,8 @@
-//! Making the log's end true: what was seen goes to the disk again, zeros go behind it, and only then is it
-//! attested.
+//! Repair of the log's tail: rewrite the bytes that recovery read, zero the rest of the segment, and only then write a witness.
 //!
-//! After a failed sync the cache may show bytes that the disk does not hold, or zeros where it holds some. So
-//! nothing here goes by what reads back: everything since the last proof is written again from memory, and
-//! the rest of the segment is written whole, whatever seems to be there. A frame that was dropped can then
-//! never come back.
+//! After a failed sync the page cache may show bytes that the disk does not hold, or zeros where it holds data. So repair does
+//! not trust reads: it rewrites everything after the last proven sync from memory, and overwrites all the rest of the segment,
+//! whatever seems to be there. A dropped frame can then never reappear.
 
 use std::ops::Range;
 
@@ -20,12 +18,11 @@ use super::replay::Replayed;
 use super::survey::Survey;
 use super::walk::{Loaded, Walked};
 
-/// Writes the log's end. Afterwards `walked.end` is where the next frame goes, and all before
-/// `walked.durable` is on the disk.
+/// Repairs the log's tail. Afterwards `walked.end` is the LSN of the next frame, and all before `walked.durable` is durable.
 pub(super) fn apply<F: Fs>(fs: &F, walked: &mut Walked, ending: Ending) -> Result<(), OpenError> {
     if let Some(before) = &walked.before_tail {
         sometimes!("a segment before the last was written again");
-        // It is whole: it ends with SEAL.
+        // That segment is complete: it ends with SEAL.
         let from = unproven_from(walked, before);
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;
         rewrite(&file, before, from..walked.replay.said.offset())?;
@@ -41,7 +38,7 @@ pub(super) fn apply<F: Fs>(fs: &F, walked: &mut Walked, ending: Ending) -> Resul
     let end = walked.end;
     let (record, promise) = match ending {
         Ending::Attest => (Record::Synced, end),
-        // What OPEN vouches for is the segment before; this one holds nothing yet.
+        // OPEN's durable_lsn is the end of the previous segment; this one holds nothing yet.
         Ending::Open => (Record::Open(open(walked)), walked.replay.said),
         Ending::Keep => {
             walked.durable = end;
@@ -62,7 +59,7 @@ pub(super) fn apply<F: Fs>(fs: &F, walked: &mut Walked, ending: Ending) -> Resul
     Ok(())
 }
 
-/// Where in `segment` the bytes begin that no frame knows to be durable.
+/// The offset in `segment` from which on no witness proves the bytes durable.
 fn unproven_from(walked: &Walked, segment: &Loaded) -> u64 {
     match walked.durable.segment_id() == segment.id {
         true => walked.durable.offset(),
@@ -85,9 +82,9 @@ fn rewrite(file: &impl File, segment: &Loaded, range: Range<u64>) -> Result<(), 
     write_all_at(file, bytes, range.start).map_err(OpenError::io("write", &segment.path))
 }
 
-/// Unlinks segments left over from a purge, oldest first, and snapshots that the log does not refer to. Not
-/// before the log's end is attested: until then it might still end where it needs them. Some file systems
-/// want space even to unlink: then it says that something is left.
+/// Unlinks segments left over from a purge, oldest first, and snapshots that the log does not refer to. Call it only after the
+/// log's end has its witness: until then a crash could leave a shorter log that needs them. Some file systems need space even to
+/// unlink; the result is then `Cleared::Partly`.
 pub(super) fn remove_superfluous<F: Fs>(
     fs: &F,
     survey: &Survey,
@@ -101,7 +98,7 @@ pub(super) fn remove_superfluous<F: Fs>(
     for path in segments.chain(snapshots) {
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {
-                tracing::warn!(path = %path.display(), "no space to unlink what is superfluous; trying again later");
+                tracing::warn!(path = %path.display(), "no space to unlink obsolete files; trying again later");
                 cleared = Cleared::Partly;
                 break;
             }
@@ -116,7 +113,7 @@ pub(super) fn remove_superfluous<F: Fs>(
     Ok(cleared)
 }
 
-/// Whether everything superfluous is gone.
+/// Whether all obsolete files were deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cleared {
     Wholly,

@@ -1,4 +1,4 @@
-//! The log's frames told over again: what they add up to, and whether each may follow the one before.
+//! Replays the log's frames: accumulates the log's state, and checks that each frame may follow the previous one.
 
 use bytes::Bytes;
 
@@ -19,14 +19,14 @@ pub(crate) struct Replay {
     pub(crate) durable: Lsn,
     /// End of the last frame that is not SYNCED.
     pub(crate) said: Lsn,
-    /// A SNAPSHOT record stands in the last segment.
+    /// The last segment has a SNAPSHOT record.
     pub(crate) holds_snapshot: bool,
     pub(crate) frames: u64,
-    /// The first byte of entries that are handed out whole.
+    /// Entries whose payload begins with this byte are collected in `kept`.
     keep: Option<u8>,
-    /// Those of them above the snapshot, in order.
+    /// The collected entries above the snapshot, in order.
     pub(crate) kept: Vec<Entry>,
-    /// The entries known, without gaps from `first` on. Those older than the first segment are not.
+    /// Metadata of the replayed entries, contiguous from `first`. Entries before the first replayed segment are not included.
     metas: Vec<EntryMeta>,
     first: Index,
 }
@@ -35,28 +35,26 @@ pub(crate) struct Replay {
 #[derive(Debug)]
 pub(crate) struct Replayed {
     pub(crate) id: SegmentId,
-    /// The log's last index where the segment begins.
+    /// The log's last index at the start of the segment.
     pub(crate) before: Index,
     pub(crate) table: Table,
 }
 
-/// What comes after a frame.
+/// Where the log continues after a frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// The frame behind it.
     Frame,
-    /// The segment of this id.
     Segment(SegmentId),
 }
 
 impl Replay {
-    /// Of a log whose entries are handed out whole where they begin with `keep`.
+    /// A replay that collects the entries whose payload begins with `keep`.
     pub(crate) fn keeping(keep: Option<u8>) -> Self {
         Self { keep, ..Self::default() }
     }
 
-    /// Takes in the frame at `offset` of the segment with `header`. An error says what does not follow:
-    /// frames that check out and contradict each other are damage, not a torn write.
+    /// Applies the frame at `offset` of the segment with `header`. An error names the violated rule: frames with valid checksums
+    /// that contradict each other are damage, not a torn write.
     pub(crate) fn apply(&mut self, header: &Header, offset: u64, frame: &Frame<'_>) -> Result<Next, String> {
         let at = header.id.at(offset);
         let record = frame.record()?;
@@ -96,8 +94,8 @@ impl Replay {
         Ok(next)
     }
 
-    /// What holds for every frame: OPEN comes first and only first, promises concern the past and grow, and
-    /// the room that is kept free is.
+    /// Checks the rules for every frame: OPEN comes first and only first, durable_lsn never decreases or exceeds the frame's own
+    /// LSN, and the space reserved for SYNCED and SEAL is free.
     fn check_place(
         &self,
         header: &Header,
@@ -122,17 +120,17 @@ impl Replay {
             | Record::Snapshot(_) => crate::record::RESERVE,
         };
         if at.offset() + frame.len() + reserve > header.capacity {
-            return Err("a frame where room is kept for SYNCED and SEAL".to_owned());
+            return Err("a frame in the space reserved for SYNCED and SEAL".to_owned());
         }
         if matches!(record, Record::Synced) && frame.durable != at {
-            return Err(format!("SYNCED at {at} speaks of {}", frame.durable));
+            return Err(format!("SYNCED at {at} has durable_lsn {}", frame.durable));
         }
         Ok(())
     }
 
     fn open(&mut self, at: Lsn, open: &Open, durable: Lsn) -> Result<(), String> {
         if durable != open.previous {
-            return Err(format!("OPEN vouches for {durable}, the segment before ends at {}", open.previous));
+            return Err(format!("OPEN has durable_lsn {durable}, the prior SEAL ends at {}", open.previous));
         }
         let told = LogState { last: open.last, hard_state: open.hard_state, snapshot: open.snapshot };
         if self.segments.is_empty() {
@@ -159,7 +157,7 @@ impl Replay {
         self.agrees(to)?;
         self.state.truncate(to)?;
         self.metas.truncate(to.index.next().0.saturating_sub(self.first.0) as usize);
-        // Back beyond the first segment's beginning: what comes next is the first that is known.
+        // After a truncation to before the first replayed entry, `metas` starts at the next entry appended.
         self.first = self.first.min(to.index.next());
         self.kept.retain(|entry| entry.position.index <= to.index);
         self.table()?.truncate(to.index);
@@ -182,13 +180,13 @@ impl Replay {
         Ok(())
     }
 
-    /// The entries of the segment that is being read: its OPEN came first, see [`Replay::check_place`].
+    /// The offset table of the current segment. Its OPEN came first, see [`Replay::check_place`].
     fn table(&mut self) -> Result<&mut Table, String> {
         let segment = self.segments.last_mut().ok_or("no OPEN before it")?;
         Ok(&mut segment.table)
     }
 
-    /// Where the entry at a position's index is known, it has that position's term.
+    /// Checks that the entry at `position.index`, if it was replayed, has `position.term`.
     fn agrees(&self, position: Position) -> Result<(), String> {
         let at = position.index.0.checked_sub(self.first.0).and_then(|at| usize::try_from(at).ok());
         match at.and_then(|at| self.metas.get(at)) {
@@ -199,7 +197,7 @@ impl Replay {
         }
     }
 
-    /// At the end: every entry above the snapshot is known.
+    /// Checks, after the last frame, that every entry above the snapshot was replayed.
     pub(crate) fn check_whole(&self) -> Result<(), String> {
         let (base, last) = (self.state.base().index, self.state.last.index);
         match last.0.checked_sub(base.0) == Some(self.live().len() as u64) {

@@ -1,4 +1,4 @@
-//! What files there are, and whose: names, NODE, headers, and the first frame of each segment.
+//! The inventory of a data directory: file names, NODE, and the header and first frame of each segment.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,9 @@ use crate::snapshot;
 use crate::types::{Position, SnapshotId};
 use crate::{aside, forgot};
 
-/// Files that are no part of the log.
+/// Known files that are neither segments nor snapshots.
 const BESIDE_THE_LOG: [&str; 5] = [node_file::NAME, LOCK, crate::boots::FILE_NAME, aside::MARK, forgot::NAME];
 
-/// A directory's files, by what they say of themselves.
 #[derive(Debug)]
 pub(crate) struct Survey {
     pub(crate) dir: PathBuf,
@@ -26,12 +25,12 @@ pub(crate) struct Survey {
     unfinished: Vec<String>,
 }
 
-/// A segment as its header and first frame tell.
+/// A segment's header and first frame.
 #[derive(Debug)]
 pub(crate) struct Surveyed {
     pub(crate) path: PathBuf,
     pub(crate) header: Header,
-    /// Its first frame, where that is a sound OPEN.
+    /// The first frame, if it is a valid OPEN.
     pub(crate) open: Option<Open>,
 }
 
@@ -65,7 +64,7 @@ pub(crate) fn survey<F: Fs>(fs: &F, dir: &Path) -> Result<Survey, OpenError> {
 }
 
 impl Survey {
-    /// A segment that was found before.
+    /// The segment `id`. A missing one is damage.
     pub(crate) fn segment(&self, id: SegmentId) -> Result<&Surveyed, OpenError> {
         let missing =
             || OpenError::damaged(&self.dir.join(segment::file_name(id)), 0, "the segment is missing");
@@ -86,8 +85,8 @@ impl Survey {
         })
     }
 
-    /// Unlinks files that never got their final name: nothing refers to them. Where the file system wants space even to
-    /// unlink, they stay until the next open.
+    /// Unlinks temporary files; nothing refers to them. If the file system needs space even to unlink, they stay until the next
+    /// open.
     pub(super) fn remove_unfinished<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
         self.unfinished.iter().try_for_each(|name| {
             let path = self.dir.join(name);
@@ -101,8 +100,8 @@ impl Survey {
         })
     }
 
-    /// Syncs every file before anything is read and relied on. A process that was killed leaves bytes in the cache that are
-    /// not durable; so does whoever copies or restores a directory, and then NODE is among them.
+    /// Syncs every file before recovery relies on its content. A killed process leaves bytes in the page cache that are not
+    /// durable. So does copying or restoring a directory, which affects NODE too.
     pub(super) fn sync<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
         let node = self.dir.join(node_file::NAME);
         for path in self.segments.values().map(|segment| &segment.path).chain([&node]) {
@@ -111,7 +110,7 @@ impl Survey {
         fs.sync_dir(&self.dir).map_err(OpenError::io("sync", &self.dir))
     }
 
-    /// Syncs the snapshot in force, once the log has named it. A missing one is reported by the check.
+    /// Syncs the current snapshot, once the log has identified it. A missing file is reported later, by its verification.
     pub(super) fn sync_snapshot<F: Fs>(
         &self,
         fs: &F,
@@ -136,7 +135,7 @@ fn look_at<F: Fs>(fs: &F, path: PathBuf, id: SegmentId, node: &NodeFile) -> Resu
         let what = format!("made for directory {}, this one is {}", header.disk, node.disk);
         return Err(OpenError::damaged(&path, 0, what));
     }
-    // A first frame that is not a sound OPEN is told apart in the walk: here it only does not begin a log.
+    // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
     let mut head = vec![0; (HEADER_LEN + record::OPEN_LEN) as usize];
     read_at(&file, &path, &mut head)?;
     let open = match record::read(&Seed::new(&header), &head, HEADER_LEN) {
@@ -149,11 +148,11 @@ fn look_at<F: Fs>(fs: &F, path: PathBuf, id: SegmentId, node: &NodeFile) -> Resu
     Ok(Surveyed { path, header, open })
 }
 
-/// The header of segment `id`, and a file as long as it says.
+/// Reads the header of segment `id`, and checks the file's length against it.
 fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<Header, OpenError> {
     let len = file.len().map_err(OpenError::io("read", path))?;
     if len < segment::CAPACITY_MIN {
-        return Err(OpenError::damaged(path, len, format!("{len} bytes are less than any segment has")));
+        return Err(OpenError::damaged(path, len, format!("{len} bytes is too short for a segment")));
     }
     let mut block = vec![0; HEADER_LEN as usize];
     read_at(file, path, &mut block)?;
@@ -170,13 +169,13 @@ fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<Header, O
         return Err(OpenError::damaged(path, 0, what));
     }
     if header.capacity != len {
-        let what = format!("{len} bytes long, made with {}", header.capacity);
+        let what = format!("{len} bytes long, but its header says {}", header.capacity);
         return Err(OpenError::damaged(path, len.min(header.capacity), what));
     }
     Ok(header)
 }
 
-/// A whole segment. Memory is given only for bytes that the file has.
+/// Reads a whole segment. Allocates no more than the file's actual length.
 pub(super) fn read_segment<F: Fs>(
     fs: &F,
     path: &Path,
@@ -189,7 +188,7 @@ pub(super) fn read_segment<F: Fs>(
     Ok((header, bytes))
 }
 
-/// Reads from the beginning. A place that cannot be read is damage found by the disk itself, so it is named as such.
+/// Fills `buf` from the start of the file. A read error is damage that the disk itself detected, and is reported as damage.
 fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenError> {
     const STEP: usize = 1 << 20;
     for (at, piece) in buf.chunks_mut(STEP).enumerate() {
@@ -203,7 +202,7 @@ fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenErro
     Ok(())
 }
 
-/// The sector that a failed read stumbled over.
+/// The offset of the sector that made a read fail.
 fn first_unreadable(file: &impl File, piece: &mut [u8], offset: u64) -> u64 {
     const SECTOR: usize = 512;
     let mut sectors = piece.chunks_mut(SECTOR).zip((offset..).step_by(SECTOR));

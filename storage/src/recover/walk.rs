@@ -1,4 +1,4 @@
-//! From the log's beginning to the first place that is not a frame, and a look at what lies behind.
+//! Reads the log from its start to the first offset without a valid frame, then scans the rest for witnesses.
 
 use std::path::PathBuf;
 
@@ -18,39 +18,38 @@ pub(crate) struct Walked {
     pub(crate) replay: Replay,
     /// The first segment walked: older ones are left over from a purge.
     pub(crate) start: SegmentId,
-    /// Where the log ends.
     pub(crate) end: Lsn,
-    /// Everything before it is on the disk; not before [`super::repair`] has seen to it.
+    /// Everything before this LSN is durable, once [`super::repair`] has run.
     pub(crate) durable: Lsn,
-    /// What stands at the end instead of a frame.
+    /// What was found at `end` instead of a frame.
     pub(crate) at_end: AtEnd,
-    /// The highest durable_lsn that any frame behind the end carries, and where that stands.
+    /// The highest durable_lsn in any frame after `end`, and that frame's LSN.
     pub(crate) promise: Option<(Lsn, Lsn)>,
-    /// The highest segment that was ever begun.
+    /// The highest segment that has a valid OPEN.
     pub(crate) newest: SegmentId,
     /// The segment that `end` is in.
     pub(crate) tail: Loaded,
-    /// The segment before the tail, where the tail has no OPEN that would vouch for it.
+    /// The segment before the tail, if the tail has no OPEN to prove it durable.
     pub(crate) before_tail: Option<Loaded>,
 }
 
-/// What stands where the log ends.
+/// What was found after the last valid frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AtEnd {
     /// Nothing was written.
     Zero,
-    /// Something that is no frame, and what it still tells.
+    /// An invalid frame.
     Bad {
-        /// Its kind, where its header is intact.
+        /// Known if the header is intact.
         kind: Option<u8>,
-        /// The entry it speaks of, likewise.
+        /// Known if the header is intact.
         position: Option<Position>,
-        /// What does not check out.
+        /// Which check failed.
         what: &'static str,
     },
 }
 
-/// A segment in memory. What is written back in repair comes from here, never from a second read.
+/// A segment in memory. Repair writes back from this copy, never from a second read.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) id: SegmentId,
@@ -84,13 +83,13 @@ pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<W
     };
     let end = tail.id.at(offset);
     let durable = replay.durable.max(start.at(HEADER_LEN));
-    // OPEN vouches for all of the segment before its own.
+    // An OPEN proves that all of the previous segment is durable.
     before_tail = before_tail.filter(|_| offset == HEADER_LEN);
     let promise = highest_promise(fs, survey, &tail, offset)?;
     Ok(Walked { replay, start, end, durable, at_end, promise, newest, tail, before_tail })
 }
 
-/// The highest segment that was begun, which is where the log ends if nothing is damaged.
+/// The highest segment that has a valid OPEN, which is where the log ends if nothing is damaged.
 fn newest(survey: &Survey) -> Result<SegmentId, OpenError> {
     let newest = survey.segments.iter().rev().find(|(_, segment)| segment.open.is_some());
     let none = || {
@@ -98,13 +97,13 @@ fn newest(survey: &Survey) -> Result<SegmentId, OpenError> {
             || survey.dir.join(segment::file_name(SegmentId::FIRST)),
             |(_, segment)| segment.path.clone(),
         );
-        OpenError::damaged(&path, HEADER_LEN, "no segment of this used directory begins with a sound OPEN")
+        OpenError::damaged(&path, HEADER_LEN, "no segment of this used directory begins with a valid OPEN")
     };
     newest.map(|(&id, _)| id).ok_or_else(none)
 }
 
-/// The index of the snapshot in force at the end of the newest segment: what its OPEN says, or a record
-/// behind that. And where its frames end.
+/// The index of the current snapshot at the end of the newest segment (from its OPEN or a later SNAPSHOT record), and the offset
+/// at which the segment's valid frames end.
 fn snapshot_index(survey: &Survey, newest: &Loaded) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
@@ -118,7 +117,7 @@ fn snapshot_index(survey: &Survey, newest: &Loaded) -> (Index, u64) {
     (base, offset)
 }
 
-/// The newest segment that needs nothing older: all that the log held where it begins is in the snapshot.
+/// Where replay starts: the newest segment for which the snapshot covers all earlier entries.
 fn start<F: Fs>(fs: &F, survey: &Survey, newest: &Loaded) -> Result<SegmentId, OpenError> {
     let (base, end) = snapshot_index(survey, newest);
     let whole = |open: crate::record::Open| open.last.index <= base;
@@ -127,8 +126,8 @@ fn start<F: Fs>(fs: &F, survey: &Survey, newest: &Loaded) -> Result<SegmentId, O
     if let Some((&id, _)) = begins {
         return Ok(id);
     }
-    // Where frames end before synced bytes do, the snapshot may stand behind the damage, which the walk will
-    // name.
+    // If the valid frames end before the synced bytes do, the SNAPSHOT record may be after the damage, which the walk will
+    // report.
     let promise = highest_promise(fs, survey, newest, end)?;
     if promise.is_some_and(|(durable, _)| durable > newest.id.at(end)) {
         return Ok(newest.id);
@@ -136,18 +135,18 @@ fn start<F: Fs>(fs: &F, survey: &Survey, newest: &Loaded) -> Result<SegmentId, O
     // Either an OPEN on the way is damaged, or the file before the oldest is gone.
     let unopened = survey.segments.range(..newest.id).rev().find(|(_, segment)| segment.open.is_none());
     if let Some((_, segment)) = unopened {
-        let what = "the segment does not begin with a sound OPEN, and no older one begins the log";
+        let what = "the segment does not begin with a valid OPEN, and no older segment can start the log";
         return Err(OpenError::damaged(&segment.path, HEADER_LEN, what));
     }
     let oldest = survey.segments.first_key_value().map_or(newest.id, |(&id, _)| id);
     let path = survey.dir.join(segment::file_name(SegmentId(oldest.0.saturating_sub(1))));
     let what = format!(
-        "missing: the snapshot covers entries up to {base} only, and the log goes on before {oldest}"
+        "missing: the snapshot covers entries up to {base} only, and the oldest segment left is {oldest}"
     );
     Err(OpenError::damaged(&path, 0, what))
 }
 
-/// A whole segment that the survey has found.
+/// Loads a whole segment that the survey has found.
 pub(crate) fn load<F: Fs>(fs: &F, survey: &Survey, id: SegmentId) -> Result<Loaded, OpenError> {
     let path = survey.segment(id)?.path.clone();
     let (header, bytes) = read_segment(fs, &path, id)?;
@@ -155,9 +154,9 @@ pub(crate) fn load<F: Fs>(fs: &F, survey: &Survey, id: SegmentId) -> Result<Load
 }
 
 enum Ended {
-    /// With SEAL: the log goes on in this segment.
+    /// With SEAL: the log continues in the given segment.
     Sealed(SegmentId),
-    /// Here, at what is no frame.
+    /// At this offset, which holds no valid frame.
     At(u64, AtEnd),
 }
 
@@ -183,8 +182,7 @@ fn walk_segment(replay: &mut Replay, segment: &Loaded) -> Result<Ended, OpenErro
     }
 }
 
-/// Looks at every place behind the end, in this segment and all later ones, for a frame that knows of synced
-/// bytes.
+/// Scans every aligned offset after the end, in this and all later segments, for the frame with the highest durable_lsn.
 fn highest_promise<F: Fs>(
     fs: &F,
     survey: &Survey,
@@ -203,22 +201,22 @@ fn highest_promise<F: Fs>(
 }
 
 impl Walked {
-    /// Whether nothing but SYNCED stands between what is known durable and the end.
+    /// Whether there are only SYNCED frames between the last proven sync and the end.
     pub(crate) fn is_attested(&self) -> bool {
         self.replay.said <= self.durable
     }
 
-    /// Bytes behind the end up to the last one that is not zero.
+    /// Bytes after the log's end, up to the last non-zero byte.
     pub(crate) fn written_behind_end(&self) -> u64 {
         let mut behind = self.tail.bytes.get(self.end.offset() as usize..).unwrap_or_default();
-        // Nearly all of it is zeros: many at a time.
+        // Most of the rest is zeros: skip them in blocks.
         while let Some((before, _)) = behind.split_last_chunk().filter(|(_, last)| **last == [0; 256]) {
             behind = before;
         }
         behind.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
     }
 
-    /// The entries above `base` that stand in the last segment, with payloads of their own.
+    /// The entries above `base` in the last segment, with copies of their payloads.
     pub(crate) fn tail_entries(&self, base: Index) -> Result<Vec<Entry>, OpenError> {
         let table = self.replay.segments.last().filter(|segment| segment.id == self.tail.id);
         let entries = table.into_iter().flat_map(|segment| segment.table.entries());

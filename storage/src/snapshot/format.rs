@@ -1,6 +1,6 @@
 //! The bytes of a snapshot file. Integers are little-endian.
 //!
-//! Header, 72 bytes and the voters or the roster:
+//! Header, 72 bytes plus the voters or the cluster configuration (`roster`):
 //!
 //! | offset | bytes      | field                                                    |
 //! |--------|------------|----------------------------------------------------------|
@@ -43,17 +43,16 @@ use crate::types::{ClusterId, Index, Membership, NodeId, Position, Term};
 
 /// Bytes of content in every chunk but the last.
 pub const CHUNK: usize = 64 * 1024;
-/// Voters that a header holds at most.
+/// Most voters that a header holds.
 pub const MEMBERS_MAX: usize = 500;
-/// Bytes of a roster that a header holds at most.
+/// Largest encoded configuration that a header holds, in bytes.
 pub const ROSTER_MAX: usize = 32 * 1024;
 
-/// Bytes of a chunk's checksum, ahead of its content.
+/// Bytes of a chunk's checksum, which precedes its content.
 pub(super) const CHUNK_CRC: usize = 4;
 /// Bytes of a full chunk in the file.
 pub(super) const CHUNK_STEP: usize = CHUNK_CRC + CHUNK;
 pub(super) const TRAILER: usize = 64;
-/// Bytes that the shortest header takes.
 pub(super) const HEADER_MIN: usize = FIXED + TAIL;
 const HEADER_MAX: usize = HEADER_MIN + 8 * MEMBERS_MAX;
 /// From version 2 on.
@@ -61,25 +60,23 @@ const HEADER_MAX_LATER: usize = HEADER_MIN + ROSTER_MAX;
 
 const MAGIC: [u8; 8] = *b"RAFTSNP\x01";
 const TRAILER_MAGIC: [u8; 8] = *b"SNAPEND\x01";
-/// It names voters.
+/// The header lists voters.
 const VERSION: u32 = 1;
-/// It has a roster.
+/// The header holds a configuration.
 const VERSION_ROSTER: u32 = 2;
-/// Bytes of a header ahead of the node ids, and behind them.
+/// Bytes of a header before the node ids, and after them.
 const FIXED: usize = 64;
 const TAIL: usize = 8;
 const CRC: usize = 4;
 
-/// What is wrong with bytes that should be a header or a trailer.
+/// Why a header or a trailer was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// They were not written like this.
     Damaged(&'static str),
-    /// They were, by a version that this one does not know.
+    /// Intact, but written by a version that this one does not support.
     Unsupported(&'static str),
 }
 
-/// The decoded trailer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Trailer {
     pub(super) content: u64,
@@ -87,7 +84,7 @@ pub(super) struct Trailer {
     pub(super) digest: [u8; 32],
 }
 
-/// Where things stand in a file of a given length: it leaves no choice.
+/// The layout of a file, which its length and its header's length fully determine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Layout {
     pub(super) header: u64,
@@ -96,8 +93,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    /// The layout of a file of `length` bytes whose header takes `header`; `None` where no snapshot has that
-    /// length.
+    /// The layout of a file of `length` bytes with `header` bytes of header; `None` if no snapshot has that length.
     pub(super) fn of(length: u64, header: u64) -> Option<Self> {
         let body = length.checked_sub(header)?.checked_sub(TRAILER as u64)?;
         let chunks = body.div_ceil(CHUNK_STEP as u64);
@@ -106,20 +102,20 @@ impl Layout {
         whole.then(|| Self { header, content: body - chunks * CHUNK_CRC as u64, chunks })
     }
 
-    /// The chunks that these bytes of the file touch.
+    /// The numbers of the chunks that overlap this byte range of the file.
     pub(super) fn among(&self, bytes: Range<u64>) -> Range<u64> {
         let [start, end] = [bytes.start, bytes.end].map(|at| at.saturating_sub(self.header));
         start / CHUNK_STEP as u64..end.div_ceil(CHUNK_STEP as u64).min(self.chunks)
     }
 
-    /// Where chunk `number` begins, its checksum first, and the bytes it takes with it.
+    /// The offset and length of chunk `number`, checksum included.
     pub(super) fn chunk(&self, number: u64) -> (u64, usize) {
         let content = self.content.saturating_sub(number * CHUNK as u64).min(CHUNK as u64);
         (self.header + number * CHUNK_STEP as u64, CHUNK_CRC + content as usize)
     }
 }
 
-/// The checksum of chunk `number`: bound to its place, so that two swapped chunks are found where they stand.
+/// The checksum of chunk `number`. It covers the number, so that swapped chunks are detected at their offsets.
 pub(super) fn chunk_crc(number: u64, content: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&number.to_le_bytes());
@@ -127,14 +123,14 @@ pub(super) fn chunk_crc(number: u64, content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Whether `chunk`, checksum first, is chunk `number`; then its content.
+/// Verifies `chunk` (checksum, then content) as chunk `number`, and returns its content.
 pub(super) fn open_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
     let (crc, content) = chunk.split_first_chunk::<CHUNK_CRC>()?;
     (u32::from_le_bytes(*crc) == chunk_crc(number, content)).then_some(content)
 }
 
-/// The header's bytes, with the roster instead of the voters unless it is empty. At most [`MEMBERS_MAX`] voters and
-/// [`ROSTER_MAX`] bytes: the caller has checked.
+/// Encodes the header, with the configuration instead of the voters unless `roster` is empty. The caller has checked
+/// [`MEMBERS_MAX`] and [`ROSTER_MAX`].
 pub(super) fn encode_header(header: &Header, roster: &[u8]) -> Vec<u8> {
     let voters: Vec<u8> = header.membership.voters.iter().flat_map(|voter| voter.0.to_le_bytes()).collect();
     let (version, count, members) = match roster {
@@ -157,8 +153,7 @@ pub(super) fn encode_header(header: &Header, roster: &[u8]) -> Vec<u8> {
     seal(bytes)
 }
 
-/// The length that a header claims for itself, within bounds; `start` is its first [`HEADER_MIN`] bytes or
-/// more.
+/// The length that a header claims, checked against the bounds. `start` is at least its first [`HEADER_MIN`] bytes.
 pub(super) fn header_len(start: &[u8]) -> Result<usize, Fault> {
     if !start.starts_with(&MAGIC) {
         return Err(Fault::Damaged("the header's magic is not there"));
@@ -169,7 +164,7 @@ pub(super) fn header_len(start: &[u8]) -> Result<usize, Fault> {
     if possible { Ok(length) } else { Err(Fault::Damaged("the header's length is out of bounds")) }
 }
 
-/// Reads a header of exactly the length it claims, and its roster: empty in version 1, as are the voters in version 2.
+/// Decodes a header of exactly its claimed length, and its configuration. Version 1 has no configuration, version 2 no voters.
 pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), Fault> {
     if header_len(bytes)? != bytes.len() || !is_sealed(bytes) {
         return Err(Fault::Damaged("the header's checksum does not match"));
@@ -186,7 +181,7 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), Fault> {
     let (voters, roster) = match version {
         VERSION => (decode_voters(members, count)?, Bytes::new()),
         _ if members.is_empty() || members.len() != count => {
-            return Err(Fault::Damaged("the header's length does not fit its roster"));
+            return Err(Fault::Damaged("the header's length does not fit its configuration"));
         }
         _ => (BTreeSet::new(), Bytes::copy_from_slice(members)),
     };
@@ -213,7 +208,6 @@ fn decode_voters(bytes: &[u8], count: usize) -> Result<BTreeSet<NodeId>, Fault> 
     Ok(voters.into_iter().map(NodeId).collect())
 }
 
-/// The trailer's bytes, [`TRAILER`] of them.
 pub(super) fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(TRAILER);
     bytes.extend_from_slice(&TRAILER_MAGIC);
@@ -224,7 +218,6 @@ pub(super) fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
     seal(bytes)
 }
 
-/// Reads a trailer.
 pub(super) fn decode_trailer(bytes: &[u8]) -> Result<Trailer, Fault> {
     if !bytes.starts_with(&TRAILER_MAGIC) {
         return Err(Fault::Damaged("the trailer is not there: the file was cut short or overwritten"));
@@ -235,7 +228,7 @@ pub(super) fn decode_trailer(bytes: &[u8]) -> Result<Trailer, Fault> {
     Ok(Trailer { content: u64_at(bytes, 8)?, length: u64_at(bytes, 16)?, digest: array(bytes, 24)? })
 }
 
-/// Appends the CRC-32 of all there is.
+/// Appends the CRC-32 of `bytes`.
 fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
     let crc = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&crc.to_le_bytes());
@@ -319,8 +312,8 @@ mod tests {
                 other => panic!("{other:?}"),
             };
         damaged(8, &1u32.to_le_bytes(), "does not fit its voters");
-        damaged(56, &5u32.to_le_bytes(), "does not fit its roster");
-        damaged(56, &0u32.to_le_bytes(), "does not fit its roster");
+        damaged(56, &5u32.to_le_bytes(), "does not fit its configuration");
+        damaged(56, &0u32.to_le_bytes(), "does not fit its configuration");
         damaged(12, &(HEADER_MAX_LATER as u32 + 1).to_le_bytes(), "out of bounds");
         damaged(sound.len() - TAIL, &1u32.to_le_bytes(), "out of order");
         let empty = resealed(with_roster(b""), 8, &2u32.to_le_bytes());

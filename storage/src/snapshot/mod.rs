@@ -1,19 +1,18 @@
-//! Snapshot files: one file holds everything up to and including one log position, checked end to end.
+//! Snapshot files: one file holds the state up to and including one log position, checksummed end to end.
 //!
-//! A snapshot comes into being under a temporary name and gets its own only when it is whole and synced; the
-//! directory is synced after that. So a file that bears a snapshot's name is whole, or it is damaged: there
-//! is no third case. Whether it counts is not decided here but by its record in the log, which is written
+//! A snapshot is written under a temporary name and renamed only when it is complete and synced; then the directory is synced. So
+//! a file with a snapshot's name is either complete or damaged. It takes effect only with its record in the log, which is written
 //! afterwards.
 //!
 //! | part    | bytes            | what                                                                    |
 //! |---------|------------------|-------------------------------------------------------------------------|
-//! | header  | 72 and more      | position, cluster, voters or roster, CRC-32                             |
+//! | header  | 72 and more      | position, cluster, voters or configuration, CRC-32                      |
 //! | chunks  | 4 + up to 64 KiB | CRC-32 of (chunk number, content), then content; only the last is short |
 //! | trailer | 64               | content length, file length, BLAKE3 of all before the trailer, CRC-32   |
 //!
-//! No length is needed before the content is known, and where each chunk stands follows from the file's
-//! length alone. `format` has the bytes, [`Writer`] and [`Receiver`] make files, [`Reader`] and [`verify`]
-//! read them back.
+//! No length is needed before the content is known, and each chunk's offset follows from the file's length alone. `format`
+//! defines the bytes, [`Writer`] and [`Receiver`] create files, [`Reader`] and [`verify`] read them. *Roster*, in this module's
+//! names, is the encoded cluster configuration, which this crate treats as opaque bytes.
 
 mod format;
 mod read;
@@ -32,69 +31,68 @@ pub(crate) use read::verify_recorded;
 pub use read::{Content, Reader, read_header, verify, verify_file};
 pub use write::{Receiver, SYNC_STEP, Writer};
 
-/// What a snapshot says of itself, ahead of its content.
+/// A snapshot's metadata, stored before its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The last entry whose effect the content holds.
     pub position: Position,
     /// The cluster it belongs to.
     pub cluster: ClusterId,
-    /// The voters at `position`; at most [`MEMBERS_MAX`], and none where the file has a roster: see
-    /// [`Reader::roster`].
+    /// The voters at `position`: at most [`MEMBERS_MAX`], and empty if the file has a configuration, see [`Reader::roster`].
     pub membership: Membership,
 }
 
-/// Calls that begin something, for [`SnapshotError::Io`].
+/// Operations of [`SnapshotError::Io`] whose failure leaves the disk unchanged.
 const OPEN: &str = "open";
 const MAKE: &str = "make a temporary file for";
 
-/// Why a snapshot file could not be made or used.
+/// Why a snapshot file could not be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The file's bytes are not those of a whole snapshot. It is left untouched.
-    #[error("damaged snapshot {} at byte {offset}: {what}; keep the file and use a sound copy, of another member or backup", path.display())]
+    /// The file is corrupt or incomplete. It is left untouched.
+    #[error("damaged snapshot {} at byte {offset}: {what}; keep the file and use an intact copy from another member or a backup", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Where the damaged header, chunk or trailer begins, or where the file ends too early or goes on too
-        /// long.
+        /// The start of the damaged header, chunk or trailer, or the offset at which the file ends too early or should have
+        /// ended.
         offset: u64,
-        /// What does not check out.
+        /// Which check failed.
         what: &'static str,
     },
-    /// The disk does not give the bytes back: damage too, found by the disk itself.
-    #[error("cannot read snapshot {} at byte {offset}; keep the file and use a sound copy, of another member or backup", path.display())]
+    /// A read failed: damage that the disk itself detected.
+    #[error("cannot read snapshot {} at byte {offset}; keep the file and use an intact copy from another member or a backup", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
         /// Where reading failed.
         offset: u64,
-        /// What the disk said.
+        /// The OS error.
         source: io::Error,
     },
-    /// No file bears the snapshot's name.
+    /// The snapshot file does not exist.
     #[error("no snapshot file {}; check the path, or use another copy", path.display())]
     Missing {
         /// The file that should be there.
         path: PathBuf,
     },
-    /// A sound file of a kind that this version does not know.
+    /// An intact file that uses a feature this version does not support.
     #[error("snapshot {} has {what} that this version does not know; use the version that wrote it or a later one", path.display())]
     Unsupported {
         /// The file.
         path: PathBuf,
-        /// What is unknown.
+        /// The unsupported feature.
         what: &'static str,
     },
     /// The bytes that arrived are not the snapshot that was announced. Nothing was published.
     #[error("received bytes are not the announced snapshot {}: {what}; ask for it again", path.display())]
     Mismatch {
-        /// The name it would have got.
+        /// The snapshot's intended path.
         path: PathBuf,
         /// What differs.
         what: &'static str,
     },
-    /// An announced snapshot is larger than the limit. No byte of it was taken.
+    /// An announced snapshot is larger than the limit. None of it was received.
     #[error("announced snapshot of {length} bytes is over the limit of {limit}; raise the limit")]
     TooLarge {
         /// Bytes announced.
@@ -108,47 +106,46 @@ pub enum SnapshotError {
         /// Voters given.
         members: usize,
     },
-    /// Another sound snapshot of the same position stands under the name; the log may refer to it, so it
-    /// stays.
+    /// A different intact snapshot of the same position exists. It is kept, because the log may refer to it.
     #[error("snapshot {} exists with other content for the same position; use that one", path.display())]
     Exists {
-        /// The file that stands.
+        /// The existing file.
         path: PathBuf,
     },
     /// The disk is full. Nothing was published; an attempt made later, with space, may succeed.
     #[error("no space for snapshot {}; free some or raise the quota", path.display())]
     NoSpace {
-        /// The name it would have got.
+        /// The snapshot's intended path.
         path: PathBuf,
-        /// What the file system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// The disk failed a call. What reached it is unknown where [`SnapshotError::is_final`]: stop, and open
-    /// the directory anew.
+    /// A file system call failed. If [`SnapshotError::is_final`], what reached the disk is unknown: stop and reopen the
+    /// directory.
     #[error("cannot {op} {}; check the disk", path.display())]
     Io {
-        /// The call, as an infinitive.
+        /// The operation that failed, as a verb phrase.
         op: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// What the operating system said.
+        /// The OS error.
         source: io::Error,
     },
     /// An earlier call on the same writer failed. Drop it and start over.
-    #[error("an earlier write of snapshot {} failed; start it anew", path.display())]
+    #[error("an earlier write of snapshot {} failed; start it again", path.display())]
     Failed {
-        /// The name it would have got.
+        /// The snapshot's intended path.
         path: PathBuf,
     },
 }
 
 impl SnapshotError {
-    /// Whether what reached the disk is unknown, so that the directory must be opened anew before it is
-    /// trusted. A second try could report a success that is none.
+    /// Whether the error is fatal: what reached the disk is unknown, so the directory must be reopened before it is trusted. A
+    /// retry could falsely report success.
     pub fn is_final(&self) -> bool {
         match self {
-            // Nothing was begun, so nothing is left behind. A directory that could not be opened to be synced
-            // is synced when the same snapshot is published again.
+            // A failed open or create leaves nothing behind. A directory that could not be opened for its sync is synced when the
+            // same snapshot is published again.
             Self::Io { op, source, .. } => ![OPEN, MAKE].contains(op) && !lacks_descriptors(source),
             Self::Failed { .. } => true,
             Self::Damaged { .. }
@@ -180,11 +177,11 @@ pub fn file_name(position: Position) -> String {
     format!("snap-{:016x}-{:016x}.snap", position.index.0, position.term.0)
 }
 
-/// The position that a snapshot's file name gives; `None` for anything that [`file_name`] does not make.
+/// The inverse of [`file_name`]; `None` for any name that it does not produce.
 pub fn parse_file_name(name: &str) -> Option<Position> {
     let (index, term) = name.strip_prefix("snap-")?.strip_suffix(".snap")?.split_once('-')?;
     let number = |digits| u64::from_str_radix(digits, 16).ok();
     let position = Position { index: Index(number(index)?), term: Term(number(term)?) };
-    // Signs, capitals and other widths would name the same snapshot twice.
+    // Reject signs, capitals and other widths, which would give one snapshot several names.
     (file_name(position) == name).then_some(position)
 }

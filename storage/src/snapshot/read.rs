@@ -1,5 +1,5 @@
-//! Reading snapshot files back. Checking goes through positioned reads; only a file that was checked is
-//! mapped, and each chunk is checked again as it is handed out.
+//! Reads snapshot files. Verification uses positioned reads. Only a verified file is mapped, and each chunk is verified again
+//! when it is returned.
 
 use std::io;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use super::{Header, OPEN, SnapshotError, file_name, parse_file_name};
 use crate::fs::{File, Fs, Mapped, read_exact_at};
 use crate::types::SnapshotId;
 
-/// A checked snapshot, mapped. The file may be unlinked while this lives.
+/// A verified, memory-mapped snapshot. The file may be unlinked while the reader exists.
 #[derive(Clone, Debug)]
 pub struct Reader {
     path: PathBuf,
@@ -24,7 +24,7 @@ pub struct Reader {
     checked: Checked,
 }
 
-// Its file is only read, so a panic leaves nothing half done; `dyn Mapped` does not say so.
+// The file is only read, so a panic leaves no broken state; `dyn Mapped` does not declare that.
 impl std::panic::UnwindSafe for Reader {}
 impl std::panic::RefUnwindSafe for Reader {}
 
@@ -40,8 +40,8 @@ impl Reader {
         Self::map(path, file, checked)
     }
 
-    /// Maps snapshot `id` in `dir`, which this process has found whole already. Only its ends are read here: each chunk
-    /// is checked as it is handed out.
+    /// Maps snapshot `id` in `dir`, which this process has verified before. Reads only the header and the trailer; each chunk is
+    /// verified when it is returned.
     ///
     /// # Errors
     /// As [`verify`].
@@ -54,7 +54,7 @@ impl Reader {
         Self::map(path, file, checked)
     }
 
-    /// Checks a snapshot file of which nothing is known but its path, then maps it.
+    /// Verifies the snapshot file at `path`, without an expected id, then maps it.
     ///
     /// # Errors
     /// As [`verify`].
@@ -72,13 +72,12 @@ impl Reader {
         Ok(Self { path, map, checked })
     }
 
-    /// What the snapshot says of itself.
+    /// The snapshot's metadata.
     pub fn header(&self) -> &Header {
         &self.checked.header
     }
 
-    /// The roster at its position, as whoever wrote it put it into bytes; empty where the header names
-    /// the voters instead.
+    /// The cluster configuration at the snapshot's position, as the writer encoded it; empty if the header lists voters instead.
     pub fn roster(&self) -> &Bytes {
         &self.checked.roster
     }
@@ -93,17 +92,16 @@ impl Reader {
         self.checked.layout.content
     }
 
-    /// The content in order, in slices of [`super::CHUNK`] bytes (the last may be shorter), each checked once
-    /// more as it is handed out: the page may have left the memory since and come back damaged.
+    /// The content in order, in slices of [`super::CHUNK`] bytes (the last may be shorter). Each is verified again when it is
+    /// returned: its pages may have been evicted and read back corrupt.
     pub fn content(&self) -> Content<'_> {
         Content { reader: self, next: 0 }
     }
 
-    /// What there is of `length` bytes of the file from `offset` on, to be sent to a peer's
-    /// [`super::Receiver`]. Waits for the disk.
+    /// Up to `length` raw bytes of the file from `offset` on, to be sent to a peer's [`super::Receiver`]. Blocks on the disk.
     ///
     /// # Errors
-    /// [`SnapshotError::Unreadable`]: the disk gave them back a while ago, and does no more.
+    /// [`SnapshotError::Unreadable`]: the bytes have become unreadable since the file was verified.
     pub fn read(&self, offset: u64, length: usize) -> Result<Bytes, SnapshotError> {
         let at = usize::try_from(offset).unwrap_or(usize::MAX);
         self.map.read(at, length).map_err(|source| SnapshotError::Unreadable {
@@ -113,7 +111,7 @@ impl Reader {
         })
     }
 
-    /// As [`Reader::read`], once each chunk among these bytes was checked.
+    /// As [`Reader::read`], and verifies every chunk that overlaps the range.
     ///
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`].
@@ -124,8 +122,7 @@ impl Reader {
         Ok(bytes)
     }
 
-    /// The whole file; empty where the disk does not give all of it back any more ([`Reader::read`] says
-    /// why).
+    /// The whole file; empty if any of it has become unreadable ([`Reader::read`] returns the error).
     pub fn raw(&self) -> Bytes {
         self.read(0, self.map.len()).unwrap_or_default()
     }
@@ -160,7 +157,7 @@ impl Iterator for Content<'_> {
     }
 }
 
-/// Checks that the file of snapshot `id` is in `dir` and whole: length, every checksum, digest, position.
+/// Verifies that the file of snapshot `id` is in `dir` and intact: length, every checksum, digest, position.
 ///
 /// # Errors
 /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`],
@@ -169,13 +166,13 @@ pub fn verify<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Header, Snap
     verify_recorded(fs, dir, id).map(|checked| checked.header)
 }
 
-/// As [`verify`], with all that was found.
+/// As [`verify`], and returns everything that the check found.
 pub(crate) fn verify_recorded<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Checked, SnapshotError> {
     let path = dir.join(file_name(id.position));
     check_against(&open(fs, &path)?, &path, id)
 }
 
-/// Checks a snapshot file of which nothing is known but its path, and says which snapshot it is.
+/// Verifies the snapshot file at `path`, without an expected id, and returns its id and header.
 ///
 /// # Errors
 /// As [`verify`].
@@ -186,7 +183,7 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, Header), S
         return Err(SnapshotError::damaged(
             path,
             0,
-            "it is the snapshot of another position than its name says",
+            "the position in its header differs from the one in its name",
         ));
     }
     Ok((checked.id, checked.header))
@@ -205,7 +202,6 @@ pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(Header, Bytes), Snapsh
 
 const BAD_CHUNK: &str = "a chunk's checksum does not match";
 
-/// What a check found.
 #[derive(Clone, Debug)]
 pub(crate) struct Checked {
     pub(super) id: SnapshotId,
@@ -233,31 +229,30 @@ fn check_length(file: &impl File, path: &Path, id: &SnapshotId) -> Result<(), Sn
     if length == id.length {
         return Ok(());
     }
-    let what = if length < id.length { "the file is cut short" } else { "the file goes on behind its end" };
+    let what = if length < id.length { "the file is cut short" } else { "the file is longer than recorded" };
     Err(SnapshotError::damaged(path, length.min(id.length), what))
 }
 
 fn check_id(checked: &Checked, path: &Path, id: &SnapshotId) -> Result<(), SnapshotError> {
     if checked.id != *id {
-        return Err(SnapshotError::damaged(path, 0, "it is another snapshot than the one recorded"));
+        return Err(SnapshotError::damaged(path, 0, "it is not the snapshot that was recorded"));
     }
     Ok(())
 }
 
-/// Checks all of a file through one buffer of one chunk: the ends first, which fix where everything else
-/// stands.
+/// Verifies a whole file with a buffer of one chunk: first the trailer and the header, which determine the layout.
 fn check(file: &impl File, path: &Path) -> Result<Checked, SnapshotError> {
     Check::new(path).finish(file)
 }
 
-/// A check from the first byte to the last, which can follow a file while it grows.
+/// An incremental verification from the first byte to the last, which can follow a file while it grows.
 pub(super) struct Check {
     path: PathBuf,
     buffer: Vec<u8>,
     digest: Box<blake3::Hasher>,
-    /// Of a file that grows, once its header is there.
+    /// The layout of a growing file, once its header has arrived.
     layout: Option<Layout>,
-    /// The first chunk that is not checked.
+    /// The first chunk that is not verified yet.
     next: u64,
 }
 
@@ -266,7 +261,7 @@ impl Check {
         Self { path: path.into(), buffer: vec![0; CHUNK_STEP], digest: Box::default(), layout: None, next: 0 }
     }
 
-    /// The next chunk's content, if it stands before the `missing` end of the file.
+    /// The next chunk's content, if the chunk ends before `missing`, the part of the file that has not arrived yet.
     pub(super) fn follow(
         &mut self,
         file: &impl File,
@@ -282,7 +277,7 @@ impl Check {
         (offset + length as u64 <= missing.start).then(|| self.chunk(file, &layout)).transpose()
     }
 
-    /// Checks what is left of a whole file.
+    /// Verifies the rest of a complete file.
     pub(super) fn finish(&mut self, file: &impl File) -> Result<Checked, SnapshotError> {
         let checked = self.ends(file)?;
         while self.next < checked.layout.chunks {
@@ -295,7 +290,7 @@ impl Check {
         Ok(checked)
     }
 
-    /// What header and trailer say, where they agree with the file's length.
+    /// Reads the header and the trailer, and checks them against the file's length.
     fn ends(&mut self, file: &impl File) -> Result<Checked, SnapshotError> {
         let length = file_len(file, &self.path)?;
         let Some(end) = length.checked_sub(TRAILER as u64).filter(|end| *end >= HEADER_MIN as u64) else {

@@ -1,5 +1,5 @@
-//! Making snapshot files: from the map's own content ([`Writer`]) or from a peer's bytes ([`Receiver`]). Both
-//! write into a temporary file and go through one door to give it its name.
+//! Creates snapshot files, from the local map ([`Writer`]) or from a peer's bytes ([`Receiver`]). Both write a temporary file and
+//! share the code that publishes it.
 
 use std::path::{Path, PathBuf};
 
@@ -12,12 +12,11 @@ use crate::segment::IoFailed;
 use crate::types::{Position, SnapshotId};
 use crate::wal::DirGuard;
 
-/// The most of a snapshot that is written and not synced, so that the log's next sync does not have to wait for all
-/// of it at once.
+/// Upper bound on a snapshot's unsynced bytes, so that the log's next sync does not have to wait for the whole file.
 pub const SYNC_STEP: u64 = 8 * 1024 * 1024;
-/// Bytes after which it is synced: what a disk writes in a millisecond or two. A log's spare files are made likewise.
+/// Bytes between two syncs: what a disk writes in a millisecond or two. The log's spares are synced in steps too.
 const APART: u64 = 2 * 1024 * 1024;
-const _: () = assert!(APART <= SYNC_STEP, "nobody waits for more");
+const _: () = assert!(APART <= SYNC_STEP, "SYNC_STEP bounds the unsynced bytes");
 
 /// Writes one snapshot, holding one chunk in memory. Dropped unpublished, it leaves nothing behind.
 pub struct Writer<F: Fs> {
@@ -39,8 +38,8 @@ impl<F: Fs> Writer<F> {
         Self::with_roster(fs, dir, header, &[])
     }
 
-    /// As [`Writer::create`], with the bytes of a roster instead of the header's voters: at most [`ROSTER_MAX`], and a file
-    /// that programs of version 1 do not read. An empty one is none.
+    /// As [`Writer::create`], with the encoded cluster configuration `roster` instead of the header's voters: at most
+    /// [`ROSTER_MAX`] bytes. The file then has format version 2, which older releases cannot read. An empty `roster` means none.
     ///
     /// # Errors
     /// As [`Writer::create`]; [`SnapshotError::Unsupported`] for a longer roster.
@@ -51,7 +50,7 @@ impl<F: Fs> Writer<F> {
         }
         if roster.len() > ROSTER_MAX {
             let path = dir.join(file_name(header.position));
-            return Err(SnapshotError::Unsupported { path, what: "a roster of more than 32 KiB" });
+            return Err(SnapshotError::Unsupported { path, what: "a configuration of more than 32 KiB" });
         }
         let mut chunk = Vec::with_capacity(CHUNK_STEP);
         chunk.resize(CHUNK_CRC, 0);
@@ -63,18 +62,17 @@ impl<F: Fs> Writer<F> {
         Ok(writer)
     }
 
-    /// Publishes only in the directory that `guard` holds, whatever is at its path by then.
+    /// Publishes only if the directory at the path is still the one that `guard` has locked.
     #[must_use]
     pub fn guarded(mut self, guard: DirGuard<F>) -> Self {
         self.output.guard = Some(guard);
         self
     }
 
-    /// Adds content behind what was written before. Where one call ends and the next begins leaves no trace.
+    /// Appends content. The file does not depend on how the content is split between calls.
     ///
     /// # Errors
-    /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]; every call after one answers
-    /// [`SnapshotError::Failed`].
+    /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]; every later call returns [`SnapshotError::Failed`].
     pub fn write(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
         while !content.is_empty() {
             let room = CHUNK_STEP - self.chunk.len();
@@ -88,13 +86,12 @@ impl<F: Fs> Writer<F> {
         self.output.usable()
     }
 
-    /// Writes the trailer, syncs the file, gives it its name and syncs the directory. On `Ok` the file is
-    /// durable under [`file_name`] and may be recorded. Where a sound snapshot of the same position stands
-    /// already it stays, and its id is returned: the log may refer to it.
+    /// Writes the trailer, syncs the file, renames it and syncs the directory. On `Ok` the file is durable under [`file_name`]
+    /// and may be recorded in the log. If an intact snapshot of the same position exists, that one is kept and its id is
+    /// returned, because the log may refer to it.
     ///
     /// # Errors
-    /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the name may or may not
-    /// be there.
+    /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
     pub fn publish(mut self) -> Result<SnapshotId, SnapshotError> {
         self.output.usable()?;
         self.end_chunk()?;
@@ -105,7 +102,7 @@ impl<F: Fs> Writer<F> {
         self.output.publish(id)
     }
 
-    /// Seals the chunk in hand with its checksum and writes it; an empty one is none.
+    /// Checksums and writes the current chunk, unless it is empty.
     fn end_chunk(&mut self) -> Result<(), SnapshotError> {
         let Some((crc, content)) = self.chunk.split_first_chunk_mut::<CHUNK_CRC>() else { return Ok(()) };
         if content.is_empty() {
@@ -127,9 +124,8 @@ impl<F: Fs> Writer<F> {
     }
 }
 
-/// Takes a snapshot's file from a peer, byte for byte and in order. After a broken connection it goes on at
-/// [`Receiver::offset`] if the peer announces the same id again, and only then. Dropped unpublished, it
-/// leaves nothing.
+/// Receives a snapshot file from a peer, byte for byte and in order. After a broken connection the transfer resumes at
+/// [`Receiver::offset`], but only if the peer announces the same id again. Dropped unpublished, it leaves nothing behind.
 pub struct Receiver<F: Fs> {
     output: Output<F>,
     id: SnapshotId,
@@ -137,7 +133,7 @@ pub struct Receiver<F: Fs> {
 }
 
 impl<F: Fs> Receiver<F> {
-    /// Begins to take the announced snapshot `id` of at most `limit` bytes into `dir`.
+    /// Starts to receive the announced snapshot `id`, of at most `limit` bytes, into `dir`.
     ///
     /// # Errors
     /// [`SnapshotError::TooLarge`], [`SnapshotError::Mismatch`] for a length that no snapshot has,
@@ -161,22 +157,21 @@ impl<F: Fs> Receiver<F> {
         self
     }
 
-    /// What was announced.
+    /// The announced snapshot id.
     pub fn id(&self) -> &SnapshotId {
         &self.id
     }
 
-    /// Bytes taken so far: where the next [`Receiver::write`] continues.
+    /// Bytes received so far: where the next [`Receiver::write`] continues.
     pub fn offset(&self) -> u64 {
         self.output.offset
     }
 
-    /// Takes the file's next bytes.
+    /// Appends the file's next bytes.
     ///
     /// # Errors
-    /// [`SnapshotError::Mismatch`] for more bytes than announced (none of them taken),
-    /// [`SnapshotError::NoSpace`], [`SnapshotError::Io`]; after the last two every call answers
-    /// [`SnapshotError::Failed`].
+    /// [`SnapshotError::Mismatch`] for more bytes than announced (none of them is written), [`SnapshotError::NoSpace`],
+    /// [`SnapshotError::Io`]; after the last two every call returns [`SnapshotError::Failed`].
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         if bytes.len() as u64 > self.id.length.saturating_sub(self.output.offset) {
             return Err(self.mismatch("more bytes than announced"));
@@ -184,8 +179,8 @@ impl<F: Fs> Receiver<F> {
         self.output.append(bytes)
     }
 
-    /// Reads the next chunk's content back, if all of it was taken. Its checksum holds; that it is the announced
-    /// snapshot's, only [`Receiver::publish`] says.
+    /// Reads the next chunk's content back, if all of it has arrived. The chunk's checksum is verified, but only
+    /// [`Receiver::publish`] proves that it belongs to the announced snapshot.
     ///
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`], [`SnapshotError::Unsupported`].
@@ -193,18 +188,17 @@ impl<F: Fs> Receiver<F> {
         self.check.follow(&self.output.temp, self.output.offset..self.id.length)
     }
 
-    /// [`Receiver::read_back`] begins again with the first chunk.
+    /// Restarts [`Receiver::read_back`] at the first chunk.
     pub fn rewind(&mut self) {
         self.check = read::Check::new(&self.output.path);
     }
 
-    /// Reads back what is left, checks everything against the announced id, and publishes it as
-    /// [`Writer::publish`] does.
+    /// Reads back the remaining chunks, verifies the file against the announced id, and publishes it as [`Writer::publish`] does.
     ///
     /// # Errors
-    /// [`SnapshotError::Mismatch`], [`SnapshotError::Damaged`] or [`SnapshotError::Unsupported`] publish
-    /// nothing; [`SnapshotError::Exists`] where a sound snapshot of the same position but with other bytes
-    /// stands; the others as for [`Writer::publish`].
+    /// [`SnapshotError::Mismatch`], [`SnapshotError::Damaged`] or [`SnapshotError::Unsupported`] publish nothing;
+    /// [`SnapshotError::Exists`] if a different intact snapshot of the same position exists; the others as for
+    /// [`Writer::publish`].
     pub fn publish(mut self) -> Result<Header, SnapshotError> {
         self.output.usable()?;
         if self.output.offset != self.id.length {
@@ -225,19 +219,19 @@ impl<F: Fs> Receiver<F> {
     }
 }
 
-/// A temporary file that grows at its end and may get a snapshot's name.
+/// An append-only temporary file that can be published as a snapshot.
 struct Output<F: Fs> {
     fs: F,
     dir: PathBuf,
-    /// Of a log's directory.
+    /// Set if `dir` is a log's directory.
     guard: Option<DirGuard<F>>,
-    /// The name it is to get.
+    /// The final path.
     path: PathBuf,
     temp: F::Temp,
     offset: u64,
-    /// Bytes before this are synced; at most [`APART`] behind `offset`, plus one write.
+    /// Bytes before this offset are synced. It lags `offset` by at most [`APART`], plus one write.
     synced: u64,
-    /// Programs of version 1 do not read it.
+    /// The file has format version 2, so NODE must be upgraded before it is published.
     has_roster: bool,
     failed: bool,
 }
@@ -256,7 +250,7 @@ impl<F: Fs> Output<F> {
 
     fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.usable()?;
-        // Only a whole success counts: bytes of a failed write may stand behind `offset`.
+        // Cleared only on full success: a failed write may leave bytes after `offset`.
         self.failed = true;
         write_all_at(&self.temp, bytes, self.offset)
             .map_err(|error| SnapshotError::io("write", &self.path, error))?;
@@ -274,11 +268,11 @@ impl<F: Fs> Output<F> {
         Ok(())
     }
 
-    /// File sync, rename, directory sync, in this order and nowhere else. Says which snapshot now stands
-    /// there.
+    /// Syncs the file, renames it and syncs the directory, in this order and nowhere else. Returns the id of the file now in
+    /// place.
     fn publish(mut self, id: SnapshotId) -> Result<SnapshotId, SnapshotError> {
         self.sync()?;
-        // What stands in another directory is none of ours, either.
+        // If the directory was replaced, its files must be neither overwritten nor adopted.
         if let Some(guard) = &self.guard {
             let recognized = if self.has_roster { guard.raise() } else { guard.recognize() };
             recognized.map_err(|IoFailed { op, path, source, .. }| SnapshotError::Io { op, path, source })?;
@@ -300,7 +294,7 @@ impl<F: Fs> Output<F> {
         Ok(standing)
     }
 
-    /// The sound snapshot of this position that has the name already. A damaged one is no loss to replace.
+    /// The id of an intact snapshot that already has the final name. A damaged one may be replaced.
     fn standing(&self) -> Result<Option<SnapshotId>, SnapshotError> {
         match read::verify_file(&self.fs, &self.path) {
             Ok((id, _)) => Ok(Some(id)),

@@ -132,7 +132,7 @@ fn promises_concern_the_past_and_grow() {
     refused(&[Forged::first().then(&state(1, None)).synced().then(&state(2, None))], "durable_lsn 0:0 at");
     let begun = Forged::first();
     let before = SegmentId(1).at(HEADER_LEN);
-    refused(&[begun.frame(&Record::Synced, before)], "speaks of 1:4096");
+    refused(&[begun.frame(&Record::Synced, before)], "has durable_lsn 1:4096");
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn room_is_kept_for_synced_and_seal() {
     let position = Position::new(1, 1);
     let made = Entry::new(position, Bytes::from(payload.clone()));
     let entry = Record::Entry { position, payload: &payload, payload_crc: made.payload_crc };
-    refused(&[begun.then(&entry)], "a frame where room is kept");
+    refused(&[begun.then(&entry)], "a frame in the space reserved");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn an_open_says_what_the_log_before_it_says() {
     refused(&next(Open { last: Position::new(1, 1), ..told }, end), "OPEN differs from the log before it");
     let earlier = Lsn(end.0 - 8);
     refused(&next(Open { previous: earlier, ..told }, earlier), "OPEN differs from the log before it");
-    refused(&next(Open { previous: earlier, ..told }, end), "OPEN vouches for");
+    refused(&next(Open { previous: earlier, ..told }, end), "OPEN has durable_lsn");
 }
 
 /// A segment is begun only behind a SEAL that was synced. Here the OPEN is all that tells so: it vouches for
@@ -174,7 +174,7 @@ fn a_segment_that_was_begun_convicts_the_one_before_it() {
     let early = SegmentId(1).at(HEADER_LEN);
     let hard_state = HardState { term: Term(1), vote: None };
     let open = Record::Open(Open { hard_state, ..opening(early, Position::new(3, 1)) });
-    refused(&[cut(), Forged::new(2).frame(&open, early)], "(segment 2 was begun behind it)");
+    refused(&[cut(), Forged::new(2).frame(&open, early)], "(the later segment 2 is in use)");
     assert!(open_model(&directory(&[cut(), Forged::new(2)])).is_ok(), "one that was not does not");
 }
 
@@ -218,7 +218,7 @@ fn a_log_has_no_gap_behind_its_snapshot() {
 #[test]
 fn terms_and_votes_do_not_go_back() {
     let voted = || Forged::first().then(&state(2, Some(NodeId(1))));
-    refused(&[voted().then(&state(1, None))], "term 1 behind term 2");
+    refused(&[voted().then(&state(1, None))], "term 1 after term 2");
     refused(&[voted().then(&state(2, Some(NodeId(2))))], "another vote in term 2");
     refused(&[voted().then(&state(2, None))], "another vote in term 2");
     assert!(open_model(&directory(&[voted().then(&state(2, Some(NodeId(1)))).synced()])).is_ok());
@@ -243,8 +243,8 @@ fn a_snapshot_stands_for_what_the_log_holds() {
     refused(&[three().then(&mark(4, 1, false))], "which is not in the log");
     refused(&[three().then(&mark(4, 3, true))], "in term 2");
     refused(&[three().then(&mark(0, 0, false))], "snapshot of");
-    refused(&[three().then(&mark(2, 1, false)).then(&mark(1, 1, false))], "behind the snapshot of");
-    refused(&[three().then(&mark(9, 2, true)).then(&mark(10, 1, true))], "behind the snapshot of");
+    refused(&[three().then(&mark(2, 1, false)).then(&mark(1, 1, false))], "after the snapshot of");
+    refused(&[three().then(&mark(9, 2, true)).then(&mark(10, 1, true))], "after the snapshot of");
     refused(
         &[three().then(&mark(2, 1, false)).then(&Record::Truncate(Position::new(1, 1)))],
         "below the snapshot",

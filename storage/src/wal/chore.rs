@@ -1,7 +1,6 @@
-//! Work that need not hold up the writer: making spare segments, and unlinking what a snapshot made superfluous.
+//! Segment maintenance, off the writer's thread: preallocating spare segments, and purging files that a snapshot made obsolete.
 //!
-//! At most one chore is out at a time, so spares appear one after another, each directory sync done before the next
-//! rename.
+//! At most one chore runs at a time, so spares appear in order and each directory sync completes before the next rename.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +15,8 @@ use crate::segment::{self, Header, ID_END, IoFailed};
 use crate::snapshot;
 use crate::types::{DiskId, Position};
 
-/// One piece of background work. Run it on any thread and hand the outcome to [`Wal::chore_done`].
+/// One job of background segment maintenance: it preallocates a segment or deletes compacted files. Run it on any thread and pass
+/// the outcome to [`Wal::chore_done`].
 #[doc(alias("SegmentMaintenance"))]
 #[must_use]
 pub struct Chore<F: Fs> {
@@ -31,50 +31,50 @@ pub struct Chore<F: Fs> {
 }
 
 enum Work {
-    /// Make the segment `id`, replacing what a former life may have left under its name.
+    /// Create the segment `id`, replacing any file that an earlier run left under its name.
     Spare { id: SegmentId, capacity: u64 },
-    /// Unlink the segments before `start`, oldest first, and snapshot files below the one in force.
+    /// Unlink the segments before `start`, oldest first, and the snapshot files below `base`.
     Purge { start: SegmentId, base: Position },
 }
 
-/// What a chore has done.
+/// The outcome of a [`Chore`].
 #[must_use]
 pub struct ChoreDone<F: Fs>(Done<F>);
 
 enum Done<F: Fs> {
     Spare {
         spare: Spare<F>,
-        /// Bytes that the disk had free behind it.
+        /// Free bytes on the disk afterwards.
         free: u64,
     },
-    /// No room for a spare, not even where the file that an earlier start left under its name was unlinked for it.
+    /// No space for a spare, even after unlinking the stale spare `unlinked` of an earlier run.
     NoRoom { unlinked: Option<SegmentId> },
     Purged {
-        /// The first segment that may be left.
+        /// The oldest segment that may remain.
         start: SegmentId,
-        /// The snapshot below which nothing is left; `None` where the rest had to wait.
+        /// No snapshot file below this position remains; `None` if the purge was interrupted.
         base: Option<Position>,
     },
-    /// The file system wants space even to unlink.
+    /// The file system needs free space even to unlink.
     NotPurged,
-    /// The system was short of something else, and nothing was done.
+    /// A transient shortage of another resource; nothing was done.
     PutOff,
 }
 
 impl<F: Fs> ChoreDone<F> {
-    /// Whether it could not be done for want of space: call [`Wal::retry_chores`] after a while.
+    /// Whether the chore failed for lack of disk space: call [`Wal::retry_chores`] after a while.
     pub fn no_space(&self) -> bool {
         matches!(self.0, Done::NoRoom { .. } | Done::NotPurged)
     }
 
-    /// Whether the system was short of something else for a moment, as of file descriptors: call [`Wal::retry_chores`] soon.
+    /// Whether the chore was postponed by a transient shortage, such as of file descriptors: call [`Wal::retry_chores`] soon.
     pub fn is_put_off(&self) -> bool {
         matches!(self.0, Done::PutOff)
     }
 }
 
 impl<F: Fs> Wal<F> {
-    /// Background work to be done now, if there is any; `None` while a chore is out.
+    /// The next chore to run, if any; `None` while another chore is outstanding.
     pub fn next_chore(&mut self) -> Option<Chore<F>> {
         if self.chore_out || self.chores_wait || self.latch.is_set() {
             return None;
@@ -96,7 +96,7 @@ impl<F: Fs> Wal<F> {
         })
     }
 
-    /// Takes a chore's outcome.
+    /// Records a chore's outcome.
     ///
     /// # Errors
     /// [`StoreError::Failed`] after a failure.
@@ -133,9 +133,9 @@ impl<F: Fs> Wal<F> {
         wanted.then_some(Work::Spare { id, capacity: self.options.segment_bytes })
     }
 
-    /// A segment may go once recovery would begin behind it: at the newest segment that holds every entry above the
-    /// snapshot, and whose OPEN is durable itself. Going by an OPEN that a power cut may still take would leave a log
-    /// without a beginning.
+    /// A segment may be deleted once recovery would start after it: at the newest segment from which on the log has every entry
+    /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
+    /// cut.
     fn purge(&self) -> Option<Work> {
         if self.purge_waits {
             return None;
@@ -149,10 +149,10 @@ impl<F: Fs> Wal<F> {
 }
 
 impl<F: Fs> Chore<F> {
-    /// Does the work. Want of space is an outcome, not an error.
+    /// Runs the chore. Lack of disk space is an outcome, not an error.
     ///
     /// # Errors
-    /// [`StoreError::Io`]; the log that gave the chore out fails with it.
+    /// [`StoreError::Io`], which also fails the log that issued the chore.
     pub fn run(self) -> Result<ChoreDone<F>, StoreError> {
         self.latch.check()?;
         let done = node_file::still_of(&self.fs, &self.dir, self.disk).and_then(|_| match self.work {
@@ -162,7 +162,7 @@ impl<F: Fs> Chore<F> {
         match done {
             Err(failed) if is_shortage(&failed) => {
                 let IoFailed { op, path, source, .. } = failed;
-                tracing::warn!(path = %path.display(), error = %source, "cannot {op} it now; tried again soon");
+                tracing::warn!(path = %path.display(), error = %source, "cannot {op} this path; retrying soon");
                 Ok(ChoreDone(Done::PutOff))
             }
             Err(failed) => Err(self.latch.fail(failed.op, &failed.path, 0, failed.source)),
@@ -170,8 +170,8 @@ impl<F: Fs> Chore<F> {
         }
     }
 
-    /// Makes a spare. On a full disk the file that an earlier start left under its name makes way: at a start that may be
-    /// all the room there is.
+    /// Creates a spare. On a full disk it unlinks the stale spare of the same name and retries: at startup that may be the only
+    /// space.
     fn spare(&self, id: SegmentId, capacity: u64) -> Result<Done<F>, IoFailed> {
         let mut unlinked = None;
         loop {
@@ -184,7 +184,7 @@ impl<F: Fs> Chore<F> {
         }
     }
 
-    /// Unlinks the file that an earlier start left under a segment's name. Returns whether there was one.
+    /// Unlinks the file that an earlier run left under a segment's name. Returns whether there was one.
     fn unlink_left(&self, id: SegmentId) -> Result<bool, IoFailed> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
             Ok(true) => sometimes!("a spare of a former life made way for a new one"),
@@ -198,17 +198,17 @@ impl<F: Fs> Chore<F> {
 
     fn make_spare(&self, id: SegmentId, capacity: u64) -> Result<Done<F>, IoFailed> {
         let failed = |op| IoFailed::before(op, &self.dir);
-        let available = self.fs.available_space(&self.dir).map_err(failed("ask for the space of"))?;
+        let available = self.fs.available_space(&self.dir).map_err(failed("get the free space of"))?;
         let Some(free) = available.checked_sub(capacity) else {
             return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));
         };
-        let salt = segment::salt(&self.fs).map_err(failed("draw a salt for"))?;
+        let salt = segment::salt(&self.fs).map_err(failed("generate a salt for"))?;
         let header = Header { disk: self.disk, id, salt, capacity };
         let file = segment::make(&self.fs, &self.dir, &header, &[], &self.pace)?;
         Ok(Done::Spare { spare: Spare { header, file }, free })
     }
 
-    /// Unlinks one file after the other. While the log waits for a spare no more than one: the rest has time.
+    /// Unlinks the files one by one. Stops early, after at least one, if the writer is waiting for a spare.
     fn purge(&self, start: SegmentId, base: Position) -> Result<Done<F>, IoFailed> {
         let names = self.fs.list(&self.dir).map_err(IoFailed::before("list", &self.dir))?;
         let passed = |name: &&String| segment::parse_file_name(name).is_some_and(|id| id < start);
@@ -230,21 +230,20 @@ impl<F: Fs> Chore<F> {
         Ok(done)
     }
 
-    /// Whether there was such a file.
+    /// Returns whether the file existed.
     fn unlink(&self, path: &Path) -> Result<bool, IoFailed> {
         match self.fs.remove(path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            // Where there is no space to unlink, nothing is gone.
+            // An unlink that fails for lack of space has removed nothing.
             Err(error) if is_no_space(&error) => Err(IoFailed::before("unlink", path)(error)),
             Err(error) => Err(IoFailed::naming("unlink", path)(error)),
         }
     }
 }
 
-/// Whether the call has done nothing, for want of something that comes back. A lack of descriptors shows when a file is
-/// opened, or a directory that is to be synced: nothing has been done then. What a sync or a rename has done that failed for
-/// want of anything else is unknown.
+/// Whether the call failed on a transient shortage and had no effect. Descriptors run out only when a file or directory is
+/// opened, before anything is changed. The effect of a sync or rename that failed on any other shortage is unknown.
 fn is_shortage(failed: &IoFailed) -> bool {
     let passing = [io::ErrorKind::OutOfMemory, io::ErrorKind::Interrupted, io::ErrorKind::WouldBlock];
     lacks_descriptors(&failed.source) || !failed.directory_unknown && passing.contains(&failed.source.kind())

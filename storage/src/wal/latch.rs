@@ -1,5 +1,5 @@
-//! The first failure is final, for the writer and for the chores alike: what a failed write or sync left on
-//! the disk is unknown, and a second try may report a success that is not one.
+//! Makes the first I/O failure permanent, for the writer and the chores alike: what a failed write or sync left on the disk is
+//! unknown, and a retry may falsely report success.
 
 use std::io;
 use std::path::Path;
@@ -23,7 +23,7 @@ impl Latch {
         self.0.get().is_some()
     }
 
-    /// Closes the latch, and says why to whoever made the call.
+    /// Sets the latch and returns the error for the caller.
     pub(crate) fn fail(&self, op: &'static str, path: &Path, offset: u64, source: io::Error) -> StoreError {
         let first = format!("{op} {} at offset {offset}: {source}", path.display());
         self.0.get_or_init(|| first);

@@ -1,16 +1,13 @@
-//! What the log's writer and a chore know of each other while the chore runs: whether the writer waits for
-//! it, and whether it gets on.
+//! State shared between the log's writer and a running chore: whether the writer is blocked on the chore, and its progress.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Bytes of zeros between two syncs: the log's own sync, on the same disk, never waits behind more than
-/// these.
+/// Bytes of zeros between two syncs of a new spare. The log's own sync, on the same disk, never waits for more than this.
 const APART: usize = 1 << 20;
-/// Bytes between two syncs where the log waits for the file: as many as a write of the log has, so that a
-/// file is made as fast as the log fills it.
+/// Bytes between two syncs while the writer waits for the spare: the size of one log write, so that a file is created as fast as
+/// the log fills it.
 const TOGETHER: usize = 4 << 20;
 
-/// See the module's description.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     awaited: AtomicBool,
@@ -18,7 +15,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Whether the writer can do nothing before the chore is done.
+    /// Whether the writer is blocked until the chore finishes.
     pub(crate) fn is_awaited(&self) -> bool {
         self.awaited.load(Ordering::Relaxed)
     }
@@ -32,12 +29,11 @@ impl Pace {
         if self.is_awaited() { TOGETHER } else { APART }
     }
 
-    /// The disk has done a part of it.
+    /// Records one step of progress.
     pub(crate) fn got_on(&self) {
         self.steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Parts done so far.
     pub(super) fn steps(&self) -> u64 {
         self.steps.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! What waits for the next write: batches taken apart into single frames, checked when they come in.
+//! The write queue: batches are validated on arrival and split into single frames.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use crate::record::{HARD_STATE_LEN, Record, SNAPSHOT_LEN, TRUNCATE_LEN};
 use crate::state::LogState;
 use crate::types::{Batch, Entry, HardState, Position, SnapshotMark};
 
-/// One frame to be written, or none for an empty batch, which takes a sync all the same.
+/// One frame to be written. `Nothing` is an empty batch, which has no frame but still causes a sync.
 #[derive(Debug)]
 pub(super) enum Op {
     HardState(HardState),
@@ -51,11 +51,11 @@ impl Op {
     }
 }
 
-/// Frames in the order in which they go to the disk.
+/// Frames in write order.
 pub(super) struct Queue {
-    /// Each with its batch's number where it is the batch's last.
+    /// The last frame of each batch carries the batch number.
     ops: VecDeque<(Op, Option<u64>)>,
-    /// The log's state behind the last one.
+    /// The log's state after the last queued frame.
     planned: LogState,
 }
 
@@ -64,7 +64,7 @@ impl Queue {
         Self { ops: VecDeque::new(), planned: state }
     }
 
-    /// Takes all of a batch or nothing of it.
+    /// Queues the whole batch, or nothing on error.
     pub(super) fn push(&mut self, number: u64, batch: Batch, payload_max: u32) -> Result<(), StoreError> {
         let too_large =
             batch.entries.iter().find(|entry| entry.payload.len() as u64 > u64::from(payload_max));
@@ -102,7 +102,7 @@ impl Queue {
     }
 }
 
-/// A batch's frames. In this order every prefix is a state that Raft may be found in.
+/// A batch's frames. In this order every prefix is a valid Raft state.
 fn in_order(batch: Batch) -> impl Iterator<Item = Op> {
     let Batch { hard_state, truncate, entries, snapshot } = batch;
     let head = hard_state.map(Op::HardState).into_iter().chain(truncate.map(Op::Truncate));

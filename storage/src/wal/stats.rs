@@ -1,7 +1,6 @@
-//! What the log counts.
+//! The log's counters.
 
-/// One line makes a counter. Programs may take [`Stats`] apart, so its `fields` stay as they are: a new
-/// counter is one of the `named`.
+/// Defines one counter per line. Users may destructure [`Stats`], so `fields` is frozen: add new counters to `named`.
 macro_rules! counters {
     (
         fields { $($(#[$doc:meta])* $name:ident,)* }
@@ -11,7 +10,7 @@ macro_rules! counters {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Stats { $($(#[$doc])* pub $name: u64,)* }
 
-        /// All that the log has counted since it was opened.
+        /// All counters since the log was opened.
         #[derive(Clone, Copy, Debug, Default)]
         pub struct Counters {
             $(pub(super) $name: u64,)*
@@ -23,7 +22,7 @@ macro_rules! counters {
                 Stats { $($name: self.$name,)* }
             }
 
-            /// Each with its name, which begins with `log_`.
+            /// Every counter with its name, which begins with `log_`.
             pub fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![
                     $((concat!("log_", stringify!($name)), self.$name),)*
@@ -40,7 +39,7 @@ counters! {
         batches,
         /// fdatasyncs for them: always equal to `batches`.
         syncs,
-        /// fdatasyncs of a quiet log's last witness.
+        /// fdatasyncs that made the last witness of an idle log durable.
         idle_syncs,
         /// Segments sealed.
         rotations,
@@ -48,7 +47,7 @@ counters! {
         bytes,
     }
     named {
-        /// Writes in place for which the disk had no room.
+        /// In-place writes that found no disk space.
         writes_without_room,
     }
 }

@@ -1,5 +1,4 @@
-//! One write of the log: what of the queue goes into it, its sync, the witness behind it, and the next segment where this
-//! one ends.
+//! One write of the log: filling the buffer from the queue, the fdatasync, the witness after it, and segment rotation.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,30 +12,30 @@ use crate::sealed::{SealedSegment, Table};
 use crate::segment::{self, HEADER_LEN, Header};
 use crate::types::FRAME_ALIGN;
 
-/// What the system's cache reads and writes at once. A segment's length is a multiple of it.
+/// The page cache's unit of I/O. A segment's length is a multiple of it.
 const PAGE: u64 = HEADER_LEN;
 
-/// What [`Wal::fill`] put into the buffer, and how far it is.
+/// What [`Wal::fill`] put into the buffer, and how far the write has progressed.
 #[derive(Default)]
 pub(super) struct Write {
     through: Option<u64>,
     /// The queue's next frame does not fit into this segment.
     blocked: bool,
-    /// It ends with SEAL, and goes on in the next spare.
+    /// The write ends with SEAL, and the log continues in the next spare.
     seals: bool,
-    /// It is on the disk. The buffer holds its witness.
+    /// The write is synced. The buffer now holds its witness.
     durable: bool,
-    /// The segment that it ended.
+    /// The segment that the write sealed.
     sealed: Option<Arc<SealedSegment>>,
 }
 
 impl<F: Fs> Wal<F> {
-    /// Writes and syncs as much of the queue as fits into one write, in order: one positioned write, one fdatasync.
-    /// A batch may be split between two calls. With nothing to do it does nothing; an empty batch is something: it takes no
-    /// room and shows whether the disk still answers.
+    /// Writes and syncs as much of the queue as fits into one write, in order: one positioned write, one fdatasync. A batch may
+    /// be split between two calls. With an empty queue this does nothing. An empty batch does cause a sync: it takes no space and
+    /// probes whether the disk still responds.
     ///
     /// # Errors
-    /// [`StoreError::Io`] and then, for ever, [`StoreError::Failed`]: what reached the disk is unknown.
+    /// [`StoreError::Io`], and [`StoreError::Failed`] on every later call: what reached the disk is unknown.
     pub fn sync(&mut self) -> Result<Synced, StoreError> {
         self.latch.check()?;
         let mut write = match self.unfinished.take() {
@@ -45,7 +44,7 @@ impl<F: Fs> Wal<F> {
         };
         let mut synced = Synced { waiting_for_spare: write.blocked, ..Synced::default() };
         if self.buffer.is_empty() {
-            // Where nothing can be written for want of space, nothing else would show whether the disk still answers.
+            // On a full disk nothing can be written, so only this probe shows whether the disk still responds.
             synced.answered = write.through.is_some() || write.blocked && self.no_space();
             if synced.answered {
                 self.touch()?;
@@ -55,7 +54,7 @@ impl<F: Fs> Wal<F> {
             synced.answered = true;
             if self.carry_out(&mut write)? {
                 (synced.through, synced.sealed) = (write.through, write.sealed);
-                // The spare may have come while this write had no room.
+                // A spare may have become ready while this write was waiting for space.
                 synced.waiting_for_spare &= synced.sealed.is_none() && self.spares.is_empty();
             } else {
                 self.counters.writes_without_room += 1;
@@ -67,8 +66,8 @@ impl<F: Fs> Wal<F> {
         Ok(synced)
     }
 
-    /// Makes the last witness durable too. Call it after some 50 ms without a batch and at a clean stop. Not while a write has
-    /// no room: that one brings its own witness.
+    /// Syncs the last witness. Call it after about 50 ms without a batch, and at a clean shutdown. Does nothing while a write is
+    /// waiting for space, since that write brings its own witness.
     ///
     /// # Errors
     /// As [`Wal::sync`].
@@ -83,13 +82,13 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
-    /// Encodes what fits of the queue into the buffer, and SEAL behind it when the segment shall end there.
+    /// Encodes as much of the queue as fits into the buffer, followed by SEAL if the segment should end there.
     fn fill(&mut self) -> Write {
         self.buffer.clear();
         let mut filled = Write::default();
         while let Some(op) = self.queue.front() {
             let len = op.frame_len();
-            // The segment is full. Behind `frames_end` is the room for SYNCED and SEAL, which no other frame may take.
+            // The segment is full. The space after `frames_end` is reserved for SYNCED and SEAL.
             if len > 0 && self.end() + len > self.active.header.frames_end() {
                 sometimes!("a segment had no room for the next frame");
                 filled.blocked = true;
@@ -103,7 +102,7 @@ impl<F: Fs> Wal<F> {
             self.active.largest = self.active.largest.max(len);
             self.append_front(&mut filled.through);
         }
-        // SEAL names the next segment, so without a spare this one cannot end: what is blocked waits for it.
+        // SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
         if (filled.blocked || self.wants_rotation())
             && let Some(spare) = self.spares.front()
         {
@@ -115,7 +114,7 @@ impl<F: Fs> Wal<F> {
         filled
     }
 
-    /// Where the next frame would stand.
+    /// The offset of the next frame.
     fn end(&self) -> u64 {
         self.active.offset + self.buffer.len() as u64
     }
@@ -144,9 +143,9 @@ impl<F: Fs> Wal<F> {
         *through = ends.or(*through);
     }
 
-    /// A segment ends early where a frame like the largest so far would not fit: found out with the next batch, SEAL
-    /// would need a sync of its own. And it ends behind a snapshot once half of it is used, so that what the snapshot
-    /// replaced can go.
+    /// Whether to seal the segment early. One reason: a frame like the largest so far would not fit, and if the next batch found
+    /// that out, SEAL would need a sync of its own. The other: the segment has a SNAPSHOT record and is half full, so rotating
+    /// lets the compacted segments be purged.
     fn wants_rotation(&self) -> bool {
         let Header { capacity, .. } = self.active.header;
         let likely = self.active.largest.min(capacity / 8);
@@ -155,10 +154,10 @@ impl<F: Fs> Wal<F> {
         !self.buffer.is_empty() && (nearly_full || half_used)
     }
 
-    /// The one write, the one sync and the witness. Whether that is done: if not, the file system has no room, and the next call
-    /// goes on from there.
+    /// Performs the write, the sync and the witness. Returns `false` if the file system has no space; the next call resumes
+    /// there.
     fn carry_out(&mut self, write: &mut Write) -> Result<bool, StoreError> {
-        // One that comes again after a full disk may be durable already, and lack its witness alone.
+        // A write that is retried after a full disk may be durable already and lack only its witness.
         if !write.durable {
             if !self.write_active()? {
                 return Ok(false);
@@ -169,7 +168,7 @@ impl<F: Fs> Wal<F> {
             write.durable = true;
             self.encode_witness(write.seals);
         }
-        // Where the segment has ended, the next one's OPEN is the witness.
+        // After a SEAL, the next segment's OPEN is the witness.
         if write.seals {
             write.sealed = self.rotate()?;
         }
@@ -181,7 +180,7 @@ impl<F: Fs> Wal<F> {
         Ok(attested)
     }
 
-    /// Writes zeros over the zeros behind the end and syncs. A disk without room even for that has answered, too.
+    /// Probes the disk: overwrites the zeros after the log's end with zeros, and syncs. "No space" also counts as a response.
     fn touch(&mut self) -> Result<(), StoreError> {
         self.buffer.resize(FRAME_ALIGN as usize, 0);
         let Active { file, path, offset, .. } = &self.active;
@@ -194,7 +193,7 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
-    /// Writes the buffer behind the end of the active segment, if there is room.
+    /// Appends the buffer to the active segment. Returns `false` if there is no space.
     fn write_active(&mut self) -> Result<bool, StoreError> {
         let Active { file, path, offset, .. } = &mut self.active;
         let placed = place(file, path, &mut self.buffer, *offset, &self.latch)?;
@@ -213,8 +212,7 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
-    /// The witness of what has just become durable, for whoever finds the log after a kill: SYNCED behind it, or the next
-    /// segment's OPEN where it ended with SEAL.
+    /// Encodes the witness that lets recovery after a kill prove the last sync: SYNCED, or the next segment's OPEN after a SEAL.
     fn encode_witness(&mut self, sealed: bool) {
         self.buffer.clear();
         let (durable, state) = (self.durable, &self.written);
@@ -231,7 +229,7 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    /// Goes on in the next spare, once OPEN stands there. `None` where there is no room for it.
+    /// Writes OPEN into the next spare and makes that the active segment. `None` if there is no space for the OPEN.
     fn rotate(&mut self) -> Result<Option<Arc<SealedSegment>>, StoreError> {
         let Some(Spare { header, file }) = self.spares.front() else { return Ok(None) };
         let path = self.dir.join(segment::file_name(header.id));
@@ -258,10 +256,10 @@ impl<F: Fs> Wal<F> {
     }
 }
 
-/// Writes all of `bytes`, or finds no room for them: then they may be written again, there and as they are.
+/// Writes all of `bytes`. Returns `false` if there is no space; the same bytes may then be retried at the same offset.
 ///
-/// Zeros follow, over zeros, to the end of the page: one that is not written whole and has left the cache must be read first,
-/// behind whoever else reads from this disk. The page that the bytes begin in was written to just before.
+/// The write is padded with zeros (over zeros) to the end of the page. A partial write to an uncached page would have to read the
+/// page first, and queue behind other reads on this disk. The first page was written just before.
 fn place(
     file: &impl File,
     path: &Path,
