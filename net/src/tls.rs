@@ -105,7 +105,8 @@ pub(crate) fn admit(
     ours: &Identity,
 ) -> Result<(Alpn, Certified), AdmitError> {
     let alpn = protocol(connection).ok_or(AdmitError::Protocol)?;
-    let chain = peer_chain(connection).ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
+    let chain =
+        peer_chain(connection).ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let leaf = chain.first().ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let certified = Certified::read(leaf).map_err(AdmitError::Name)?;
     let (theirs, ours) = (certified.name.cluster, ours.cluster());

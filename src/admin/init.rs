@@ -201,9 +201,9 @@ async fn inspect_all(
     }
     let inspected = |(id, answer, address)| match answer {
         Some(Ok(Answer::ClusterInfo(info))) => Ok((id, (address, Ok(info)))),
-        Some(Ok(_) | Err(Error::Unsupported(_))) => Err(InitError::Refused(format!(
-            "node {id} at {address} runs a version before 0.3.0: upgrade it"
-        ))),
+        Some(Ok(_) | Err(Error::Unsupported(_))) => {
+            Err(InitError::Refused(format!("node {id} at {address} runs a version before 0.3.0: upgrade it")))
+        }
         Some(Err(Error::Unreachable { why, .. })) => Ok((id, (address, Err(why)))),
         // This error's own message asks about a quorum, which would mislead here.
         Some(Err(Error::NoAnswer { .. })) => Ok((id, (address, Err("is it up, and does UDP pass?".into())))),

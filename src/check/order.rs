@@ -87,8 +87,7 @@ impl<'a> Log<'a> {
             let Some((token, append)) = found.next() else {
                 if !strange {
                     let name = &self.lane.name;
-                    findings
-                        .note(Kind::NeverSent, || format!("{name} has unsent data at byte {start}"));
+                    findings.note(Kind::NeverSent, || format!("{name} has unsent data at byte {start}"));
                 }
                 (start, strange) = (start + 1, true);
                 continue;
@@ -120,8 +119,9 @@ impl<'a> Log<'a> {
             let is_there = self.places.contains_key(token);
             match append.outcome {
                 Outcome::Refused { .. } if is_there => {
-                    findings
-                        .note(Kind::NeverSent, || format!("{append} appears in {name} though it was refused"));
+                    findings.note(Kind::NeverSent, || {
+                        format!("{append} appears in {name} though it was refused")
+                    });
                 }
                 Outcome::Done { returned_ns, .. } if !is_there && returned_ns < self.last.invoked_ns => {
                     findings.note(Kind::Lost, || format!("{append} is not in {name}"));

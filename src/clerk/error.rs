@@ -80,9 +80,7 @@ pub enum Error {
     Undone(Aborted),
     /// Every attempt of [`Clerk::transact`](crate::Clerk::transact) until the deadline conflicted with other writes. Retry, or
     /// read fewer keys.
-    #[error(
-        "the transaction conflicted with other writes until its deadline: try again, or read fewer keys"
-    )]
+    #[error("the transaction conflicted with other writes until its deadline: try again, or read fewer keys")]
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
     /// longer deadline.

@@ -236,7 +236,10 @@ fn call(raw: &Raw) -> Result<Call, String> {
 }
 
 fn version_of(object: &Map<String, Value>) -> Result<u64, String> {
-    object.get("version").and_then(Value::as_u64).ok_or_else(|| "has no `version` where one is required".into())
+    object
+        .get("version")
+        .and_then(Value::as_u64)
+        .ok_or_else(|| "has no `version` where one is required".into())
 }
 
 fn value_of(object: &Map<String, Value>) -> Result<Vec<u8>, String> {

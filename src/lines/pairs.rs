@@ -110,7 +110,7 @@ impl Foreign {
         };
         if !lossy && self.lease.is_some_and(|lease| lease != 0 && lease != "0") {
             return Err(
-                "has an etcd lease, whose TTL is not in the export; --lossy stores it without a TTL".into(),
+                "has an etcd lease, whose TTL is not in the export; --lossy stores it without a TTL".into()
             );
         }
         if !lossy && self.flags.is_some_and(|flags| flags != 0) {

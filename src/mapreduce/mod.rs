@@ -212,7 +212,9 @@ pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
         job::find(&Store::new(clerk), name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value.words;
     match (words.map, words.reduce) {
         (Some(map), Some(reduce)) => Ok(Program::commands(map, reduce)),
-        _ => Err(Error::Refused(format!("the job `{name}` runs a Rust program: only that program can join it"))),
+        _ => Err(Error::Refused(format!(
+            "the job `{name}` runs a Rust program: only that program can join it"
+        ))),
     }
 }
 

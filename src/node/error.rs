@@ -118,7 +118,9 @@ pub enum StartError {
     #[error("{0}")]
     Core(String),
     /// Opening the data directory panicked, which is a bug. Leave the directory as it is, and report it.
-    #[error("internal error while opening the data directory: leave the directory as it is, and report this bug")]
+    #[error(
+        "internal error while opening the data directory: leave the directory as it is, and report this bug"
+    )]
     Panicked(#[source] JoinError),
 }
 

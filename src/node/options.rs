@@ -66,13 +66,17 @@ pub enum OptionsError {
         ids: (u64, u64),
     },
     /// The cluster that this node joins could not connect to it.
-    #[error("other nodes cannot connect to this node at {address}: set a reachable address with --advertise HOST:PORT")]
+    #[error(
+        "other nodes cannot connect to this node at {address}: set a reachable address with --advertise HOST:PORT"
+    )]
     Unreachable {
         /// The address that the node would advertise.
         address: SocketAddr,
     },
     /// Protocol 1 has no membership changes. Allow protocol 2 on this node and on the others.
-    #[error("joining a cluster needs protocol 2, and this node is limited to protocol 1: use --max-protocol 2")]
+    #[error(
+        "joining a cluster needs protocol 2, and this node is limited to protocol 1: use --max-protocol 2"
+    )]
     JoinsByTwo,
     /// A protocol version that this release does not support.
     #[error("protocol {asked} is not supported: use 1 to {newest}")]

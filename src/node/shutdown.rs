@@ -33,7 +33,8 @@ pub(super) fn watch_over<F: Fs>(
         let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
         drop(threads.writer.stop);
         let writer = threads.writer.writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let chores = threads.writer.chores.join().map_or_else(|_| thread("the segment maintenance thread"), |()| None);
+        let chores =
+            threads.writer.chores.join().map_or_else(|_| thread("the segment maintenance thread"), |()| None);
         let jobs = threads.jobs.join().map_or_else(|_| thread("the snapshot writer"), |()| None);
         // The log writer's error takes precedence, because it says what to do.
         if let Some(found) = writer.or(replica).or(chores).or(jobs) {

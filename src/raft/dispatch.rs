@@ -115,7 +115,7 @@ impl Raft {
     fn heard_leader(&mut self, from: NodeId) -> Option<(&mut Follower, &mut Core)> {
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
             sometimes!("a candidate found that another leads");
-            self.become_next(Next::WatchRequest { term: self.core.term(), leader: Some(from) });
+            self.become_next(Next::Follow { term: self.core.term(), leader: Some(from) });
         }
         match &mut self.role {
             Role::Follower(follower) if follower.leader.is_none_or(|leader| leader == from) => {
@@ -188,7 +188,7 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => follower.restart_timer(&mut self.core),
             Role::PreCandidate(_) | Role::Candidate(_) | Role::Leader(_) => {
-                self.become_next(Next::WatchRequest { term: self.core.term(), leader: None });
+                self.become_next(Next::Follow { term: self.core.term(), leader: None });
             }
         }
     }

@@ -116,7 +116,7 @@ enum Role {
 #[derive(Debug)]
 enum Next {
     Stay,
-    WatchRequest {
+    Follow {
         term: Term,
         leader: Option<NodeId>,
     },
@@ -136,7 +136,7 @@ impl Raft {
         config.validate()?;
         restored.validate(config.id)?;
         let mut core = Core::new(config, restored);
-        core.begin_roll_call();
+        core.begin_startup_check();
         let timer = if core.is_alone() { Timer::at_once() } else { core.new_timer(None) };
         let follower = Follower::new(&core, None, timer);
         let told = SoftState { term: core.term(), leader: None, role: RoleKind::Follower };
@@ -155,7 +155,7 @@ impl Raft {
         assert!(!self.core.has_begun(), "a log is bootstrapped only once");
         let (entry, leader) = (bootstrap.entry()?, self.leader());
         self.core.begin(entry, Configuration::first(&bootstrap.voters));
-        self.become_next(Next::WatchRequest { term: self.core.term(), leader });
+        self.become_next(Next::Follow { term: self.core.term(), leader });
         Ok(())
     }
 
@@ -225,7 +225,7 @@ impl Raft {
             *transfer &= self.core.configuration().names(from); // leadership is never transferred to a removed node
         }
         if term > self.core.term() && self.adopts(term, &body) {
-            self.become_next(Next::WatchRequest { term, leader: None });
+            self.become_next(Next::Follow { term, leader: None });
         }
         let next = self.hear(from, term, body);
         self.become_next(next);

@@ -13,7 +13,7 @@ impl Raft {
         loop {
             next = match next {
                 Next::Stay => return,
-                Next::WatchRequest { term, leader } => self.follow(term, leader),
+                Next::Follow { term, leader } => self.follow(term, leader),
                 Next::PreCampaign => {
                     let campaign = Campaign::ask(&mut self.core);
                     let then = campaign.outcome(&self.core, Next::Campaign);

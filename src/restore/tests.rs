@@ -199,7 +199,7 @@ fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
     let options = |listen: &str| NodeOptions::of(NodeConfig::new(4, &new, listen.parse().unwrap()));
     let refused =
         look(std::slice::from_ref(&old)).unwrap().restore(&options("0.0.0.0:7001"), AcceptLostWrites);
-    assert!(refused.unwrap_err().to_string().contains("others cannot call this node"));
+    assert!(refused.unwrap_err().to_string().contains("cannot connect to this node"));
     assert!(!new.exists());
     let found = look(std::slice::from_ref(&old)).unwrap();
     let same = NodeOptions::of(NodeConfig::new(1, &old, "127.0.0.1:7001".parse().unwrap()));

@@ -59,7 +59,11 @@ impl Serializer for Finite {
     type SerializeStructVariant = Self;
 
     fn serialize_f64(self, number: f64) -> Checked {
-        if number.is_finite() { Ok(()) } else { Err(Error::custom(format!("JSON cannot represent {number}"))) }
+        if number.is_finite() {
+            Ok(())
+        } else {
+            Err(Error::custom(format!("JSON cannot represent {number}")))
+        }
     }
 
     fn serialize_f32(self, number: f32) -> Checked {

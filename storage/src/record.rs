@@ -206,7 +206,11 @@ pub(crate) enum Found<'a> {
     /// Never written: the header is all zeros.
     Zero,
     /// Neither valid nor zeros. `kind` and `position` are known if the header is intact.
-    Bad { kind: Option<u8>, position: Option<Position>, what: &'static str },
+    Bad {
+        kind: Option<u8>,
+        position: Option<Position>,
+        what: &'static str,
+    },
 }
 
 /// Reads the frame at `offset` of `file`, which is a whole segment including its header.

@@ -148,7 +148,7 @@ fn where_nobody_is_a_command_says_how_to_start_one() {
     }
     let mut wrong = user.command(&["get", "k"]);
     let refused = Ended::of(wrong.env("RAFTMAP_ADDRESS", "7001").output().unwrap()).code(2);
-    assert!(refused.stderr.contains("RAFTMAP_ADDRESS: `7001` is no address"), "{refused:?}");
+    assert!(refused.stderr.contains("RAFTMAP_ADDRESS: `7001` is not an address"), "{refused:?}");
 }
 
 #[test]

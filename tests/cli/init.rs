@@ -8,7 +8,7 @@ fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
     let mut serve = raftmap(&["serve", "--id", "7", "--listen", &address, "--join", &address]);
     let node = Running::start(serve.arg("--dir").arg(dir.path().join("data")));
-    node.says("a new one begins with raftmap init");
+    node.says("to bootstrap a new one, run raftmap init");
     let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", "30s"]].concat()).code(0);
     let status = call(&["status"]);
     assert!(status.text().contains("waits for raftmap init"), "{status:?}");

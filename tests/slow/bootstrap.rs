@@ -180,7 +180,7 @@ async fn a_copy_from_when_the_first_node_was_alone_is_fenced_by_those_who_joined
     cluster.kill_all();
     cluster.mount(1);
     cluster.spawn(1);
-    the_first_is_fenced(&mut cluster, "is an older copy", ["alone", "new"], &["alone", "grown"]).await;
+    the_first_is_fenced(&mut cluster, "is a stale copy", ["alone", "new"], &["alone", "grown"]).await;
 }
 
 /// No disk is lost: all three are given the longer list, and node 1 is the last to start.

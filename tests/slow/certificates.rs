@@ -248,10 +248,10 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
     assert!(refused.is_err(), "{refused:?}");
     cluster.client("new-app")?.put("connected", "by another key").await?;
 
-    assert!(revoke("secrets/operator", 1)?.contains("the identity that asks"));
+    assert!(revoke("secrets/operator", 1)?.contains("this request was sent with"));
     assert!(revoke("secrets/nobody", 2)?.contains("no file"));
     let leader = operator.members().await?.leader.expect("it has answered");
-    assert!(revoke(&format!("secrets/node-{leader}"), 1)?.contains("the node that leads"));
+    assert!(revoke(&format!("secrets/node-{leader}"), 1)?.contains("the leader uses this key"));
     let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     revoke(&format!("secrets/node-{one}"), 0)?;
     assert!(revoke(&format!("secrets/node-{other}"), 1)?.contains("no majority"));
@@ -313,7 +313,11 @@ fn steps_in_the_wrong_order_are_refused_with_what_to_do() -> Outcome {
     let revoke =
         format!("cert revoke secrets/theirs --identity secrets/node-1 --servers {}", nobody.local_addr()?);
     for (line, code, said) in [
-        ("cert drop-authority --cluster secrets/cluster", 1, "begin with: raftmap cert new-authority"),
+        (
+            "cert drop-authority --cluster secrets/cluster",
+            1,
+            "start a CA rotation with: raftmap cert new-authority",
+        ),
         ("cert new-authority --cluster secrets/nowhere", 2, "secrets/nowhere"),
         ("cert new-authority --cluster secrets/node-1", 2, "secrets/node-1/ca-key.pem"),
         ("cert new-authority --cluster secrets/cluster", 0, "cert drop-authority --cluster secrets/cluster"),

@@ -72,7 +72,7 @@ fn a_node_that_somebody_else_kills_is_a_failure_and_its_data_is_kept() {
     let ended = Ended::of(demo.wait_with_output().unwrap()).code(1);
     let json = ended.json();
     assert!(
-        json["passed"] == false && json["problems"][0].as_str().unwrap().contains("ended by itself"),
+        json["passed"] == false && json["problems"][0].as_str().unwrap().contains("exited unexpectedly"),
         "{json}"
     );
     let dir = json["dir"].as_str().unwrap();

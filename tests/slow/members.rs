@@ -319,7 +319,7 @@ async fn commands_say_what_a_silent_voter_keeps_them_from() {
     let mut unsent = raftmap(&["member", "lead", "2", "--timeout", "100ms", "--identity", "identity-1"]);
     Ended::of(unsent.args(["--servers", &dead]).current_dir(&cluster.dir).output().unwrap()).code(4);
     let said = operate(&cluster, &["member", "remove", "2"]).code(1).stderr;
-    assert!(said.contains("nothing was changed: no majority"), "{said}");
+    assert!(said.contains("nothing was changed: no quorum"), "{said}");
     // A handshake may be too slow on a busy machine.
     let mut tries = (0..10).map(|_| briefly(&["status", "--json"]).json());
     let status = tries.find(|status| !status["tolerates"].is_null()).unwrap();
@@ -443,7 +443,7 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     cluster.spawn(3);
     let replaced = |members: &Members| settled(&[1, 2, 3])(members) && disk(members) != disk(&before);
     wait(&cluster, &clerk, "node 3 filled anew", replaced).await;
-    says(&cluster, "starts again: it is an older copy").await;
+    says(&cluster, "starts again: the data directory is an older copy").await;
     let status = shown(&cluster, cluster.addresses[&3]);
     assert!(status["forgot"].to_string().contains("an older copy"), "{status}");
     writer.check(&clerk).await;
@@ -629,7 +629,7 @@ async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
     };
     let status = run(&["status"]);
     assert!(
-        status["leader"] == 1 && status["nodes"][0]["error"].to_string().contains("leads nowhere"),
+        status["leader"] == 1 && status["nodes"][0]["error"].to_string().contains("cannot be resolved"),
         "{status}"
     );
     assert_eq!(run(&["backup", "--out", "map.backup"])["pairs"], 0);

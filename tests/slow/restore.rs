@@ -71,7 +71,7 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
     let short = cluster.dir.path().join("short").display().to_string();
     let args = ["restore", "--from", &path(1), "--dir", &short, "--id", "1", "--listen", &listen];
     let cut = run(&[&args[..], &["--accept-lost-writes", "--json"]].concat()).code(0);
-    assert!(cut.stderr.contains(&format!("entry {} is whole in no source", place(10))), "{cut:?}");
+    assert!(cut.stderr.contains(&format!("entry {} is not intact in any source", place(10))), "{cut:?}");
     assert!(
         cut.json()["missing"] == place(10) && cut.json()["pairs"] == 10 && cut.json()["era"] == 1,
         "{cut:?}"
@@ -87,7 +87,7 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
         done.text().contains(old_id.as_str().unwrap()) && done.text().contains("new cluster id"),
         "{done:?}"
     );
-    assert!(done.text().starts_with("node 1 begins era 1 at entry 42949"), "{done:?}");
+    assert!(done.text().starts_with("node 1 begins restore epoch 1 at entry 42949"), "{done:?}");
     assert!(["stop all old members", "--join"].iter().all(|step| done.text().contains(step)), "{done:?}");
     assert_eq!([1, 2].map(|id| files(&cluster.node_dir(id))), before, "the sources are as they were");
     let again = restore(&["--accept-lost-writes"]).code(5);
@@ -167,7 +167,7 @@ async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
     cluster.kill(1);
     // It says so once it has noticed that node 1 is gone.
     let (begun, hasty) = (Instant::now(), clerk.with_deadline(Duration::from_secs(1)));
-    while !hasty.get("color").await.unwrap_err().to_string().contains("restored cluster of era 1") {
+    while !hasty.get("color").await.unwrap_err().to_string().contains("seen a cluster with epoch 1") {
         assert!(begun.elapsed() < PATIENCE, "the clerk does not say why");
     }
     assert_eq!(cluster.clerk_of(&[2]).get("color").await.unwrap().unwrap().value, "brown");

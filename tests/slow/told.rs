@@ -59,10 +59,10 @@ fn a_certificate_is_renewed_under_a_running_node() {
     cluster.spawn(1);
     line(&cluster, "is ready");
     fs::copy(renewed.join("cert.pem"), used.join("cert.pem")).unwrap();
-    let said = line(&cluster, "keeps to the certificate it has");
+    let said = line(&cluster, "keeps its current certificate");
     assert!(said.contains("cert.pem") && said.contains("fit together"), "{said}");
     fs::copy(renewed.join("key.pem"), used.join("key.pem")).unwrap();
-    line(&cluster, "has another certificate");
+    line(&cluster, "has loaded a new certificate");
     cluster.call(&["put", "color", "green"]).code(0);
 }
 
@@ -79,6 +79,6 @@ fn a_member_that_is_dialled_hears_that_the_certificates_do_not_fit() {
     cluster.spawn(2);
     line(
         &cluster,
-        &format!("addr={one} trouble=\"it calls, and one of the two does not take the other's certificate"),
+        &format!("addr={one} trouble=\"it dials in, but one side rejects the other's certificate"),
     );
 }

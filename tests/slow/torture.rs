@@ -215,7 +215,7 @@ fn a_loss_is_noticed() {
         let problems = json["problems"].as_array().unwrap();
         let told = problems.iter().any(|words| words.as_str().unwrap().starts_with("lost: "));
         if told && json["lost"].as_u64() > Some(0) {
-            assert!(json["problems"].to_string().contains("a second cluster has begun"), "{json}");
+            assert!(json["problems"].to_string().contains("a second cluster was bootstrapped"), "{json}");
             return;
         }
         assert!(!json["says_nothing"].is_null() && attempt < TRIES, "{json}");
@@ -270,7 +270,7 @@ fn an_interrupt_ends_it_with_a_report_and_a_second_one_at_once() {
             (&3.into(), &0.into()),
             "{json}"
         );
-        let cut_off = interrupted(&args, &[" leads; ", "once more ends it"]);
+        let cut_off = interrupted(&args, &[" leads; ", "a second signal exits"]);
         assert_eq!((&cut_off["seed"], &cut_off["tally"]["runs"]), (&41.into(), &2.into()), "{cut_off}");
         assert!(cut_off["problems"].to_string().contains("a second SIGINT"), "{cut_off}");
         let sums: Value = serde_json::from_slice(&fs::read(&tally).unwrap()).unwrap();
@@ -315,13 +315,13 @@ fn what_cannot_be_asked_for_is_said() {
     let ledger = ledger.display().to_string();
     for (args, words) in [
         (&["--nodes", "4"][..], "neither 3 nor 5"),
-        (&["--minutes", "0"], "no number from 0.2"),
+        (&["--minutes", "0"], "not a number from 0.2"),
         (&["--clients", "0"], "0 is not in 1..=64"),
         (&["--faults", "fire"], "[possible values: kill, stop, partition, disk, wipe, replace, slip]"),
         (&["--faults", "kill,kill"], "name each once"),
         (&["--history", &ledger], "exists: name a new file"),
         (&["--dir", &used], "is not empty"),
-        (&["--tally", &ledger], "is no tally"),
+        (&["--tally", &ledger], "is not a tally file"),
     ] {
         let ended = run(&[&["torture"], args].concat()).code(2);
         assert!(ended.stderr.contains(words), "{args:?}: {ended:?}");

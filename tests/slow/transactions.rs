@@ -14,7 +14,7 @@ async fn several_keys_are_changed_together_or_not_at_all() {
     assert_eq!(cluster.call(&["add", "visits", "2", "--json"]).code(0).json(), json!({ "sum": 0 }));
     cluster.call(&["put", "word", "x"]).code(0);
     let refused = cluster.call(&["add", "word"]).code(4);
-    assert!(refused.stderr.contains("no whole number"), "{refused:?}");
+    assert!(refused.stderr.contains("not a 64-bit integer"), "{refused:?}");
 
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("order.jsonl");
@@ -79,7 +79,10 @@ async fn a_command_runs_while_its_lock_is_held() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let refused = lock(&["--try"], "echo never").code(1);
-    assert!(refused.stdout.is_empty() && refused.stderr.contains("somebody else holds `job`"), "{refused:?}");
+    assert!(
+        refused.stdout.is_empty() && refused.stderr.contains("another client holds `job`"),
+        "{refused:?}"
+    );
     // Whoever asks it to stop ends its command, and the lock is free at once.
     std::process::Command::new("kill").args(["-TERM", &holder.id().to_string()]).status().unwrap();
     assert!(!holder.wait().unwrap().success());

@@ -94,7 +94,7 @@ fn only_what_fits_a_running_node_takes_the_place_of_its_identity() {
     assert!(refusal("renewed").contains("cert.pem"), "{}", refusal("renewed"));
     write("cert.pem", &certificate);
     write("ca.pem", &fs::read(at("foreign/ca.pem")).unwrap());
-    assert!(refusal("renewed").contains("no authority"), "{}", refusal("renewed"));
+    assert!(refusal("renewed").contains("no CA in ca.pem"), "{}", refusal("renewed"));
     write("ca.pem", &[&ca[..], &ca[..ca.len() / 2]].concat());
     assert!(refusal("renewed").contains("ca.pem"), "{}", refusal("renewed"));
     write("ca.pem", &[fs::read(at("foreign/ca.pem")).unwrap(), ca.clone()].concat());

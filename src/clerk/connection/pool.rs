@@ -59,7 +59,10 @@ impl Lines {
         // Join before publishing the connection, or other clients could take all slots.
         let place = line.join(&listener);
         lock(&self.standing).entry(address).or_default().push(Arc::downgrade(&line));
-        place.ok_or_else(|| Unreached { why: format!("{address} closed the connection"), cause: Cause::Refusal })
+        place.ok_or_else(|| Unreached {
+            why: format!("{address} closed the connection"),
+            cause: Cause::Refusal,
+        })
     }
 
     fn party(&self, address: SocketAddr) -> Arc<Party> {

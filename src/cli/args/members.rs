@@ -12,7 +12,8 @@ pub(crate) fn parse_server(text: &str) -> Result<Address, String> {
 
 /// Parses one `ID=HOST:PORT`.
 pub(crate) fn parse(text: &str) -> Result<(u64, Address), String> {
-    let refuse = || format!("`{text}` is not a valid member: write ID=HOST:PORT, for example 1=127.0.0.1:7001");
+    let refuse =
+        || format!("`{text}` is not a valid member: write ID=HOST:PORT, for example 1=127.0.0.1:7001");
     let (id, address) = text.trim().split_once('=').ok_or_else(refuse)?;
     Ok((id.parse().map_err(|_| refuse())?, parse_server(address).map_err(|_| refuse())?))
 }

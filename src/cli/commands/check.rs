@@ -30,8 +30,9 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, style: Style) -> Outcome {
     let input = files::open(&args.file)
         .map_err(|error| Failure::usage(format!("cannot open {}: {error}", args.file.display())))?;
-    let history = lines::read(input)
-        .map_err(|error| Failure::usage(format!("{} is not a valid history: {error}", args.file.display())))?;
+    let history = lines::read(input).map_err(|error| {
+        Failure::usage(format!("{} is not a valid history: {error}", args.file.display()))
+    })?;
     if history.is_empty() {
         return Err(Failure::usage(format!("{} holds no operation", args.file.display())));
     }

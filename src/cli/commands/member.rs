@@ -198,9 +198,7 @@ fn list(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     let mut lines = vec![table, tolerance(members)];
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     if members.level == 1 {
-        lines.push(
-            "membership cannot change until every member is up and supports protocol 2".into(),
-        );
+        lines.push("membership cannot change until every member is up and supports protocol 2".into());
     }
     lines.extend(cluster_id.map(|id| format!("cluster id {id}")));
     lines.join("\n")

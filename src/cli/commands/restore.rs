@@ -132,7 +132,8 @@ fn source(Source { path, index, term, damage, ignored, .. }: &Source) -> String 
 }
 
 fn warnings(found: &Found) -> Vec<String> {
-    let missing = |entry| format!("entry {entry} is not intact in any source: it and all later entries are lost");
+    let missing =
+        |entry| format!("entry {entry} is not intact in any source: it and all later entries are lost");
     let below = |Source { path, index, .. }: &Source| {
         format!(
             "the result ends at entry {}, below entry {index} of {}: keep that source, it may hold acknowledged writes",

@@ -426,7 +426,7 @@ mod tests {
     #[test]
     fn a_configuration_that_does_not_fit_is_refused_with_both_numbers() {
         for (more, words) in [
-            ("--max-raft-state 999", "999 bytes is below the least, 1000"),
+            ("--max-raft-state 999", "999 bytes is below the minimum, 1000"),
             ("--election-min 100ms", "100ms is below four heartbeats, 200ms"),
             ("--peers 2=127.0.0.1:7002", "not among its own peers"),
             ("--peers 1=127.0.0.1:7001,1=127.0.0.1:7002", "node 1 is listed twice"),

@@ -154,7 +154,9 @@ impl Queue {
                 failed += usize::from(out.write_all(line).is_err());
             }
             if lost > 0 {
-                let words = format!("raftmap: {lost} lines were dropped here: standard error was not read fast enough\n");
+                let words = format!(
+                    "raftmap: {lost} lines were dropped here: standard error was not read fast enough\n"
+                );
                 failed += if out.write_all(words.as_bytes()).is_err() { lost } else { 0 };
             }
             let mut state = self.lock();

@@ -294,7 +294,8 @@ pub(crate) async fn within_bounds(
         }
         let Some(memory) = nodes.process(id).and_then(memory) else { continue };
         if !tally.memory.holds(memory, MEMORY_MAX) {
-            tally.problem(format!("node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"));
+            tally
+                .problem(format!("node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"));
         }
     }
     Ok(())

@@ -85,7 +85,9 @@ impl Books {
         let mut before = Count { version: 0, token: 0, written: 0 };
         for count in self.counts {
             if count.written != before.written + 1 || count.token <= before.token {
-                return Err(format!("two clients held a lock at once, or its fencing token did not increase: {before:?}, then {count:?}"));
+                return Err(format!(
+                    "two clients held a lock at once, or its fencing token did not increase: {before:?}, then {count:?}"
+                ));
             }
             before = count;
         }
@@ -116,7 +118,9 @@ impl Books {
         }
         let answered = self.transfers.iter().rev().find(|transfer| transfer.time.end < *as_of);
         match answered.map_or(0, |transfer| transfer.version).max(*at_least) {
-            due if due > *index => Err(format!("{by} is stale: it read at index {index}, but had to include index {due}")),
+            due if due > *index => {
+                Err(format!("{by} is stale: it read at index {index}, but had to include index {due}"))
+            }
             _ => Ok(()),
         }
     }

@@ -213,7 +213,9 @@ async fn play(mut report: Report, load: Duration, dir: &Path, history: &Path) ->
     let signals = async {
         let name = signal.await;
         let again = signals::asked_to_stop();
-        output::note(&format!("raftmap: {name}: healing, checking and reporting; a second signal exits at once"));
+        output::note(&format!(
+            "raftmap: {name}: healing, checking and reporting; a second signal exits at once"
+        ));
         stop.send_replace(Some(name));
         match again {
             Ok(again) => again.await,

@@ -54,8 +54,9 @@ impl Totals {
     /// The file cannot be read or parsed.
     pub(crate) fn load(path: &Path) -> Result<Self, Problem> {
         match std::fs::read(path) {
-            Ok(text) => serde_json::from_slice(&text)
-                .map_err(|error| format!("{} is not a tally file: {error}; name another file", path.display())),
+            Ok(text) => serde_json::from_slice(&text).map_err(|error| {
+                format!("{} is not a tally file: {error}; name another file", path.display())
+            }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(format!("cannot read the tally {}: {error}", path.display())),
         }

@@ -170,7 +170,10 @@ impl Recipes {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
             let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
             if line.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
-                return Err(format!("a semaphore with two permits granted a third, with token {}", permit.token()));
+                return Err(format!(
+                    "a semaphore with two permits granted a third, with token {}",
+                    permit.token()
+                ));
             }
             sleep(PAUSE * 8).await;
             let _expires = permit.release().await;
@@ -202,10 +205,7 @@ impl Recipes {
             }
             // Log time counts whole milliseconds.
             if called.elapsed() + Duration::from_millis(1) < SECOND {
-                return Err(format!(
-                    "a key with a TTL of {SECOND:?} expired after {:?}",
-                    called.elapsed()
-                ));
+                return Err(format!("a key with a TTL of {SECOND:?} expired after {:?}", called.elapsed()));
             }
             self.books().lives += 1;
         }

@@ -227,8 +227,7 @@ impl Restore {
     }
 
     fn head(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let head =
-            Head::take(self.version, Body(bytes)).ok_or_else(|| self.damaged("wrong head length"))?;
+        let head = Head::take(self.version, Body(bytes)).ok_or_else(|| self.damaged("wrong head length"))?;
         self.check(head.limits.check_workable().is_ok(), "limits out of range")?;
         self.check(head.sessions <= u64::from(head.limits.sessions), "more sessions than the limits allow")?;
         // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
@@ -256,8 +255,8 @@ impl Restore {
     }
 
     fn session(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let (id, session) = take_session(self.version, Body(bytes))
-            .ok_or_else(|| self.damaged("malformed session"))?;
+        let (id, session) =
+            take_session(self.version, Body(bytes)).ok_or_else(|| self.damaged("malformed session"))?;
         let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
         self.check(rises, "sessions out of order")?;
         self.check((1..=self.head.applied.index.0).contains(&id.0), "session id out of range")?;

@@ -234,7 +234,8 @@ impl ClientSession for Connection {
                 self.replies.reply(Response { id, body: Err(Refusal::NotAllowed) });
             }
             Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Revoke(key)) }) if key == self.key => {
-                let what = "cannot revoke the key that this request was sent with: use another identity".into();
+                let what =
+                    "cannot revoke the key that this request was sent with: use another identity".into();
                 let body = Err(Refusal::AdminRequest(AdminError::Refused(what)));
                 self.replies.reply(Response { id, body });
             }

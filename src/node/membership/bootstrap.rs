@@ -138,7 +138,9 @@ impl Membership {
             }
             Verdict::Join => {
                 self.update_record(host, |_| {});
-                tracing::info!("the log is empty, and a cluster exists: this node waits for a snapshot from the leader");
+                tracing::info!(
+                    "the log is empty, and a cluster exists: this node waits for a snapshot from the leader"
+                );
             }
             Verdict::AwaitUpgrade { older } => tracing::warn!(
                 "the log is empty, and a cluster exists: this node is filled once node {} is upgraded; to bootstrap a new cluster \

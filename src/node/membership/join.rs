@@ -168,7 +168,8 @@ impl Membership {
             self.ask_leader(None, host);
         }
         if let Some((here, of)) = host.snapshot_progress().filter(|_| standing != Standing::Voter) {
-            let words = format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
+            let words =
+                format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
             self.join.log(self.now, Topic::Snapshot, words);
         }
         let wanted =
@@ -231,7 +232,9 @@ impl Membership {
                 && other != id
                 && has_vote(members, other)
             {
-                tracing::info!("node {other} stays: --replace applies only to a node that joins as an additional member");
+                tracing::info!(
+                    "node {other} stays: --replace applies only to a node that joins as an additional member"
+                );
             }
         }
     }

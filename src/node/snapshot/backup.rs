@@ -130,7 +130,10 @@ impl<'a> Parts<'a> {
             self.latest = self.next();
         }
         if offset != self.offset {
-            let what = format!("parts must be requested in order: got offset {offset}, the current part is at {}", self.offset);
+            let what = format!(
+                "parts must be requested in order: got offset {offset}, the current part is at {}",
+                self.offset
+            );
             return Err(Refusal::BadRequest { what });
         }
         Ok(Answer::Part { bytes: self.latest.clone(), last: self.last })

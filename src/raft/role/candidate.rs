@@ -52,7 +52,7 @@ impl Campaign {
             return Next::Stay;
         }
         if core.is_unfit_to_lead() || core.term() >= TERM_MAX {
-            return Next::WatchRequest { term: core.term(), leader: None };
+            return Next::Follow { term: core.term(), leader: None };
         }
         Next::PreCampaign
     }
@@ -67,7 +67,7 @@ impl Campaign {
     pub(in crate::raft) fn outcome(&self, core: &Core, won: Next) -> Next {
         match core.configuration().tally(|incarnation| self.votes.get(&incarnation.id).copied()) {
             Tally::Won => won,
-            Tally::Lost => Next::WatchRequest { term: core.term(), leader: None },
+            Tally::Lost => Next::Follow { term: core.term(), leader: None },
             Tally::Open => Next::Stay,
         }
     }

@@ -119,14 +119,14 @@ impl Leader {
         // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
         if core.is_unfit_to_lead() {
             sometimes!("a leader with a stuck disk made way");
-            return Next::WatchRequest { term: core.term(), leader: None };
+            return Next::Follow { term: core.term(), leader: None };
         }
         self.quorum_elapsed = self.quorum_elapsed.saturating_add(1);
         if self.quorum_elapsed >= core.config.patience() {
             self.quorum_elapsed = 0;
             if !self.check_quorum(core) {
                 sometimes!("a leader without its majority made way");
-                return Next::WatchRequest { term: core.term(), leader: None };
+                return Next::Follow { term: core.term(), leader: None };
             }
             self.looked_at = core.committed;
             self.keep_what_is_awaited(core);

@@ -44,7 +44,7 @@ pub(in crate::raft) struct Greetings {
 
 impl Core {
     /// Skips the check if this node is limited to protocol 1, which has no greetings, has an empty log, or is the only voter.
-    pub(in crate::raft) fn begin_roll_call(&mut self) {
+    pub(in crate::raft) fn begin_startup_check(&mut self) {
         let asks = self.config.max_protocol.has_dynamic_membership()
             && self.has_begun()
             && !self.other_voters().is_empty();
@@ -190,7 +190,7 @@ impl Raft {
         if let Some(call) = &mut core.greetings.startup_check {
             call.greeted(by, term, greeting.last, &greeting.voters);
         }
-        self.end_roll_call();
+        self.end_startup_check();
     }
 
     /// Repeats unanswered calls and expires the startup check. Called once per tick.
@@ -199,7 +199,7 @@ impl Raft {
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
             core.greetings.called.clone().into_iter().for_each(|other| core.call(other));
         }
-        self.end_roll_call();
+        self.end_startup_check();
         let (is_led, core) = (self.soft_state().leader.is_some(), &mut self.core);
         let (now, patience) = (core.now, core.config.longest_log_counts());
         if let Some(call) = core.greetings.startup_check.as_mut().filter(|call| !call.is_open) {
@@ -212,7 +212,7 @@ impl Raft {
     }
 
     /// Ends the wait if every voter has sent its greeting or the timeout has passed. The node then takes part in Raft.
-    fn end_roll_call(&mut self) {
+    fn end_startup_check(&mut self) {
         let core = &mut self.core;
         let Some(call) = core.greetings.startup_check.as_ref().filter(|call| call.is_open) else { return };
         if core.now < call.until && call.waits(core.incarnation(), core.configuration(), |id| core.greets(id))
@@ -225,7 +225,7 @@ impl Raft {
         }
         core.greetings.spent = highest;
         if highest > core.term() {
-            self.become_next(Next::WatchRequest { term: highest, leader: None });
+            self.become_next(Next::Follow { term: highest, leader: None });
         }
     }
 }

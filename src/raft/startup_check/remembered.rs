@@ -36,7 +36,7 @@ pub struct Known {
 pub enum Loss {
     /// Two processes run from a directory and its copy. The later one stays.
     #[error("another process has since taken part in the cluster from a copy of it")]
-    WatchResponse,
+    Followed,
     /// Committed entries are missing.
     #[error("it had acknowledged entry {held}, and its log ends at {last}")]
     Entries {
@@ -75,7 +75,7 @@ impl Known {
     pub(in crate::raft) fn missing(&self, by: NodeId, shown: Shown) -> Option<Loss> {
         let Shown { term, vote, last } = shown;
         if self.followed {
-            Some(Loss::WatchResponse)
+            Some(Loss::Followed)
         } else if self.held > last.index {
             Some(Loss::Entries { held: self.held, last: last.index })
         } else if self.term > term {
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn whatever_it_lacks_is_named() {
-        check(Known { followed: true, ..KNOWN }, SHOWN, Some(Loss::WatchResponse));
+        check(Known { followed: true, ..KNOWN }, SHOWN, Some(Loss::Followed));
         let last = Position::new(89, 4);
         check(KNOWN, Shown { last, ..SHOWN }, Some(Loss::Entries { held: Index(90), last: Index(89) }));
         let term = Term(4);

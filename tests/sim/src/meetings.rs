@@ -28,7 +28,7 @@ const HANDSHAKE: Duration = Duration::from_millis(500);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// In the refusal of an initial member that has bootstrapped a second time at level 1.
-pub const BEGAN_ANEW: &str = "began another one";
+pub const BEGAN_ANEW: &str = "bootstrapped another cluster";
 
 /// The connections of one life of a node.
 #[derive(Debug, Default)]

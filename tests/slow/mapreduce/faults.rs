@@ -89,7 +89,7 @@ fn a_command_may_be_mended_until_it_has_done_some_of_the_work() {
     refused(
         &end(job.command()),
         2,
-        &["reduce is \"uniq -c\" there, and not \"uniq\"", "to begin anew, remove"],
+        &["reduce is \"uniq -c\" there, and not \"uniq\"", "to start over, remove"],
     );
 }
 

@@ -228,9 +228,7 @@ impl Client {
                 write_key(&mut other, self.random.below(self.keys));
                 Box::pin(recipes::transfer(numbers, [key, &other])).await
             }
-            Work::Follow(own, watch) => {
-                Box::pin(recipes::put_and_see(own, watch, key, &self.value)).await
-            }
+            Work::Follow(own, watch) => Box::pin(recipes::put_and_see(own, watch, key, &self.value)).await,
             Work::Lock(lease) => Box::pin(async { lease.lock(key).await?.release().await }).await,
         }
     }

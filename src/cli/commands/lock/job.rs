@@ -51,8 +51,8 @@ impl Job {
         let mut guardian = Command::new("/bin/sh");
         guardian.args(["-c", GUARDIAN, &id.to_string(), &mark]).process_group(0);
         let guardian = guardian.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let guardian =
-            guardian.map_err(|error| io::Error::other(format!("cannot start /bin/sh as its watchdog: {error}")))?;
+        let guardian = guardian
+            .map_err(|error| io::Error::other(format!("cannot start /bin/sh as its watchdog: {error}")))?;
         Ok(Self { command, guardian, child_ended, inherited })
     }
 

@@ -97,8 +97,9 @@ impl Args {
 
     /// Acquires the lock. `None` if another client holds it for longer than this command waits.
     async fn take(&self, relay: &mut Relay) -> Result<Option<Lock>, Failure> {
-        let stopped =
-            |signal: Signal| Failure::not_done(format!("{} came before the lock was acquired", signals::name(signal)));
+        let stopped = |signal: Signal| {
+            Failure::not_done(format!("{} came before the lock was acquired", signals::name(signal)))
+        };
         let clerk = self.cluster.connect()?;
         let lease = tokio::select! {
             lease = clerk.lease(self.ttl) => lease?,

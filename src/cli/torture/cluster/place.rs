@@ -17,7 +17,9 @@ impl Place {
         let Some(dir) = given else {
             let temporary = tempfile::Builder::new().prefix(prefix).tempdir();
             return temporary.map(Self::Temporary).map_err(|error| {
-                Failure::not_done(format!("cannot create a temporary directory: {error}; name one with --dir"))
+                Failure::not_done(format!(
+                    "cannot create a temporary directory: {error}; name one with --dir"
+                ))
             });
         };
         // The checkers would report data from an earlier run as values that were never sent.

@@ -120,7 +120,9 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
             .is_some_and(|connected| connected.max_protocol.has_static_membership());
         let is_empty = self.admission().era().is_none();
         if is_old && is_empty {
-            return Err("an empty data directory cannot become a voter until all members support protocol 2".into());
+            return Err(
+                "an empty data directory cannot become a voter until all members support protocol 2".into()
+            );
         }
         let arriving = self.arrivals.accept(from, &offer.announcement, offer.length);
         let arriving = arriving.map_err(|refused| report(&self.shared.inbox, refused))?;

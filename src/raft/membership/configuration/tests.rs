@@ -100,11 +100,11 @@ fn voters_change_in_two_steps() {
     check(&joint, &configuration(&[1, 2, 4], &[], &[5]), leave_first);
     check(&joint, &configuration(&[1, 2, 3], &[], &[4]), leave_first);
     check(&joint, &joint, leave_first);
-    let beside = Err("voters change only beside those before them");
+    let beside = Err("voters change only by joint consensus");
     check(&plain, &configuration(&[1, 2, 4], &[], &[]), beside);
     check(&plain, &configuration(&[1, 2, 4], &[1, 2], &[]), beside);
     check(&plain, &configuration(&[1, 2, 4], &[1, 2, 3, 4], &[]), beside);
-    check(&plain, &configuration(&[1, 2, 3], &[1, 2, 3], &[4]), Err("nobody leaves"));
+    check(&plain, &configuration(&[1, 2, 3], &[1, 2, 3], &[4]), Err("joint, but no voter changes"));
     check(
         &plain,
         &configuration(&[1, 2], &[1, 2, 3], &[3, 4]),
@@ -120,7 +120,7 @@ fn a_node_changes_its_disk_by_leaving_first() {
     for id in [3, 4] {
         let mut other = plain.clone();
         other.members.get_mut(&NodeId(id)).unwrap().disk = disk(9);
-        assert_eq!(other.may_follow(&plain), Err("a node's old disk must leave before its new one comes"));
+        assert_eq!(other.may_follow(&plain), Err("a node must be removed before its disk id changes"));
     }
 }
 
@@ -129,7 +129,7 @@ fn the_first_configuration_gets_disks_and_an_origin_once() {
     let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
     let named = configuration(&[1, 2], &[], &[]);
     assert_eq!(named.may_follow(&first), Ok(()));
-    assert_eq!(first.may_follow(&named), Err("the level goes back"));
+    assert_eq!(first.may_follow(&named), Err("the cluster version cannot decrease"));
     let other = Configuration { origin: [8; 32], ..named.clone() };
     assert_eq!(other.may_follow(&first), Ok(()));
     assert_eq!(other.may_follow(&named), Err("another cluster's configuration"));
@@ -139,7 +139,7 @@ fn the_first_configuration_gets_disks_and_an_origin_once() {
         outgoing: configuration(&[], &[1, 2], &[]).outgoing,
         ..configuration(&[1], &[], &[])
     };
-    assert_eq!(more.may_follow(&first), Err("the level changes without the voters"));
+    assert_eq!(more.may_follow(&first), Err("version and voters cannot change together"));
 }
 
 #[test]

@@ -234,7 +234,7 @@ impl World {
         } else if why.contains("an older copy, or its disk has lost") {
             self.trace.sometimes("a node was told that its disk has forgotten something");
             node.disk_id.is_some_and(|disk| self.ledger.forked.contains(&disk))
-        } else if why.contains("belongs to another cluster") || why.contains("began another one") {
+        } else if why.contains("belongs to another cluster") || why.contains("bootstrapped another cluster") {
             !has_leader || node.volume.cluster.is_none()
         } else {
             life.is_dismissed || node.excuse.covers(why)
@@ -262,7 +262,7 @@ impl World {
         if why.contains("is fenced") {
             self.trace.sometimes("a fenced node refused to start");
             self.does_not_start(at);
-        } else if why.contains("begun on other terms") {
+        } else if why.contains("bootstrapped with different settings") {
             self.does_not_start(at);
         } else if why.contains("offset") && (self.nodes[at].volume.is_damaged || why.contains("FORGOT")) {
             self.repair(at);
