@@ -177,7 +177,7 @@ fn what_the_pages_name_is_there() {
     none(pages::folders(&files, page("ARCHITECTURE.md")));
     none(pages::suites(&files, page("docs/internals/testing.md")));
     none(pages::examples(&files));
-    none(pages::quotes(&files, page("docs/troubleshooting.md")));
+    none(pages::quotes(&files, page("docs/messages.md")));
 }
 
 #[test]

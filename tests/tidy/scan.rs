@@ -4,6 +4,8 @@
 //! It leans to the strict side: a string that looks like a path counts as one (serde's attributes name code
 //! in strings), and code behind `#[cfg(…)]` counts whatever the flag.
 
+use proc_macro2::{Delimiter, Group, Spacing, Span, TokenStream, TokenTree};
+
 /// A piece of source, and the line on which it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
@@ -32,132 +34,55 @@ impl Path {
     }
 }
 
-/// The tokens of `source`. Comments, characters and numbers' insides are gone; of a string its content is
-/// kept.
+/// The tokens of `source`, without comments and without literals other than strings.
 pub(crate) fn tokens(source: &str) -> Vec<Token> {
-    let mut lexer = Lexer { chars: source.chars().collect(), at: 0, line: 1, tokens: Vec::new() };
-    while lexer.at < lexer.chars.len() {
-        lexer.next();
-    }
-    lexer.tokens
+    let mut tokens = Vec::new();
+    flatten(source.parse().unwrap_or_else(|error| panic!("{error}: {source}")), &mut tokens);
+    tokens
 }
 
-struct Lexer {
-    chars: Vec<char>,
-    at: usize,
-    line: usize,
-    tokens: Vec<Token>,
+fn is_doc_comment(group: &Group) -> bool {
+    let trees: Vec<TokenTree> = group.stream().into_iter().take(4).collect();
+    matches!(&trees[..], [TokenTree::Ident(name), TokenTree::Punct(_), TokenTree::Literal(_)] if name == "doc")
 }
 
-impl Lexer {
-    fn peek(&self, ahead: usize) -> char {
-        self.chars.get(self.at + ahead).copied().unwrap_or('\0')
-    }
-
-    fn bump(&mut self) -> char {
-        let char = self.peek(0);
-        self.at += 1;
-        self.line += usize::from(char == '\n');
-        char
-    }
-
-    fn push(&mut self, text: String, line: usize, literal: bool) {
-        self.tokens.push(Token { text, line, literal });
-    }
-
-    fn next(&mut self) {
-        let line = self.line;
-        match (self.peek(0), self.peek(1)) {
-            ('/', '/') => {
-                while !matches!(self.peek(0), '\n' | '\0') {
-                    self.at += 1
+fn flatten(stream: TokenStream, tokens: &mut Vec<Token>) {
+    let code = |text: &str, span: Span| Token { text: text.into(), line: span.start().line, literal: false };
+    let mut trees = stream.into_iter().peekable();
+    while let Some(tree) = trees.next() {
+        match tree {
+            TokenTree::Group(group) if is_doc_comment(&group) => {}
+            TokenTree::Group(group) => {
+                let (open, close) = match group.delimiter() {
+                    Delimiter::Brace => ("{", "}"),
+                    Delimiter::Bracket => ("[", "]"),
+                    Delimiter::Parenthesis | Delimiter::None => ("(", ")"),
+                };
+                tokens.push(code(open, group.span_open()));
+                flatten(group.stream(), tokens);
+                tokens.push(code(close, group.span_close()));
+            }
+            TokenTree::Ident(word) => {
+                tokens.push(code(word.to_string().trim_start_matches("r#"), word.span()))
+            }
+            TokenTree::Punct(mark) => {
+                let is_colon =
+                    |tree: &TokenTree| matches!(tree, TokenTree::Punct(next) if next.as_char() == ':');
+                let is_path = mark.as_char() == ':'
+                    && mark.spacing() == Spacing::Joint
+                    && trees.next_if(is_colon).is_some();
+                tokens.push(code(&if is_path { "::".into() } else { mark.to_string() }, mark.span()));
+            }
+            TokenTree::Literal(literal) => {
+                let text = literal.to_string();
+                match text.split_once('"').and_then(|(_, rest)| rest.rsplit_once('"')) {
+                    Some((content, _)) => {
+                        tokens.push(Token { literal: true, ..code(content, literal.span()) })
+                    }
+                    None if text.ends_with('\'') => {}
+                    None => tokens.push(code(&text, literal.span())),
                 }
             }
-            ('/', '*') => self.block_comment(),
-            ('"', _) => self.string(),
-            ('\'', _) => self.quote(),
-            (':', ':') => {
-                self.at += 2;
-                self.push("::".into(), line, false);
-            }
-            (char, _) if char.is_whitespace() => drop(self.bump()),
-            (char, _) if char.is_alphanumeric() || char == '_' => self.word(),
-            _ => {
-                let char = self.bump();
-                self.push(char.into(), line, false);
-            }
-        }
-    }
-
-    fn block_comment(&mut self) {
-        let mut depth = 0;
-        loop {
-            match (self.peek(0), self.peek(1)) {
-                ('\0', _) => return,
-                ('/', '*') => (depth, self.at) = (depth + 1, self.at + 2),
-                ('*', '/') => (depth, self.at) = (depth - 1, self.at + 2),
-                _ => drop(self.bump()),
-            }
-            if depth == 0 {
-                return;
-            }
-        }
-    }
-
-    fn string(&mut self) {
-        let line = self.line;
-        self.bump();
-        let mut text = String::new();
-        while self.at < self.chars.len() {
-            match self.bump() {
-                '"' => break,
-                '\\' => drop(self.bump()),
-                char => text.push(char),
-            }
-        }
-        self.push(text, line, true);
-    }
-
-    /// Behind `r`, `br` or `cr`, with any number of `#`.
-    fn raw_string(&mut self, hashes: usize) {
-        let line = self.line;
-        self.at += hashes + 1;
-        let mut text = String::new();
-        while self.at < self.chars.len() {
-            let ends = self.peek(0) == '"' && (1..=hashes).all(|ahead| self.peek(ahead) == '#');
-            if ends {
-                self.at += hashes + 1;
-                break;
-            }
-            text.push(self.bump());
-        }
-        self.push(text, line, true);
-    }
-
-    /// A character, or a lifetime.
-    fn quote(&mut self) {
-        self.bump();
-        if self.peek(0) == '\\' {
-            self.at += 2;
-            while !matches!(self.bump(), '\'' | '\0') {}
-        } else if self.peek(1) == '\'' {
-            self.bump();
-            self.bump();
-        }
-    }
-
-    fn word(&mut self) {
-        let (start, line) = (self.at, self.line);
-        while self.peek(0).is_alphanumeric() || self.peek(0) == '_' {
-            self.at += 1;
-        }
-        let word: String = self.chars.iter().take(self.at).skip(start).collect();
-        let hashes = (0..).take_while(|ahead| self.peek(*ahead) == '#').count();
-        match (word.as_str(), self.peek(hashes)) {
-            ("r" | "br" | "cr", '"') => self.raw_string(hashes),
-            // A raw identifier is the identifier.
-            ("r", _) if hashes == 1 => self.at += 1,
-            _ => self.push(word, line, false),
         }
     }
 }
