@@ -103,15 +103,7 @@ impl NodeConfig {
     /// # Errors
     /// The first invalid setting, with its value and limit.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        if self.id == 0 || self.peers.contains_key(&0) {
-            return Err(ConfigError::ZeroId);
-        }
-        if !self.peers.is_empty() && !self.peers.contains_key(&self.id) {
-            return Err(ConfigError::NotAMember { id: self.id, peers: self.peers.keys().copied().collect() });
-        }
-        if self.peers.len() > VOTERS_MAX {
-            return Err(ConfigError::TooManyMembers { count: self.peers.len() });
-        }
+        check_peer_ids(self.id, self.peers.keys().copied().collect())?;
         let mut by_address = BTreeMap::new();
         for (id, address) in &self.peers {
             if let Some(other) = by_address.insert(address, id) {
@@ -125,6 +117,16 @@ impl NodeConfig {
         }
         self.limits.validate().map_err(|error| ConfigError::Limits(error.to_string()))?;
         self.timing.validate()
+    }
+}
+
+/// Checks the ids in a list of peers, which is empty or has the node's own.
+pub(crate) fn check_peer_ids(id: u64, peers: Vec<u64>) -> Result<(), ConfigError> {
+    match peers.len() {
+        _ if id == 0 || peers.contains(&0) => Err(ConfigError::ZeroId),
+        1.. if !peers.contains(&id) => Err(ConfigError::NotAMember { id, peers }),
+        count if count > VOTERS_MAX => Err(ConfigError::TooManyMembers { count }),
+        _ => Ok(()),
     }
 }
 

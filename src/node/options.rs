@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use crate::config::{ConfigError, NodeConfig};
+use crate::config::NodeConfig;
 use crate::raft::Version;
-use crate::raft::entry::VOTERS_MAX;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::WantedRole;
 
@@ -192,16 +191,7 @@ impl NodeOptions {
     /// The first invalid setting.
     pub fn validate(&self) -> Result<(), super::StartError> {
         self.config.validate()?;
-        let (id, ids) = (self.config.id, || self.named.keys().copied());
-        if self.named.contains_key(&0) {
-            return Err(ConfigError::ZeroId.into());
-        }
-        if !self.named.is_empty() && !self.named.contains_key(&id) {
-            return Err(ConfigError::NotAMember { id, peers: ids().collect() }.into());
-        }
-        if self.named.len() > VOTERS_MAX {
-            return Err(ConfigError::TooManyMembers { count: self.named.len() }.into());
-        }
+        crate::config::check_peer_ids(self.config.id, self.named.keys().copied().collect())?;
         Ok(self.check()?)
     }
 
