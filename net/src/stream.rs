@@ -32,7 +32,8 @@ pub(crate) fn close(connection: &quinn::Connection, code: CloseCode, reason: &st
     if connection.close_reason().is_some() {
         return;
     }
-    connection.close(VarInt::from_u32(code as u32), reason.get(..REASON_MAX).unwrap_or(reason).as_bytes());
+    // The receiver decodes lossily, so a cut inside a character is harmless.
+    connection.close(VarInt::from_u32(code as u32), &reason.as_bytes()[..reason.len().min(REASON_MAX)]);
 }
 
 /// Whether the other side closed the connection in favour of a newer one from the same node.
