@@ -195,7 +195,7 @@ impl<R: BufRead> Pairs<R> {
     }
 
     fn read(&mut self) -> Result<Option<Pair>, String> {
-        while next_line(&mut self.input, &mut self.bytes)? {
+        while next_line(&mut self.input, &mut self.bytes).inspect_err(|_| self.line += 1)? {
             self.line += 1;
             let text = text(self.line, &self.bytes);
             if text.trim_ascii().is_empty() {

@@ -110,4 +110,5 @@ fn no_format_holds_more_than_one_pair_in_memory() {
     for begins in ["key,value\na,\"", "A=\"", "{\"a\":\"", "{\"key\":\""] {
         refuse("-", format!("{begins}{long}"), "longer than");
     }
+    refuse("-", format!("{{\"key\":\"a\",\"value\":\"\"}}\n{long}"), "line 2: is longer than");
 }
