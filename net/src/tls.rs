@@ -147,7 +147,7 @@ pub(crate) fn server_config(
 ) -> Result<ServerConfig, TlsError> {
     let crypto = QuicServerConfig::try_from(rustls_server(identity)?)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
-    // The dialling side keeps the connection alive; its signs of life are answered.
+    // The dialling side keeps the connection alive; the other side answers its keep-alives.
     let mut transport = transport(limits, None, local);
     transport.receive_window(VarInt::from_u32(STRANGER_RECEIVE_WINDOW));
     config.transport_config(Arc::new(transport));

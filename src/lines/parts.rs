@@ -58,7 +58,7 @@ pub struct Line {
     /// The condition or step for the key.
     pub part: Part,
     /// The key's TTL.
-    pub life: Option<Duration>,
+    pub ttl: Option<Duration>,
 }
 
 /// A line's JSON fields, before validation.
@@ -177,7 +177,7 @@ fn read_line(line: usize, text: &[u8]) -> Result<Line, String> {
     if key.is_empty() && !matches!(part, Part::Insert(_) | Part::Clear) {
         return Err("has an empty key".into());
     }
-    Ok(Line { line, key, part, life: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
+    Ok(Line { line, key, part, ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
 }
 
 #[cfg(test)]
@@ -188,7 +188,7 @@ mod tests {
     fn each_part_has_its_words() {
         let check = |text: &str, part: Part| {
             let lines = read(text.as_bytes(), 9).unwrap();
-            assert_eq!(lines, [Line { line: 1, key: b"k".to_vec(), part, life: None }], "{text}");
+            assert_eq!(lines, [Line { line: 1, key: b"k".to_vec(), part, ttl: None }], "{text}");
         };
         check(r#"{"when":"at","key":"k","version":7}"#, Part::At(7));
         check(r#"{"when":"absent","key":"k"}"#, Part::At(0));

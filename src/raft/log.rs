@@ -138,8 +138,8 @@ impl Log {
         if term == self.base.term {
             return Some(self.base.index);
         }
-        let evicted = self.metas.partition_point(|meta| meta.term < term);
-        Some(Index(self.base.index.0 + evicted as u64 + 1))
+        let earlier = self.metas.partition_point(|meta| meta.term < term);
+        Some(Index(self.base.index.0 + earlier as u64 + 1))
     }
 
     /// The last index whose term is not above `term`.

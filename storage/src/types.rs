@@ -15,11 +15,11 @@ pub struct Term(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Index(pub u64);
 
-/// A member's id, chosen by the operator, at least 1. Never reused for another machine or another disk.
+/// A member's id, chosen by the operator, at least 1. A replacement may reuse it, with another [`DiskId`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// Identifies a cluster: 16 bytes that every member has in its certificate and in its data directory.
+/// Identifies a cluster's first CA: 16 bytes that every member has in its certificate and in its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 

@@ -95,7 +95,7 @@ pub(crate) enum Vote {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum Role {
     #[default]
-    Mirror,
+    Follower,
     Candidate {
         votes: Set,
     },

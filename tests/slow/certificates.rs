@@ -1,4 +1,4 @@
-//! Certificates exchanged under a running cluster, by the commands that docs/certificates.md names.
+//! Certificate rotation in a running cluster, by the commands of docs/operations/rotate-certificates.md.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -12,7 +12,7 @@ const CLIENT_NAME_MAX: usize = 64;
 /// The prefix of the cluster id in a CA's common name.
 pub(super) const AUTHORITY: &str = "raftmap cluster ";
 
-/// A cluster's id: 16 bytes derived from the public key of its first CA. Displayed as 32 hex digits.
+/// Identifies the certificates of one cluster: 16 bytes derived from the public key of its first CA. Displayed as 32 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 

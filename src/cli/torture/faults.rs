@@ -85,7 +85,7 @@ enum Step {
 struct Recovering {
     node: u64,
     /// How long each remaining start runs after locking the data directory, in reverse order.
-    lives: Vec<Duration>,
+    uptimes: Vec<Duration>,
     /// Whether a kill has interrupted a recovery.
     cut_short: bool,
 }
@@ -283,7 +283,7 @@ impl<'a> Faults<'a> {
     async fn begin_recoveries(&mut self, act: Act) -> Result<(), Problem> {
         let node = act.order.first().copied().unwrap_or_default();
         self.kill(&[node]).await?;
-        self.next_life(Recovering { node, lives: act.lives, cut_short: false })
+        self.start_again(Recovering { node, uptimes: act.uptimes, cut_short: false })
     }
 
     async fn begin_kill(
@@ -424,9 +424,9 @@ impl<'a> Faults<'a> {
     }
 
     /// Restarts a node that is being killed during recovery. After the last start it stays up.
-    fn next_life(&mut self, recovering: Recovering) -> Result<(), Problem> {
+    fn start_again(&mut self, recovering: Recovering) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
-        match recovering.lives.is_empty() {
+        match recovering.uptimes.is_empty() {
             true => drop(self.active.remove(&Kind::Kill)),
             false => self.plan(Instant::now(), Step::AwaitRecovery(recovering)),
         }
@@ -440,7 +440,7 @@ impl<'a> Faults<'a> {
         if !self.nodes.has_opened(recovering.node) && self.nodes.runs(recovering.node) {
             return self.plan(now + OPENED_AGAIN, Step::AwaitRecovery(recovering));
         }
-        let after = recovering.lives.pop().unwrap_or_default();
+        let after = recovering.uptimes.pop().unwrap_or_default();
         self.plan(now + after, Step::EndRecovery(recovering));
     }
 
@@ -454,7 +454,7 @@ impl<'a> Faults<'a> {
                 self.took_hold(Sort::KillInRecovery);
             }
         }
-        self.next_life(recovering)
+        self.start_again(recovering)
     }
 
     fn start(&mut self, nodes: &[u64]) -> Result<(), Problem> {

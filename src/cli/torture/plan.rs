@@ -22,7 +22,7 @@ pub(crate) struct Act {
     /// The conditions on all links, for faults that degrade the network.
     pub(crate) weather: Weather,
     /// For kills during recovery: how long each start runs after locking the data directory.
-    pub(crate) lives: Vec<Duration>,
+    pub(crate) uptimes: Vec<Duration>,
     /// Whether the act waits for a leader, and the next act waits until this act's victim has caught up.
     pub(crate) in_turn: bool,
 }
@@ -213,13 +213,13 @@ impl Plan {
     fn act(&mut self, sort: Sort, at: Duration, lasts: Duration) -> Act {
         let order = shuffled(&mut self.random, &self.nodes);
         let weather = self.weather(sort);
-        let lives = match sort {
+        let uptimes = match sort {
             Sort::KillInRecovery => {
                 (0..3 + self.random.below(6)).map(|_| self.between(Duration::ZERO, RECOVERY)).collect()
             }
             _ => Vec::new(),
         };
-        Act { sort, order, at, lasts, weather, lives, in_turn: false }
+        Act { sort, order, at, lasts, weather, uptimes, in_turn: false }
     }
 
     /// Draws a fault's duration: between 1/200 and 1/3 of the cycle, depending on its kind.
@@ -307,7 +307,7 @@ mod tests {
     fn act(sort: Sort, nodes: u64) -> Act {
         let order = (1..=nodes).collect();
         let (at, lasts) = (Duration::ZERO, Duration::from_secs(1));
-        Act { sort, order, at, lasts, weather: Weather::default(), lives: Vec::new(), in_turn: false }
+        Act { sort, order, at, lasts, weather: Weather::default(), uptimes: Vec::new(), in_turn: false }
     }
 
     #[test]
@@ -411,8 +411,8 @@ mod tests {
                 assert!(act.at + act.lasts <= length && act.lasts <= LASTS_MAX, "seed {seed}: {act:?}");
                 let before = free.insert(act.sort.kind(), act.at + act.lasts);
                 assert!(before.is_none_or(|before| before <= act.at), "seed {seed}: {act:?}");
-                assert_eq!(act.lives.is_empty(), act.sort != Sort::KillInRecovery);
-                assert!(act.lives.iter().all(|life| *life <= RECOVERY));
+                assert_eq!(act.uptimes.is_empty(), act.sort != Sort::KillInRecovery);
+                assert!(act.uptimes.iter().all(|life| *life <= RECOVERY));
             }
         }
     }

@@ -24,7 +24,7 @@ const WAIT_MS: u32 = 250;
 /// What a client does, one call at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recipe {
-    WatchRequest,
+    Follow,
     Watch,
     Transfer,
     Cache,
@@ -96,7 +96,7 @@ impl Recipes {
         let reads = dice.pick(&[Reads::Newest, Reads::Own]);
         let follow = |follow: WatchRequest| Asked::Read(Query::WatchRequest(follow.into()), reads);
         match recipe {
-            Recipe::WatchRequest => follow(self.mirror.question(WAIT_MS)),
+            Recipe::Follow => follow(self.mirror.question(WAIT_MS)),
             Recipe::Watch => follow(self.cursor.question(WAIT_MS)),
             Recipe::Transfer => self.transfer.take().map(Asked::Commit).unwrap_or_else(|| {
                 let wanted = Wanted::Keys(ACCOUNTS.map(|key| WantedKey(key.into())).into());
@@ -197,14 +197,8 @@ impl World {
     pub fn begin_recipes(&mut self, at: usize) {
         self.clients[at].recipes = Recipes::default();
         if self.model.is_some() {
-            let all = [
-                Recipe::WatchRequest,
-                Recipe::Watch,
-                Recipe::Transfer,
-                Recipe::Cache,
-                Recipe::Lock,
-                Recipe::Read,
-            ];
+            let all =
+                [Recipe::Follow, Recipe::Watch, Recipe::Transfer, Recipe::Cache, Recipe::Lock, Recipe::Read];
             all.into_iter().for_each(|recipe| self.cook_later(at, recipe));
         }
     }
@@ -216,8 +210,8 @@ impl World {
 
     /// The next call of a recipe. At the end followers go on until they have all that was there when the faults ended.
     pub fn cook(&mut self, at: usize, life: u64, recipe: Recipe) {
-        let goes_on = !self.clients[at].stopped
-            || matches!(recipe, Recipe::WatchRequest | Recipe::Watch) && self.lags(at);
+        let goes_on =
+            !self.clients[at].stopped || matches!(recipe, Recipe::Follow | Recipe::Watch) && self.lags(at);
         if self.clients[at].lives != life || self.model.is_none() || !goes_on {
             return;
         }
@@ -264,7 +258,7 @@ impl World {
         let own = &mut client.recipes;
         match (answer, open.asked) {
             (Answer::WatchResponse(followed), Asked::Read(Query::WatchRequest(asked), _))
-                if open.recipe == Recipe::WatchRequest =>
+                if open.recipe == Recipe::Follow =>
             {
                 own.mirror.take(&asked, *followed);
                 if own.told.is_none() || client.dice.below(2) == 0 {

@@ -38,7 +38,7 @@ fn act(sort: Sort) -> Act {
         at,
         lasts,
         weather: Weather::default(),
-        lives: Vec::new(),
+        uptimes: Vec::new(),
         in_turn: false,
     }
 }
@@ -84,8 +84,8 @@ async fn a_kill_in_recovery_counts_between_the_lock_and_the_first_answer() {
         let mut scene = Scene::new().await;
         let dir = scene.dir.path().to_owned();
         let mut faults = scene.faults();
-        let lives = vec![Duration::ZERO; 2];
-        faults.next_life(Recovering { node: 1, lives, cut_short: false }).expect("started");
+        let uptimes = vec![Duration::ZERO; 2];
+        faults.start_again(Recovering { node: 1, uptimes, cut_short: false }).expect("started");
         for _ in 0..3 {
             let Some((_, Step::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
                 panic!("no wait")
@@ -100,7 +100,7 @@ async fn a_kill_in_recovery_counts_between_the_lock_and_the_first_answer() {
         faults.end_recovery(recovering).await.expect("killed");
         assert_eq!(faults.tally.fired_by(Sort::KillInRecovery), counted, "{said}");
         let Some((_, Step::AwaitRecovery(recovering))) = faults.steps.pop_first() else { panic!("no wait") };
-        assert_eq!((recovering.lives.len(), recovering.cut_short), (1, counted == 1));
+        assert_eq!((recovering.uptimes.len(), recovering.cut_short), (1, counted == 1));
         scene.nodes.kill_all().await;
     }
 }
