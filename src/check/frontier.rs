@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::by_key::Growth;
 use super::history::{Call, Operation, Reply};
-use super::lane::Growth;
 use super::model::{State, Version};
 
 /// The budget of model steps for one window of a history, which also bounds memory.

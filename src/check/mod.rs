@@ -7,14 +7,14 @@
 #![deny(clippy::disallowed_methods)]
 
 mod budget;
+mod by_key;
 pub mod content;
 pub mod findings;
-mod floor;
 mod frontier;
 pub mod history;
-mod lane;
 mod model;
 mod order;
+mod real_time;
 mod search;
 #[cfg(test)]
 mod tests;

@@ -11,11 +11,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::by_key::Lane;
 use super::content::{Beginnings, Content};
 use super::findings::{Findings, Kind};
-use super::floor::Floor;
 use super::history::{Call, Operation, Outcome, Reply};
-use super::lane::Lane;
+use super::real_time::Floor;
 
 /// Checks one key; `false` where it shows no order.
 pub(super) fn check(lane: &Lane<'_>, findings: &mut Findings) -> bool {

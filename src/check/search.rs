@@ -6,10 +6,10 @@
 //! key: eight clients with occasional indeterminate writes stay within the budget.
 
 use super::budget::Budget;
+use super::by_key::{Growth, Lane};
 use super::findings::{Findings, Kind};
 use super::frontier::{Frontier, Pending, Taken};
 use super::history::{Call, Operation, Outcome};
-use super::lane::{Growth, Lane};
 use super::model::State;
 
 /// The maximum number of responses in a window.

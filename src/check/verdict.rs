@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 use super::budget::Checks;
 use super::findings::Findings;
 use super::history::History;
-use super::{lane, order, search, witness};
+use super::{by_key, order, search, witness};
 
 /// What the checkers found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Verdict {
 pub fn check(history: &History) -> Verdict {
     let mut verdict = Verdict { operations: history.len() as u64, ..Verdict::default() };
     witness::check_places(history, &mut verdict.witness);
-    for lane in lane::lanes(history) {
+    for lane in by_key::lanes(history) {
         verdict.keys += 1;
         verdict.checks.ordered += u64::from(order::check(&lane, &mut verdict.order));
         let growth = lane.growth();

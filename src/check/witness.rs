@@ -2,12 +2,12 @@
 //! in index order must reproduce the responses. The other checkers do not trust the indexes.
 
 use super::budget::Budget;
+use super::by_key::{Growth, Lane};
 use super::findings::{Findings, Kind};
-use super::floor::Floor;
 use super::frontier::{Frontier, Pending, Taken};
 use super::history::{Call, History, Operation, Outcome, Reply};
-use super::lane::{Growth, Lane};
 use super::model::{State, Version};
+use super::real_time::Floor;
 
 /// The maximum number of indeterminate writes (those without a response) tracked per key. Each takes one bit of a mask, as does
 /// the operation being checked.

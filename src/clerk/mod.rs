@@ -4,6 +4,7 @@
 //! process share a connection. The logic is in `machine.rs`, the I/O in `connection/driver.rs`, and the public API here.
 
 mod attempt;
+mod clock;
 mod cluster;
 pub(crate) mod connection;
 pub(super) mod error;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::error::Error;
 use super::input::Part;
+use super::layout::{Place, sync_folder};
 use super::merge::{Merge, Source};
-use super::place::{Place, sync_folder};
 use super::program::Program;
 use super::record::{Kind, TaskId};
 use super::sorted::Reader;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::error::Error;
 use super::input::look;
-use super::place::{Place, clear_others, in_the_way};
+use super::layout::{Place, clear_others, in_the_way};
 use super::program::Program;
 use super::record::{
     FORMAT, Kind, Record, State, Task, Words, all_runs, job_key, one_run, page_key, pages, tasks_of,

@@ -44,9 +44,9 @@ mod commands;
 mod error;
 mod input;
 mod job;
+mod layout;
 mod library;
 mod merge;
-mod place;
 mod program;
 mod record;
 mod sorted;
@@ -65,13 +65,13 @@ use tokio::sync::watch::Sender;
 
 pub use self::error::Error;
 pub use self::job::Job;
-pub use self::place::{FOLDER, NODE};
+pub use self::layout::{FOLDER, NODE};
 pub use self::program::{MapReduce, Program, Values};
 pub use self::status::{Hand, Progress, Stage, status};
 pub use self::tasks::Tally;
 
 use self::attempt::Room;
-use self::place::Place;
+use self::layout::Place;
 use self::record::Record;
 use self::store::Store;
 use self::worker::Worker;

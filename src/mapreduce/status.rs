@@ -2,7 +2,7 @@
 
 use super::error::Error;
 use super::job::{check_format, find};
-use super::place::anew;
+use super::layout::anew;
 use super::record::{Is, Kind, Record, State, Task, TaskId, all_jobs, job_name, task_number, tasks_of};
 use super::store::{Store, parse};
 use super::tasks::{Tally, Tasks};

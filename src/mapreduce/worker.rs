@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::attempt::{Attempt, Room, Trouble};
 use super::error::Error;
 use super::input::{Part, parts};
-use super::place::{Place, attempt_of};
+use super::layout::{Place, attempt_of};
 use super::program::Program;
 use super::record::{
     Is, Kind, Page, Record, State, Task, TaskId, one_run, page_key, task_key, task_number, tasks_of,
@@ -434,7 +434,7 @@ impl Worker {
             for (number, attempt) in (0..).zip(reduces) {
                 place.settle(TaskId { kind: Kind::Reduce, number }, attempt, 0)?;
             }
-            super::place::sync_folder(&place.out)
+            super::layout::sync_folder(&place.out)
         })
         .await?;
         let failed = self.maps.failures() + self.reduces.failures();

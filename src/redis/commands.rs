@@ -8,7 +8,7 @@ use super::draft::Draft;
 use super::events::Topic;
 use super::expiry::Unit;
 use super::resp::{Outcome, Refusal, Reply, WORD_BYTES, refusal, upper};
-use super::{about, strings};
+use super::{server_info, strings};
 
 /// Applies a command to a draft. The command's arity has been checked.
 pub(super) type Run = fn(&mut Draft, &Command) -> Outcome;
@@ -82,11 +82,11 @@ fn row(name: &str) -> Option<(RangeInclusive<usize>, Kind)> {
         "PERSIST" => (1..=1, Drafted(strings::persist)),
         "TTL" => (1..=1, Drafted(|draft, command| strings::ttl(draft, command, Unit::Ex))),
         "PTTL" => (1..=1, Drafted(|draft, command| strings::ttl(draft, command, Unit::Px))),
-        "PING" => (0..=1, Drafted(about::ping)),
-        "ECHO" => (1..=1, Drafted(about::ping)),
-        "SELECT" => (1..=1, Drafted(about::select)),
-        "CONFIG" => (1..=ANY, Drafted(about::config)),
-        "INFO" => (0..=ANY, Drafted(about::info)),
+        "PING" => (0..=1, Drafted(server_info::ping)),
+        "ECHO" => (1..=1, Drafted(server_info::ping)),
+        "SELECT" => (1..=1, Drafted(server_info::select)),
+        "CONFIG" => (1..=ANY, Drafted(server_info::config)),
+        "INFO" => (0..=ANY, Drafted(server_info::info)),
         "COMMAND" => (0..=ANY, Drafted(|_, _| Ok(Reply::Array(Vec::new())))),
         "DBSIZE" => (0..=0, Kind::Dbsize),
         "KEYS" => (1..=1, Kind::Keys),

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::LOGIN;
-use super::places::Place;
+use super::connection_limit::Place;
 use super::resp::Parser;
 use super::session::Session;
 

@@ -29,17 +29,17 @@
 // | `about`      | server information for connecting clients      |
 // | `glob`       | key and channel patterns                       |
 
-mod about;
 mod commands;
 mod connection;
+mod connection_limit;
 mod draft;
 mod events;
 mod expiry;
 mod glob;
 mod keyspace;
-mod places;
 #[doc(hidden)]
 pub mod resp;
+mod server_info;
 mod session;
 mod store;
 mod strings;
@@ -56,8 +56,8 @@ use raftmap_net::is_loopback;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
+use self::connection_limit::{Place, Places};
 use self::keyspace::Cursors;
-use self::places::{Place, Places};
 use self::session::Session;
 use self::store::Store;
 use crate::Clerk;

@@ -10,7 +10,7 @@ use super::commands::{Command, Kind};
 use super::events::Subscriptions;
 use super::resp::{OK, Outcome, Parser, Refusal, Reply, Version, refusal, syntax, upper};
 use super::store::Watched;
-use super::{Server, about, keyspace};
+use super::{Server, keyspace, server_info};
 use crate::{Change, Error};
 
 /// The size limit of one command, and of all commands queued by `MULTI`.
@@ -299,7 +299,7 @@ impl Session {
             return Err(Refusal("NOAUTH HELLO needs AUTH <user> <password> here".into()));
         }
         self.version = version;
-        Ok(about::hello(version, self.id))
+        Ok(server_info::hello(version, self.id))
     }
 
     fn client(&mut self, command: &Command) -> Outcome {

@@ -41,8 +41,8 @@
 // | `lineage_tests` | sources of several clusters, sound and damaged              |
 // | `left`          | the newest snapshot and the log after it, put together      |
 mod evidence;
-mod left;
 mod lineage;
+mod recovered;
 mod source;
 
 use std::io;
@@ -55,7 +55,7 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
 use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
-use self::left::Left;
+use self::recovered::Left;
 use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
 use crate::node::snapshot::jobs;
@@ -219,7 +219,7 @@ pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
 /// As [`look`], on the given file system.
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
-    Ok(Found(left::gather(&fs, sources)?, fs))
+    Ok(Found(recovered::gather(&fs, sources)?, fs))
 }
 
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::deeds::{Ask, Deed, Told, history};
 use super::world::{Dice, Shape, run};
-use crate::check::{Findings, lane, search, witness};
+use crate::check::{Findings, by_key, search, witness};
 
 const HISTORIES: u64 = 4_000;
 
@@ -141,7 +141,7 @@ fn the_search_says_what_all_orders_say() {
         }
         let expected = brute(&deeds);
         let history = history(&deeds);
-        for lane in lane::lanes(&history) {
+        for lane in by_key::lanes(&history) {
             let growth = lane.growth();
             for growth in [None, growth.as_ref()] {
                 let mut findings = Findings::default();
@@ -176,7 +176,7 @@ fn the_witness_says_what_all_orders_say_where_there_is_but_one() {
         }
         let expected = brute(&deeds);
         let history = history(&deeds);
-        for lane in lane::lanes(&history) {
+        for lane in by_key::lanes(&history) {
             let mut findings = Findings::default();
             witness::check(&lane, lane.growth().as_ref(), &mut findings);
             assert_eq!(findings.is_clean(), expected, "seed {seed}: {deeds:#?}\n{findings:?}");

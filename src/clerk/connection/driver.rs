@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
-use crate::clerk::lease::clock;
+use crate::clerk::clock;
 use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerId, Unsent};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, oneshot, watch};
 
-use super::clock;
 use super::queue::{Line, Place, sure_until};
+use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::Cursor;
 use crate::clerk::watch::stream::{PAUSE, Task, WAIT_MS};

@@ -1,6 +1,5 @@
 //! Leases, and what is built on them: locks, semaphores, elections and registrations.
 
-pub(super) mod clock;
 pub(super) mod keeper;
 pub(super) mod lock;
 pub mod queue;

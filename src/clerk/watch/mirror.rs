@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 
 use super::cursor::{MirrorState, Update, View};
 use super::stream::{Task, WAIT_MS};
+use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::lease::clock;
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 

@@ -1,5 +1,6 @@
 //! Parsers and defaults for arguments that several subcommands share.
 
+pub(super) mod address;
 pub(super) mod commas;
 pub(super) mod duration;
 pub(super) mod files;

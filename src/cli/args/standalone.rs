@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use raftmap::storage::os::OsFs;
 use raftmap::{ConnectOptions, NodeConfig};
 
-use crate::cli::commands::calls::parse_address;
+use super::address::parse_address;
 use crate::cli::exit::{Exit, Failure};
 
 pub(crate) const ID: u64 = 1;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::Read;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use raftmap::{Address, Clerk, ClusterUuid, Compared, ConnectOptions, Keys, Reads
 use serde_json::json;
 
 use super::export;
+use crate::cli::args::address::one_family;
 use crate::cli::args::commas::{Items, items};
 use crate::cli::args::members::parse_server;
 use crate::cli::args::{duration, standalone};
@@ -121,31 +122,6 @@ pub(crate) async fn resolve(server: &Address) -> Result<Vec<SocketAddr>, String>
     let found = tokio::net::lookup_host(server.as_str()).await;
     let found = one_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
     if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
-}
-
-/// Deduplicates, and keeps only IPv4 addresses if there are any: a machine has one address of each family, and few nodes listen
-/// on the IPv6 address of `localhost`.
-fn one_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
-    let mut addresses: Vec<SocketAddr> = found.collect();
-    addresses.sort_unstable();
-    addresses.dedup();
-    let is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    addresses.retain(|address| address.is_ipv4() == is_ipv4);
-    addresses
-}
-
-/// Parses a listen address. `:7001` means every interface, and a host name is resolved immediately.
-pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    let whole =
-        if text.trim().starts_with(':') { format!("0.0.0.0{}", text.trim()) } else { text.trim().into() };
-    let found = whole.to_socket_addrs().map(one_family).unwrap_or_default();
-    match found[..] {
-        [address] => Ok(address),
-        [] => Err(format!("`{text}` is not an address: write IP:PORT, for example 127.0.0.1:7001")),
-        _ => Err(format!(
-            "`{text}` has several addresses: write the IP:PORT of one, or :PORT for every interface"
-        )),
-    }
 }
 
 /// A client for one command, and the command's deadline.

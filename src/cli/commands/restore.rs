@@ -7,7 +7,7 @@ use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Source};
 use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
-use super::calls::parse_address;
+use crate::cli::args::address::parse_address;
 use crate::cli::args::members::parse_server;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};

@@ -10,14 +10,14 @@ use raftmap::storage::quota::Quota;
 use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, StopReason, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::calls::parse_address;
+use crate::cli::args::address::parse_address;
 use crate::cli::args::commas::{Items, items};
 use crate::cli::args::members::parse_server;
 use crate::cli::args::size::{self, Bound};
 use crate::cli::args::{duration, members, standalone};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::terminal::output::LISTENS;
 use crate::cli::terminal::{output, signals};
-use crate::cli::torture::cluster::nodes::LISTENS;
 
 /// Timeout of a graceful shutdown. The help promises two seconds, which also cover stopping the runtime and flushing stderr.
 const STOP_MAX: Duration = Duration::from_millis(1_500);

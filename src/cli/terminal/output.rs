@@ -14,6 +14,9 @@ use serde_json::{Map, Value};
 
 use super::stderr;
 
+/// Part of the line that `serve` prints once its log is open.
+pub(crate) const LISTENS: &str = "listens on";
+
 /// Delay before retrying a write that would block.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 

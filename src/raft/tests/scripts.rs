@@ -144,16 +144,16 @@ scripts! {
     vote_waits_for_its_sync
     voters_change_only_beside_those_who_answer
     window_in_bytes
-    wish_for_a_seat_just_given
-    wish_for_another_leader
-    wish_long_after_another
-    wish_of_a_late_founder
-    wish_of_a_patient_leader
-    wish_of_a_replaced_disk
-    wish_to_join
-    wish_to_remove
-    wish_to_remove_the_leader
-    wish_to_remove_waits_for_the_leave
-    wish_to_remove_who_was_older
-    wish_to_replace_a_lost_disk
+    request_for_a_seat_just_given
+    request_for_another_leader
+    request_long_after_another
+    request_of_a_late_founder
+    request_of_a_patient_leader
+    request_of_a_replaced_disk
+    request_to_join
+    request_to_remove
+    request_to_remove_the_leader
+    request_to_remove_waits_for_the_leave
+    request_to_remove_who_was_older
+    request_to_replace_a_lost_disk
 }

@@ -18,6 +18,7 @@ use tokio::process::{Child, Command};
 
 use crate::cli::commands::status;
 use crate::cli::random::{Random, fresh_seed};
+use crate::cli::terminal::output::LISTENS;
 use crate::cli::terminal::signals::{self, Signal};
 
 /// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
@@ -32,8 +33,6 @@ const CLUSTER_WAIT: Duration = Duration::from_secs(3);
 const DIGEST_WAIT: Duration = Duration::from_secs(3);
 /// A killed process is usually gone within milliseconds.
 const KILL_WAIT: Duration = Duration::from_millis(300);
-/// Part of the line that `serve` prints once its log is open.
-pub(crate) const LISTENS: &str = "listens on";
 /// The number of log lines quoted when a node exits unexpectedly.
 const LAST_LINES: usize = 3;
 

@@ -1,0 +1,28 @@
+//! Socket addresses as people type them.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+
+/// Deduplicates, and keeps only IPv4 addresses if there are any: a machine has one address of each family, and few nodes listen
+/// on the IPv6 address of `localhost`.
+pub(crate) fn one_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+    let mut addresses: Vec<SocketAddr> = found.collect();
+    addresses.sort_unstable();
+    addresses.dedup();
+    let is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
+    addresses.retain(|address| address.is_ipv4() == is_ipv4);
+    addresses
+}
+
+/// Parses a listen address. `:7001` means every interface, and a host name is resolved immediately.
+pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
+    let whole =
+        if text.trim().starts_with(':') { format!("0.0.0.0{}", text.trim()) } else { text.trim().into() };
+    let found = whole.to_socket_addrs().map(one_family).unwrap_or_default();
+    match found[..] {
+        [address] => Ok(address),
+        [] => Err(format!("`{text}` is not an address: write IP:PORT, for example 127.0.0.1:7001")),
+        _ => Err(format!(
+            "`{text}` has several addresses: write the IP:PORT of one, or :PORT for every interface"
+        )),
+    }
+}
