@@ -10,7 +10,7 @@
 //! use raftmap::{Address, ConnectOptions, Node, NodeConfig, NodeOptions, admin};
 //! use std::{collections::BTreeMap, net::SocketAddr, path::Path, time::Duration};
 //!
-//! Run by each process at every start, with its own node id. The list of members is the same for all.
+//! /// Run by each process at every start, with its own node id. The list of members is the same for all.
 //! async fn member(id: u64, members: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Result<Node, raftmap::StartError> {
 //!     let config = NodeConfig::new(id, dir.join(id.to_string()), members[&id]);
 //!     Node::start(NodeOptions::of(config).join(members.values().copied().map(Address::from))).await
@@ -177,7 +177,8 @@ pub use crate::wire::quota::Quota;
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/calls.md")]
-#[doc = include_str!("../docs/following.md")]
+#[doc = include_str!("../docs/watches.md")]
+#[doc = include_str!("../docs/tutorial.md")]
 #[doc = include_str!("../docs/reads.md")]
 #[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
 struct Manual;

@@ -5,14 +5,22 @@ use clap::Parser;
 use super::*;
 
 /// The pages whose examples are typed into a shell.
-const PAGES: [&str; 9] = [
+const PAGES: &[&str] = &[
     include_str!("../../README.md"),
     include_str!("../../docs/benchmarks.md"),
     include_str!("../../docs/certificates.md"),
     include_str!("../../docs/command.md"),
     include_str!("../../docs/mapreduce.md"),
-    include_str!("../../docs/members.md"),
-    include_str!("../../docs/operating.md"),
+    include_str!("../../docs/operations/bootstrap.md"),
+    include_str!("../../docs/operations/replace-a-member.md"),
+    include_str!("../../docs/operations/change-members.md"),
+    include_str!("../../docs/operations/backup-and-restore.md"),
+    include_str!("../../docs/operations/upgrade.md"),
+    include_str!("../../docs/operations/quota.md"),
+    include_str!("../../docs/operations/monitoring.md"),
+    include_str!("../../docs/operations/storage.md"),
+    include_str!("../../docs/operations/rotate-certificates.md"),
+    include_str!("../../docs/tutorial.md"),
     include_str!("../../docs/redis.md"),
     include_str!("../../docs/torture.md"),
 ];
