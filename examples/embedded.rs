@@ -95,7 +95,7 @@ async fn answer(node: &Node, line: &str) {
         ("count", page) if !page.is_empty() => count(node, page).await,
         ("pages", "") => pages(node).await,
         ("who", "") => {
-            Ok(node.leader().map_or("nobody leads".into(), |leader| format!("node {leader} leads")))
+            Ok(node.leader().map_or("there is no leader".into(), |leader| format!("node {leader} leads")))
         }
         ("", "") => return,
         _ => Ok("view PAGE, count PAGE, pages, who".into()),

@@ -52,7 +52,7 @@ pub(crate) fn closed_for(reason: &[u8]) -> String {
 pub(crate) fn reason(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) => closed_for(&close.reason),
-        ConnectionError::TimedOut => "the connection timed out: is it up, and does UDP pass?".into(),
+        ConnectionError::TimedOut => "the connection timed out: is the node up, and does UDP pass?".into(),
         ConnectionError::ConnectionClosed(close)
             if close.error_code
                 == quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into()) =>

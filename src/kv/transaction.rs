@@ -226,13 +226,17 @@ pub enum TransactionError {
     #[error(transparent)]
     Outside(#[from] LimitError),
     /// The transaction has too many conditions and steps.
-    #[error("transaction of {found} conditions and steps is over the limit of {PARTS_MAX}, make several")]
+    #[error(
+        "transaction of {found} conditions and steps is over the limit of {PARTS_MAX}: split it, if its parts need not be atomic together"
+    )]
     Parts {
         /// Their number.
         found: usize,
     },
     /// The encoded transaction is too long.
-    #[error("transaction of {length} bytes is over the cluster's limit of {limit}, make several")]
+    #[error(
+        "transaction of {length} bytes is over the cluster's limit of {limit}: split it, if its parts need not be atomic together"
+    )]
     Length {
         /// Its length in bytes.
         length: usize,

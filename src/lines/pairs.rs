@@ -244,7 +244,9 @@ impl<R: BufRead> Pairs<R> {
         // Spreadsheets and scripts write 3 as 3.0, or as a text.
         let number = told.as_str().map_or_else(|| told.to_string(), str::to_owned);
         if !self.partial && number.strip_suffix(".0").unwrap_or(&number) != counted.to_string() {
-            return Err(format!("says that there are {told} pairs before it, and there are {counted}"));
+            return Err(format!(
+                "the count in this line is {told} pairs, but {counted} precede it: the file was cut or edited, see --partial"
+            ));
         }
         self.whole = true;
         Ok(())
@@ -328,7 +330,7 @@ mod tests {
             (r#"{"key":"a","value":"x","ttl":5}"#, "unknown field `ttl`"),
             (r#"{"key":"a"}"#, "has no `value`"),
             (r#"{"key_base64":"?","value":"x"}"#, "not base64"),
-            (r#"{"pairs":3}"#, "there are 3 pairs before it, and there are 1"),
+            (r#"{"pairs":3}"#, "is 3 pairs, but 1 precede it"),
             (r#"{"pairs":null,"key":"a"}"#, "has no `value`"),
         ] {
             let text = format!("{good}\n\n{bad}\n");

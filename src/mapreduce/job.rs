@@ -222,7 +222,10 @@ async fn go_on(
         }
         if record.state == State::Running {
             // Fail the job first, so that workers running the old command leave.
-            let state = State::Failed { what: "somebody asks for another command".into(), said: difference };
+            let state = State::Failed {
+                what: "another process runs this job with a different command".into(),
+                said: difference,
+            };
             store.swap(key, version, &Record { state, ..record }).await?;
             return Ok(None);
         }

@@ -241,16 +241,15 @@ impl Replica {
     fn carry_out(&mut self, now: Duration, ready: Ready, host: &mut impl Host) -> Result<(), StopReason> {
         if let Some(Contradiction { leader, committed, shown }) = ready.contradiction {
             let why = format!(
-                "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: a \
-                 member runs on a new directory, a stale copy or another cluster's, perhaps this one; stop all, put the right \
-                 directories back, and delete nothing"
+                "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
+                 member was started on the wrong data directory; stop all members, give each the directory that it last used, \
+                 and delete nothing"
             );
             self.membership.fence(&why, host);
             return self.check_fault();
         }
         if let Some(Forgot { by, loss }) = ready.forgot {
-            let why =
-                format!("an older copy, or its disk has lost something: {loss}, as node {by} remembers");
+            let why = format!("a stale copy, or has lost synced data: {loss}, as node {by} remembers");
             host.forgot(&why);
             return Err(StopReason::StaleDirectory(format!(
                 "the data directory is {why}; start the node again, and it is rebuilt from the other members"

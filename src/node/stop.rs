@@ -17,7 +17,8 @@ pub enum StopReason {
     /// The data directory is a stale copy, or has lost acknowledged writes. Restart the node: it is rebuilt from the other members.
     #[error("{0}")]
     StaleDirectory(String),
-    /// The member was removed or replaced. Start it with an empty data directory, or not at all.
+    /// The member was removed or replaced. To use it again, give it a new data directory; a removed id must first be
+    /// allowed with [`Clerk::allow_member`](crate::Clerk::allow_member).
     #[error("{0}")]
     Removed(String),
     /// The node found two histories of one cluster, and does not start again. An operator decides which one stays.

@@ -279,7 +279,7 @@ impl Core {
         takes
     }
 
-    /// Whether a follower appends `entry`, even if its log is full. It must accept a new leader's no-op, and the entries of
+    /// Whether a follower appends `entry`. A full log refuses entries, with exceptions: it must accept a new leader's no-op, and the entries of
     /// earlier terms below it that cannot be compacted yet: nothing commits until the no-op does (thesis 3.6.2). A leader with a
     /// higher limit may have more such entries than fit here. `commit`: the leader's commit index, capped at what this log
     /// matches.

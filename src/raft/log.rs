@@ -46,7 +46,7 @@ pub(super) struct Log {
     trailing: u64,
     /// Limit on the trailing bytes kept for a follower: sending more would take longer than another snapshot.
     trailing_max: u64,
-    /// Segments up to this index were released: entries up to it are either on the heap or gone.
+    /// Entries up to this index can no longer be read from disk: the host may have deleted their segments.
     forgotten: Index,
 }
 

@@ -230,7 +230,7 @@ async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, place: Place) {
     };
     let ended = tokio::select! {
         ended = served => ended,
-        () = evicted.notified() => Err(io::Error::other("closed before login to make room for another connection")),
+        () = evicted.notified() => Err(io::Error::other("evicted before AUTH, because the connection limit was reached")),
     };
     if let Err(error) = ended {
         tracing::debug!(id, %error, "a Redis connection ended");

@@ -9,9 +9,9 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
-use crate::clerk::error::chain;
 use crate::kv::{Limits, Proposal, StateMachine};
 use crate::node::snapshot::jobs;
+use crate::node::stop::chain;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
 use crate::raft::membership::configuration::Configuration;
 

@@ -125,7 +125,7 @@ impl ClientHello {
             return Ok(());
         }
         Err(format!(
-            "the node supports protocol {PROTOCOL}, the client {} to {}: upgrade the older one",
+            "the node supports protocol {PROTOCOL}, and the client supports {} to {}: upgrade the older one",
             self.protocol_min, self.protocol_max
         ))
     }

@@ -28,7 +28,7 @@ async fn failing_sync(effect: Effect) -> Outcome {
     assert!(matches!(error, CallError::Unknown(_)), "{error}");
     // The fault was a single one: later syncs would succeed, and are never tried.
     let fault = tokio::time::timeout(READY, node.stopped()).await?.expect("it stopped by itself").to_string();
-    assert!(fault.contains("seg-") && fault.contains("offset") && fault.contains("start again"), "{fault}");
+    assert!(fault.contains("seg-") && fault.contains("offset") && fault.contains("restart"), "{fault}");
     assert!(node.get("kept").await.is_err(), "a stopped node serves nothing");
     drop(node);
 

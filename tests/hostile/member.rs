@@ -132,7 +132,7 @@ fn a_hello_that_does_not_fit_is_refused_in_words() {
         let cases = [
             ("certificate of node 1, hello of node 2", Hello { node: NodeId(2), ..sound.clone() }),
             ("node 1 is of 0909", Hello { cluster: ClusterId([9; 16]), ..sound.clone() }),
-            ("different terms", Hello { bootstrap: [9; 32], ..sound.clone() }),
+            ("different bootstrap settings", Hello { bootstrap: [9; 32], ..sound.clone() }),
             (
                 "upgrade the older one",
                 Hello { protocol_min: Version(7), protocol_max: Version(u32::MAX), ..sound.clone() },

@@ -443,9 +443,9 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     cluster.spawn(3);
     let replaced = |members: &Members| settled(&[1, 2, 3])(members) && disk(members) != disk(&before);
     wait(&cluster, &clerk, "node 3 filled anew", replaced).await;
-    says(&cluster, "starts again: the data directory is an older copy").await;
+    says(&cluster, "starts again: the data directory is a stale copy").await;
     let status = shown(&cluster, cluster.addresses[&3]);
-    assert!(status["forgot"].to_string().contains("an older copy"), "{status}");
+    assert!(status["forgot"].to_string().contains("a stale copy"), "{status}");
     writer.check(&clerk).await;
     cluster.wait_equal().await;
 }

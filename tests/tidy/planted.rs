@@ -35,7 +35,7 @@ fn planted_imports_are_found() {
     ] {
         red(arrows, "src/raft/mod.rs", code);
     }
-    red(arrows, "src/kv/store/pairs.rs", "use super::super::raft::Raft;");
+    red(arrows, "src/kv/store/pairs.rs", "use super::super::super::raft::Raft;");
     red(arrows, "src/kv/store/pairs.rs", "#[serde(with = \"crate::wire::octets\")] struct X;");
     red(arrows, "src/codec.rs", "use crate::kv::Command;");
     red(arrows, "src/clerk/mod.rs", "use crate::node::Node;");

@@ -82,7 +82,8 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::backup",
             "crate::clerk",
             "crate::kv",
-            "crate::raft::configuration",
+            "crate::raft::membership::configuration",
+            "crate::raft::Version",
             "crate::wire",
             "raftmap_storage",
             // Of its tests.

@@ -117,7 +117,7 @@ pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
     refuse_open(path, PRIVATE)?;
     let key = text(path)?;
     if key.contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("Proc-Type: 4,ENCRYPTED") {
-        let why = "it is encrypted; remove its passphrase with: openssl pkey";
+        let why = "it is encrypted; remove its passphrase with: openssl pkey -in ENCRYPTED -out key.pem";
         return Err(unfit(path, "private key", why.into()));
     }
     Ok(key)

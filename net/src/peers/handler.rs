@@ -118,7 +118,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 }
 
-/// One of possibly several processes that hold the same node's certificate.
+/// One of two running processes that claim the same node id, as after a machine was cloned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rival {

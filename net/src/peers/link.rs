@@ -314,7 +314,7 @@ fn may_replace(
         Err(words) => Err((CloseCode::Refused, words)),
         // Both sides see both connections, perhaps in different orders, and must keep the same one.
         Ok(false) if by_smaller && !newer.by_smaller => {
-            Err((CloseCode::Replaced, "the connection dialled by the smaller id is kept".into()))
+            Err((CloseCode::Replaced, "both nodes dialled at once, and the other connection is kept".into()))
         }
         Ok(_) => Ok(()),
     }

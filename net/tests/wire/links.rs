@@ -214,8 +214,15 @@ fn strangers_of_the_same_cluster_are_let_in_up_to_a_bound() {
     let last = Plan::new(node(&authority, 99), free_addr(), &[]).start(&runtime);
     let start = |id| Plan::new(node(&authority, id), free_addr(), &[(99, last.addr)]).start(&runtime);
     let mut strangers: BTreeMap<u64, Running> = (1..=64).map(|id| (id, start(id))).collect();
-    let came: BTreeSet<u64> = (1..=64).map(|_| last.connected().0).collect();
-    assert_eq!(came.len(), 64);
+    // On a busy machine one of so many handshakes may time out, and is repeated.
+    let mut came = BTreeSet::new();
+    while came.len() < 64 {
+        match last.next() {
+            Event::Connected { peer, .. } => assert!(came.insert(peer)),
+            Event::Disconnected { peer } => assert!(came.remove(&peer)),
+            other => panic!("{other:?}"),
+        }
+    }
     // It dials again and again, and takes itself for connected between each hello and its refusal.
     let _one_more = start(65);
     last.nothing_for(Duration::from_millis(500));

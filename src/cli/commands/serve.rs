@@ -77,7 +77,7 @@ pub(crate) struct Args {
     /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
     advertise: Option<Address>,
-    /// Replace this member: it is removed when this node becomes a voter
+    /// Replace the member with this id: that member is removed when this node becomes a voter
     #[arg(long, alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
     replace: Option<u64>,
     /// Join as a learner: hold a replica for reads, and never vote
@@ -94,8 +94,8 @@ pub(crate) struct Args {
     /// supports only that version, and membership cannot change
     #[arg(long, alias = "speak", value_name = "VERSION")]
     max_protocol: Option<u32>,
-    /// Log size that triggers a snapshot and compaction; `never` keeps the whole log. Default: 64MiB, or half the map's size if
-    /// that is larger
+    /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log.
+    /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
     #[arg(long, value_name = "SIZE", value_parser = size::parse_or_never)]
     max_raft_state: Option<Bound>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
@@ -249,7 +249,8 @@ pub(crate) async fn run(args: Args) -> Outcome {
         };
         let why = tokio::select! {
             fault = node.stop_reason() => {
-                // The restart rebuilds the stale data directory from the other members, or reports why it cannot.
+                // The restart rebuilds a stale data directory from the other members. Without the mark on disk, as on a full one, it
+                // would stop for the same reason again.
                 if let Some(fault) = fault.as_ref().filter(|_| is_marked_stale(&config.dir)) {
                     tell(&format!("starts again: {fault}"));
                     continue;

@@ -34,7 +34,7 @@ impl fmt::Display for Act {
 }
 
 impl Act {
-    /// The nodes that this act hits. If there is no leader, the first node in `order` stands in for it.
+    /// The nodes that this fault hits. If there is no leader, the first node of the random `self.order` stands in for it.
     pub(crate) fn victims(&self, leader: Option<u64>) -> Vec<u64> {
         let leads = leader.or(self.order.first().copied());
         let (order, majority) = (self.order.iter().copied(), self.order.len() / 2 + 1);

@@ -143,7 +143,7 @@ impl Membership {
                 );
             }
             Verdict::AwaitUpgrade { older } => tracing::warn!(
-                "the log is empty, and a cluster exists: this node is filled once node {} is upgraded; to bootstrap a new cluster \
+                "the log is empty, and a cluster exists: this node catches up once node {} is upgraded; to bootstrap a new cluster \
                  with members of version 0.1.0, start it with --max-protocol 1",
                 listed(&older)
             ),

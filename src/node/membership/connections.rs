@@ -181,7 +181,7 @@ impl Membership {
                     && contact.hello().protocol_max.has_static_membership() =>
             {
                 let words = format!(
-                    "the log is empty, and a cluster exists: this node is filled once node {} is upgraded",
+                    "the log is empty, and a cluster exists: this node catches up once node {} is upgraded",
                     contact.id
                 );
                 self.log_error(contact, words);

@@ -277,7 +277,7 @@ impl Membership {
             // A running member is heard from several times a second.
             AdminError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
                 let words = format!(
-                    "node {id} can join once its previous incarnation has been silent for 20 of the longest election timeouts: \
+                    "node {id} can join once the node with its previous data directory has been silent for 20 of the longest election timeouts: \
                      10 s by default"
                 );
                 return self.join.log(now, Topic::Waits, words);

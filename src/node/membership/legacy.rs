@@ -30,7 +30,7 @@ pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Resu
         }
         (None, None) if ours.bootstrap != theirs.bootstrap && !only_joins(ours) && !only_joins(theirs) => {
             return Err(Cause::Incompatible.because(format!(
-                "the nodes were started on different terms (bootstrap settings): ours {}; node {peer}'s {}",
+                "the nodes were started with different bootstrap settings: ours {}; node {peer}'s {}",
                 ours.terms, theirs.terms
             )));
         }

@@ -82,14 +82,15 @@ pub enum AdminError {
     #[error("the last voter cannot be removed: add another one first")]
     LastVoter,
     /// Some members run an old version: upgrade them first.
-    #[error("too old for a change of members: upgrade {} first", nodes(ids))]
+    #[error("this needs a newer version on every member: upgrade {} first", nodes(ids))]
     Older {
         /// The members that do not support membership changes.
         ids: Vec<NodeId>,
     },
     /// Two machines use one node id: stop the wrong one.
     #[error(
-        "this node id is in use with another data directory, at {address}, heard {heard_ms} ms ago: stop one of the two machines"
+        "this node id is in use with another data directory, at {address}, heard {heard_ms} ms ago: if that node still runs, stop one of \
+         the two machines"
     )]
     Taken {
         /// The address of the other machine.
@@ -98,14 +99,16 @@ pub enum AdminError {
         /// How long ago it was heard.
         heard_ms: u64,
     },
-    /// This incarnation was replaced: empty the data directory to use the machine again.
-    #[error("this node's data directory (disk id {disk}) was replaced: empty it to reuse this machine")]
+    /// This incarnation was replaced: use a new data directory to reuse the machine.
+    #[error(
+        "this node's data directory (disk id {disk}) was replaced: start with a new data directory to reuse this machine"
+    )]
     Retired {
         /// The id of the replaced data directory.
         disk: DiskId,
     },
     /// An operator removed the node, and must allow it before it can rejoin.
-    #[error("node {id} was removed by hand: to let it rejoin, run `raftmap member allow {id}`")]
+    #[error("node {id} was removed by an operator: to let it rejoin, run `raftmap member allow {id}`")]
     Closed {
         /// The node.
         id: NodeId,

@@ -62,7 +62,7 @@ async fn a_directory_that_is_emptied_during_an_upgrade_has_no_vote_before_it_is_
     let pairs = cluster.pairs().await;
     cluster.wipe(3);
     for upgraded in 1..=2 {
-        let told = |cluster: &Cluster| cluster.logs().matches("this node is filled once node").count();
+        let told = |cluster: &Cluster| cluster.logs().matches("this node catches up once node").count();
         let (before, begun) = (told(&cluster), Instant::now());
         cluster.start(3, &new);
         while told(&cluster) == before {

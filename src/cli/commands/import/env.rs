@@ -75,7 +75,7 @@ fn is_open(text: &str) -> bool {
 
 /// `None`: an empty line, or a comment.
 fn assignment(text: &str) -> Result<Option<(String, String)>, &'static str> {
-    let unclear = "is no KEY=VALUE that all tools read alike: put a value with blanks, quotes or backslashes in single quotes";
+    let unclear = "is not a KEY=VALUE line that all tools read alike: put a value with blanks, quotes or backslashes in single quotes";
     let literal = text.replace('$', DOLLAR).replace(&format!("\\{DOLLAR}"), "\\$");
     let Some((key, value)) = parse(&literal).transpose().map_err(|_| unclear)? else { return Ok(None) };
     let value = value.replace(DOLLAR, "$");

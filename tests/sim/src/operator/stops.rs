@@ -231,7 +231,7 @@ impl World {
                 || is_rolled_back
                 || life.run.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
                 || lacks_commit && is_excused
-        } else if why.contains("an older copy, or its disk has lost") {
+        } else if why.contains("a stale copy, or has lost synced data") {
             self.trace.sometimes("a node was told that its disk has forgotten something");
             node.disk_id.is_some_and(|disk| self.ledger.forked.contains(&disk))
         } else if why.contains("belongs to another cluster") || why.contains("bootstrapped another cluster") {

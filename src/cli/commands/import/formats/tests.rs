@@ -62,11 +62,11 @@ fn env_files_are_read_as_a_shell_would() {
 fn an_assignment_that_tools_read_differently_is_refused() {
     refuse("-", "A=1\nB=pa$word\n", "line 2: has a `$`");
     refuse("-", "A=\"${HOME}/x\"\n", "line 1: has a `$`");
-    refuse("-", "A=two words\n", "line 1: is no KEY=VALUE");
-    refuse("-", "A=C:\\dir\n", "line 1: is no KEY=VALUE");
+    refuse("-", "A=two words\n", "line 1: is not a KEY=VALUE");
+    refuse("-", "A=C:\\dir\n", "line 1: is not a KEY=VALUE");
     refuse("-", "A=1\nB=\"open\nC=3\n", "line 2: a quote is not closed");
     refuse("-", "M=a\rN=b\r", "line 1: has a carriage return");
-    refuse(".env", "just words\n", "line 1: is no KEY=VALUE");
+    refuse(".env", "just words\n", "line 1: is not a KEY=VALUE");
 }
 
 #[test]
