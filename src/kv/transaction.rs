@@ -209,7 +209,7 @@ pub enum AbortReason {
     #[error("the sum would overflow a 64-bit integer")]
     Overflow,
     /// A value exceeds [`Limits::value_bytes`], or all values that the transaction stores exceed that limit plus 64 KiB.
-    #[error("the values would be longer than the cluster's limit")]
+    #[error("a value, or all stored values together, would exceed the cluster's limit on value size")]
     TooLong,
     /// The clear steps of one transaction may examine at most 1,024 pairs in total.
     #[error("there are more than 1,024 pairs to clear, clear them in parts")]

@@ -117,7 +117,9 @@ pub enum BootstrapError {
     #[error("not a bootstrap entry")]
     OtherKind,
     /// An unsupported format version.
-    #[error("bootstrap entry of version {0}: this version reads {BOOTSTRAP_VERSION}")]
+    #[error(
+        "the log's first entry has format {0}, and this program reads format {BOOTSTRAP_VERSION}: upgrade it"
+    )]
     Version(u8),
     /// No voters, or more than [`VOTERS_MAX`].
     #[error("{0} voters: 1 to {VOTERS_MAX} are supported")]

@@ -36,7 +36,8 @@ pub(super) struct Log {
     tail: VecDeque<Entry>,
     tail_bytes: usize,
     tail_bytes_max: usize,
-    /// Entries up to here can be read back by [`EvictedEntries`]. `sealed <= last`.
+    /// Entries up to here are in finished segment files, so they may leave memory: [`EvictedEntries`] reads them back.
+    /// `sealed <= last`.
     sealed: Index,
     /// Frame bytes of the entries above `snapshot`.
     bytes: u64,

@@ -50,7 +50,7 @@ pub struct Hello {
     pub terms: String,
 }
 
-/// A prefix of a disk id, long enough to distinguish and name data directories.
+/// A prefix of a data directory's random id ([`DiskId`]), long enough to tell directories apart and to name them in messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskMark(u32);
 

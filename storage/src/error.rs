@@ -163,7 +163,7 @@ pub enum StoreError {
         max: u64,
     },
     /// The batch is inconsistent with the batches queued before it: a bug in the caller. Nothing was queued.
-    #[error("batch {number} is out of order: {what}")]
+    #[error("the caller's batch {number} does not continue the log, and was not written: {what}")]
     OutOfOrder {
         /// The batch number.
         number: u64,

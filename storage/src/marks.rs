@@ -21,7 +21,7 @@ macro_rules! sometimes {
 
 #[cfg(feature = "model")]
 thread_local! {
-    /// `None` until the thread first calls `take`; no marks are recorded before that.
+    /// The texts of the `sometimes!` branches that this thread has taken. `None` until it first calls `take`.
     static MET: std::cell::RefCell<Option<Vec<&'static str>>> = const { std::cell::RefCell::new(None) };
 }
 

@@ -100,7 +100,10 @@ async fn a_command_runs_while_its_lock_is_held() {
 async fn members_that_speak_protocol_1_refuse_them_and_say_so() {
     let cluster = Cluster::start(&["--max-protocol", "1"]).await;
     let refused = cluster.call(&["add", "visits"]).code(4);
-    assert!(refused.stderr.contains("protocol 1") && refused.stderr.contains("upgrade"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("protocol version 1") && refused.stderr.contains("upgrade"),
+        "{refused:?}"
+    );
     cluster.call(&["get", "visits"]).code(1);
 }
 

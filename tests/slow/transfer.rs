@@ -75,7 +75,7 @@ async fn a_file_with_a_mistake_changes_nothing() {
     let good = "{\"key\":\"a\",\"value\":\"x\"}";
     for (text, words) in [
         (format!("{good}\n{{\"key\":\"b\"}}\n{{\"pairs\":2}}\n"), "line 2: has no `value`"),
-        (format!("{good}\n{{\"pairs\":2}}\n"), "line 2: says that there are 2 pairs"),
+        (format!("{good}\n{{\"pairs\":2}}\n"), "line 2: the count in this line is 2 pairs"),
         (format!("{good}\n{{\"key\":\"\",\"value\":\"\"}}\n{{\"pairs\":2}}\n"), "line 2: "),
         (format!("[{good}]"), "line 1: "),
         (String::new(), "has no last line"),

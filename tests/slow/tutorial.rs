@@ -8,7 +8,7 @@ use super::cluster::{Ended, free_address, raftmap};
 
 const PAGE: &str = include_str!("../../docs/tutorial.md");
 
-/// Servers run in the background, `# Stop node N` kills one, and a command's output must have the text after `# prints:`.
+/// Servers run in the background, `# Stop node N` kills one, and a command's output must have the text after `# prints …:`.
 fn script() -> String {
     let blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut text = blocks.collect::<String>().replace("\\\n", " ");
@@ -22,7 +22,9 @@ fn script() -> String {
             format!("{command} >&2 & node{id}=$!\n")
         } else if let Some(id) = comment.strip_prefix("Stop node ") {
             format!("kill -9 $node{}\n", &id[..1])
-        } else if let Some(expected) = comment.strip_prefix("prints: ") {
+        } else if let Some((_, expected)) =
+            comment.strip_prefix("prints").and_then(|rest| rest.split_once(": "))
+        {
             format!("output=$({command}); echo \"$output\"; grep -qF -- '{expected}' <<<\"$output\"\n")
         } else {
             format!("{command}\n")

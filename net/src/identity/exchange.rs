@@ -36,7 +36,7 @@ pub enum ExchangeError {
         path: PathBuf,
     },
     /// `ca.pem` holds the maximum number of CAs. Remove those that signed no certificate in use.
-    #[error("{} has {AUTHORITIES_MAX} CAs, the most that members read; remove one that signed no certificate in use", path.display())]
+    #[error("{} already has the maximum of {AUTHORITIES_MAX} CAs; remove one that signed no certificate in use", path.display())]
     Full {
         /// The path of `ca.pem`.
         path: PathBuf,

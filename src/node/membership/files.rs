@@ -54,7 +54,7 @@ pub enum NotStored {
     Failed(String),
 }
 
-/// The content of `CLUSTER`. A node that has this file never bootstraps by its command line.
+/// The content of `CLUSTER`. A node that has this file never bootstraps a cluster by itself, whatever its `--peers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
     /// The cluster id, once it is known to be committed.

@@ -72,7 +72,7 @@ pub struct Settings {
 pub struct Found {
     /// The content of `CLUSTER`.
     pub record: Option<ClusterRecord>,
-    /// The commit mark, if the log has its entry.
+    /// The committed entry that the file `COMMIT` names, if the log has that entry.
     pub commit_mark: Option<CommitMark>,
     /// The content of `PEERS`.
     pub last_starts: PeerStarts,

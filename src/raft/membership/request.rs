@@ -101,7 +101,7 @@ pub enum AdminError {
     },
     /// This incarnation was replaced: use a new data directory to reuse the machine.
     #[error(
-        "this node's data directory (disk id {disk}) was replaced: start with a new data directory to reuse this machine"
+        "this member (disk id {disk}) was replaced by another: to rejoin from this machine, use a new data directory"
     )]
     Retired {
         /// The id of the replaced data directory.

@@ -97,8 +97,9 @@ struct Memory {
     disk: DiskId,
     /// The run that sent a `Call` on the newest connection.
     calls: Option<Start>,
-    /// The latest run that took part beyond its `Call`, and the run before that.
+    /// The peer's latest process that went past its startup check and took part in Raft.
     took_part: Option<Start>,
+    /// The process that did so before that one.
     before: Option<Start>,
     known: Known,
 }

@@ -50,7 +50,7 @@ const MAKE: &str = "make a temporary file for";
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The file is corrupt or incomplete. It is left untouched.
-    #[error("damaged snapshot {} at byte {offset}: {what}; keep the file and use an intact copy from another member or a backup", path.display())]
+    #[error("damaged snapshot {} at byte {offset}: {what}; keep the file, and rebuild this member from the others or restore a backup", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -61,7 +61,7 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// A read failed: damage that the disk itself detected.
-    #[error("cannot read snapshot {} at byte {offset}; keep the file and use an intact copy from another member or a backup", path.display())]
+    #[error("cannot read snapshot {} at byte {offset}; keep the file, and rebuild this member from the others or restore a backup", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,

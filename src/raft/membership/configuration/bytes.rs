@@ -38,7 +38,7 @@ const JOINING: u8 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
     /// A later version wrote it.
-    #[error("configuration of version {0}: this node reads {VERSION}, upgrade it")]
+    #[error("the cluster configuration has format {0}, and this node reads format {VERSION}: upgrade it")]
     Version(u8),
     /// The configuration is invalid in every version.
     #[error("not a configuration: {0}")]
