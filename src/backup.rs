@@ -50,7 +50,7 @@ pub struct Backup {
 #[non_exhaustive]
 pub enum BackupError {
     /// The servers did not deliver the backup. Nothing was written under the file's name.
-    #[error("the cluster gave no backup")]
+    #[error("cannot fetch a backup from the cluster")]
     Cluster(#[from] Error),
     /// The file is damaged.
     #[error(transparent)]

@@ -163,7 +163,7 @@ pub enum ConfigError {
     #[error("node ids begin at 1, 0 means no node")]
     ZeroId,
     /// The node is not in its own list of peers.
-    #[error("node {id} is not among its own peers {peers:?}: list all members, this one too")]
+    #[error("node {id} is not among its own peers {peers:?}: list all members, including this node")]
     NotAMember {
         /// The node's id.
         id: u64,
@@ -171,7 +171,7 @@ pub enum ConfigError {
         peers: Vec<u64>,
     },
     /// More members than the log can record.
-    #[error("{count} members: {VOTERS_MAX} are the most")]
+    #[error("the configuration lists {count} members: at most {VOTERS_MAX} are supported")]
     TooManyMembers {
         /// The number of listed members.
         count: usize,
@@ -249,7 +249,10 @@ mod tests {
             "nodes 1 and 2 have the same address",
         );
         let members = (1..=65).map(|id| (id, ([10, 0, 0, 1], id as u16).into()));
-        refuse(|config| config.peers = members.collect(), "65 members: 64 are the most");
+        refuse(
+            |config| config.peers = members.collect(),
+            "the configuration lists 65 members: at most 64 are supported",
+        );
         refuse(|config| config.max_raft_state = Some(999), "999 bytes is below the minimum, 1000");
         refuse(|config| config.limits.key_bytes = 0, "key_bytes");
         refuse(|config| config.timing.heartbeat = Duration::ZERO, "heartbeat");

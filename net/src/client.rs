@@ -70,7 +70,7 @@ pub enum ConnectError {
         source: std::io::Error,
     },
     /// The transport panicked and takes no more connections. Make a new [`ClientEndpoint`].
-    #[error("the client's transport is dead")]
+    #[error("the client's network task panicked and opens no more connections: create a new client")]
     Dead,
 }
 
@@ -100,10 +100,12 @@ fn advice(refusal: &AdmitError) -> &'static str {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The connection is gone. Connect again.
-    #[error("connection is closed")]
+    #[error("the message was not sent, because the connection is closed: connect again")]
     Closed,
     /// The send queue is full, or the message exceeds the frame size limit. Send less, or retry later.
-    #[error("the send queue is full, or the message is too large")]
+    #[error(
+        "the send queue is full, or the message is too large: nothing was sent, send less or try again later"
+    )]
     Busy,
 }
 

@@ -37,16 +37,18 @@ const VERSION: u8 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The first four bytes are not the magic number.
-    #[error("frame starts with {0:02x?}, not with the magic")]
+    #[error("frame starts with {0:02x?}, not with raftmap's magic bytes: the sender uses another protocol")]
     Magic([u8; 4]),
     /// The frame version is not supported by this side.
-    #[error("frame has version {0}, this side supports {VERSION}")]
+    #[error(
+        "frame has version {0}, this side supports {VERSION}: run compatible raftmap versions on both sides"
+    )]
     Version(u8),
     /// The frame kind is not allowed on this stream.
     #[error("frame of kind {0} is not allowed on this stream")]
     Kind(u8),
     /// The reserved bytes are not zero.
-    #[error("frame has {0:#06x} in its reserved bytes")]
+    #[error("frame has {0:#06x} in its reserved bytes, which must be 0: the sender is newer or faulty")]
     Reserved(u16),
     /// The claimed length is over the limit of the stream.
     #[error("frame of kind {kind} claims {length} bytes, the limit is {limit}")]
@@ -59,7 +61,9 @@ pub enum FrameError {
         limit: usize,
     },
     /// The checksum does not match.
-    #[error("frame of kind {kind} has checksum {found:08x}, its header says {claimed:08x}")]
+    #[error(
+        "frame of kind {kind} has checksum {found:08x}, its header says {claimed:08x}: the frame is corrupt"
+    )]
     Checksum {
         /// The frame's kind.
         kind: u8,

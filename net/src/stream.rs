@@ -58,7 +58,8 @@ pub(crate) fn reason(error: &ConnectionError) -> String {
                 == quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into()) =>
         {
             format!(
-                "the CA of this side's certificate was dropped there, or is not in its ca.pem; issue a new certificate with: raftmap cert ({close})"
+                "the CA of this side's certificate was dropped there, or is not in its ca.pem; issue a new certificate with: \
+                 raftmap cert ({close})"
             )
         }
         other => other.to_string(),
@@ -79,7 +80,7 @@ pub(crate) enum StreamError {
     /// A partly received header stalled.
     #[error("a frame's header came too slowly")]
     SlowHeader,
-    #[error("stream ended")]
+    #[error("the stream or its connection has ended")]
     Ended,
     #[error(transparent)]
     Read(#[from] ReadError),

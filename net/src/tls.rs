@@ -62,13 +62,15 @@ impl Alpn {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// The certificate, key and CA do not match.
-    #[error("certificate and key do not fit together")]
+    #[error(
+        "certificate and key do not fit together: use the private key that was issued with the certificate"
+    )]
     Rustls(#[from] rustls::Error),
     /// The CA certificate is not a usable trust root.
-    #[error("the CA certificate is not a usable trust root")]
+    #[error("the CA certificate is not a usable trust root: check ca.pem in the identity directory")]
     Root(#[from] rustls::client::VerifierBuilderError),
     /// No cipher suite can protect QUIC's initial packets. Cannot happen with the built-in suites.
-    #[error("no cipher suite for QUIC's initial packets")]
+    #[error("the TLS library has no cipher suite for QUIC's initial packets: report this bug")]
     Initial(#[from] NoInitialCipherSuite),
 }
 
@@ -76,15 +78,15 @@ pub enum TlsError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmitError {
     /// The certificate names another cluster than ours.
-    #[error("it belongs to cluster {theirs}, this side to {ours}")]
+    #[error("the presented certificate says that it belongs to cluster {theirs}, this side to {ours}")]
     Cluster {
-        /// Their cluster.
+        /// The cluster that the presented certificate names.
         theirs: crate::ClusterId,
         /// Our cluster.
         ours: crate::ClusterId,
     },
     /// The certificate's role may not do what this connection is for.
-    #[error("its certificate is for {found}, {wanted} is needed here")]
+    #[error("the presented certificate is for {found}, {wanted} is needed here")]
     Role {
         /// The role in its certificate.
         found: Role,
@@ -92,10 +94,10 @@ pub enum AdmitError {
         wanted: String,
     },
     /// The certificate cannot be read.
-    #[error("its certificate has no usable name: {0}")]
+    #[error("the presented certificate has no usable name: {0}")]
     Name(String),
     /// The two sides support no common ALPN protocol.
-    #[error("it supports none of this side's protocols")]
+    #[error("the other side supports none of this side's protocols: run compatible raftmap versions")]
     Protocol,
 }
 

@@ -20,7 +20,7 @@ pub(crate) enum Distrust {
     Authority(Role),
     #[error("the key of {0} is revoked; it needs a new identity, from: raftmap cert")]
     Revoked(Role),
-    #[error("it presented no readable certificate")]
+    #[error("no readable certificate was presented")]
     Unnamed,
 }
 

@@ -80,8 +80,8 @@ impl State {
         }
     }
 
-    /// The same content with the lower bound of its version relaxed to 0. Every state that sorts between the two has this content
-    /// and allows every response that `self` allows.
+    /// This state with the lower bound of its version relaxed to 0. Every state that sorts between the result and `self` has the
+    /// same content, and allows every response that `self` allows.
     pub(super) fn freest(self) -> Self {
         match self {
             Self::Present { value, version: Version::Above(_) } => {

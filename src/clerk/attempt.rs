@@ -169,7 +169,7 @@ impl Attempt {
         self.notes().written.insert(self.key(key), None);
     }
 
-    /// The same attempt, with its keys under the prefix of `clerk`.
+    /// A handle to this transaction attempt whose keys are under the prefix of `clerk`.
     #[cfg(feature = "json")]
     pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
         Self { prefix: clerk.prefix.clone(), ..self.clone() }

@@ -21,7 +21,9 @@ pub enum Error {
     Unknown(Pending),
     /// This client's session expired while a write was unresolved. Only reading the data shows whether the write was applied.
     /// Later writes open a new session.
-    #[error("the session expired while the write was unresolved: read the data to see whether it happened")]
+    #[error(
+        "the session expired while the write was unresolved: read the data to see whether the write happened"
+    )]
     SessionExpired,
     /// No server responded in time. Retry later, or check the servers.
     #[error("no server answered within {:?}: is a majority of the nodes up and reachable?", rounded(*deadline))]
@@ -60,7 +62,7 @@ pub enum Error {
     #[error("busy: {0}")]
     Busy(&'static str),
     /// The leader's disk is full. Free some space; reads and elections continue meanwhile.
-    #[error("no space left for the log on the leader's disk: make room, reads go on meanwhile")]
+    #[error("no space left for the log on the leader's disk: free disk space there; reads still work")]
     NoSpace,
     /// A key or value is over its limit, or a key is empty; [`limit`](Self::limit) says which.
     #[error("outside the limits: {0}")]
@@ -84,14 +86,14 @@ pub enum Error {
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
     /// longer deadline.
-    #[error("the transaction took too long to be committed within {:?}: give it a longer deadline", rounded(*deadline))]
+    #[error("the transaction took too long to be committed within {:?}: give the call a longer deadline", rounded(*deadline))]
     #[non_exhaustive]
     DeadlineExceeded {
         /// The call's deadline.
         deadline: Duration,
     },
     /// [`Lease::release_all`](crate::Lease::release_all) was called while this call waited for a lock.
-    #[error("the lease has released its locks while this call waited for one")]
+    #[error("the lock was not acquired: `Lease::release_all` was called while this call waited for the lock")]
     Released,
     /// A request to one specific server could not be made.
     #[error("{server}: {why}")]

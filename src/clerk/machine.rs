@@ -102,7 +102,7 @@ pub enum Ending {
     Full(Limit),
     /// Definitely not done: the call belongs to a cluster that this client has left.
     ClusterChanged,
-    /// It may have been done. The call stays known until it is resumed or forgotten.
+    /// The call may have been executed. It stays known until it is resumed or forgotten.
     Unknown,
     /// The session expired while the call was doubtful, so no server can tell any more whether it was done.
     Expired,

@@ -25,7 +25,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub enum MemberError {
     /// The change was not final before the deadline. A change that has begun continues. Repeating the call is safe.
     #[error(
-        "not final in time: waiting for {waits_for}; a change that has begun continues, ask again to keep waiting"
+        "the membership change was not final in time: waiting for {waits_for}; a change that has begun continues, ask again to \
+         keep waiting"
     )]
     Unfinished {
         /// A description of what the change is waiting for.
@@ -35,7 +36,7 @@ pub enum MemberError {
     #[error("nothing was changed: {0}")]
     NoMajority(String),
     /// The change would remove the last voter. Add another voter first.
-    #[error("nothing was changed: the last voter cannot leave, add another one first")]
+    #[error("nothing was changed: the last voter cannot leave, add another voter first")]
     LastVoter,
     /// Some members run a version that does not support the request. Upgrade them.
     #[error(

@@ -77,7 +77,7 @@ struct Client {
 /// A stale read under way.
 struct Reading {
     begun: u64,
-    /// It may end without what its clerk was told of after so many milliseconds.
+    /// Milliseconds after which the stale read may return without the writes that its clerk was told of.
     patience: u64,
     told: BTreeSet<u64>,
 }

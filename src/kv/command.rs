@@ -284,7 +284,7 @@ pub enum Outcome {
     },
     /// The command was executed by an earlier entry, and this one did nothing.
     Duplicate {
-        /// That earlier entry's index.
+        /// The index of the earlier entry that executed the command.
         at: Index,
         /// The cached result.
         reply: Reply,
@@ -319,15 +319,18 @@ pub enum SessionError {
     #[error("no such session: it expired, was closed or never opened")]
     SessionExpired,
     /// The session has a different owner.
-    #[error("the session belongs to another certificate")]
+    #[error("the session belongs to another certificate: open a new session with this client's certificate")]
     NotOwner,
     /// The sequence number is [`Limits::window`] or more above the lowest unacknowledged one: acknowledge first. Not executed.
-    #[error("the window ends at sequence number {below}: acknowledge earlier replies first")]
+    #[error(
+        "the session has too many unacknowledged requests, its window ends at sequence number {below}: acknowledge earlier \
+         replies first"
+    )]
     WindowExceeded {
         /// The lowest sequence number that is currently refused.
         below: u64,
     },
     /// The sequence number was used for a different command: two clients share one session. Not executed.
-    #[error("another command was executed with this sequence number")]
+    #[error("another command was executed with this sequence number: two clients must not share one session")]
     NumberTaken,
 }

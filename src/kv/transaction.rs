@@ -190,7 +190,7 @@ pub enum Transacted {
 
 /// A transaction was aborted although its conditions were met. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
-#[error("{why} (step {step}, the first is 0)")]
+#[error("{why} (step {step} of the transaction, counted from 0)")]
 pub struct Aborted {
     /// The index of the step that failed, from 0.
     pub step: usize,
@@ -212,10 +212,10 @@ pub enum AbortReason {
     #[error("a value, or all stored values together, would exceed the cluster's limit on value size")]
     TooLong,
     /// The clear steps of one transaction may examine at most 1,024 pairs in total.
-    #[error("there are more than 1,024 pairs to clear, clear them in parts")]
+    #[error("the ranges to clear have more than 1,024 pairs in total, clear them in several transactions")]
     TooMany,
     /// The transaction is outside the cluster's limits. Servers refuse such a transaction before it reaches the log.
-    #[error("a key or value is outside the cluster's limits")]
+    #[error("a key or value is outside the cluster's limits on length")]
     Outside,
 }
 
@@ -227,10 +227,11 @@ pub enum TransactionError {
     Outside(#[from] LimitError),
     /// The transaction has too many conditions and steps.
     #[error(
-        "transaction of {found} conditions and steps is over the limit of {PARTS_MAX}: split it, if its parts need not be atomic together"
+        "transaction of {found} conditions and steps is over the limit of {PARTS_MAX}: split it, if its parts need not be \
+         atomic together"
     )]
     Parts {
-        /// Their number.
+        /// The number of conditions and steps.
         found: usize,
     },
     /// The encoded transaction is too long.
@@ -243,9 +244,10 @@ pub enum TransactionError {
         /// Bytes allowed.
         limit: usize,
     },
-    /// Its conditions count too many pairs.
+    /// The transaction's conditions count too many pairs.
     #[error(
-        "conditions that count up to {found} pairs are over the limit: {COUNTED_MAX} for each, {COUNTED_TOGETHER_MAX} together"
+        "conditions that count up to {found} pairs are over the limit: {COUNTED_MAX} for each condition, \
+         {COUNTED_TOGETHER_MAX} together in one transaction; count fewer pairs"
     )]
     Counted {
         /// The count of one condition, or the total.

@@ -32,13 +32,13 @@ pub enum Error {
         source: io::Error,
     },
     /// Data that the job wrote earlier is missing or corrupt.
-    #[error("damaged: {0}")]
+    #[error("the job is damaged: {0}")]
     Damaged(String),
     /// [`Workers::stop`](super::Workers::stop) was called. The job is intact, and this process's running tasks were released.
-    #[error("stopped")]
+    #[error("the workers were stopped: the job is intact, run it again to resume")]
     Stopped,
     /// The replicated map did not respond for a minute, or refused a request. The job is intact, and resumes when run again.
-    #[error("the map cannot be used")]
+    #[error("the job cannot use the replicated map, and resumes when run again")]
     Map(#[from] crate::Error),
 }
 

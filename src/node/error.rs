@@ -26,7 +26,7 @@ pub enum StartError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// Kept for programs that name it: a certificate with another role is reported as [`IdentityError::WrongRole`].
-    #[error("the certificate belongs to {role}, not to node {id}: use the one issued for this node")]
+    #[error("the certificate belongs to {role}, not to node {id}: use the certificate issued for this node")]
     WrongCertificate {
         /// The node.
         id: u64,
@@ -62,7 +62,7 @@ pub enum StartError {
         address: SocketAddr,
     },
     /// The call was made outside a tokio runtime.
-    #[error("a node needs a tokio runtime for its network: start it within one")]
+    #[error("a node needs a tokio runtime for its network: start the node inside a runtime")]
     NoRuntime,
     /// The data directory is in use, is damaged or belongs to another node, or the disk returned an error.
     #[error(transparent)]

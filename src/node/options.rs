@@ -279,7 +279,7 @@ mod tests {
         refuse(joining.clone().max_protocol(1), "needs protocol 2");
         assert!(joining.advertise(address("b:1")).validate().is_ok());
         let many = (1..=65).map(|id| (id, address(&format!("node-{id}:1"))));
-        refuse(options().peers(many), "65 members: 64 are the most");
+        refuse(options().peers(many), "the configuration lists 65 members: at most 64 are supported");
         let refused = options().max_protocol(0).validate();
         assert!(matches!(refused, Err(StartError::Options(OptionsError::Protocol { .. }))));
     }

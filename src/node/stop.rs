@@ -59,7 +59,7 @@ impl StopReason {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Fault {
     /// Any reason that concerns the data directory or the membership.
-    #[error("the log: {0}")]
+    #[error("this node cannot continue with its log: {0}")]
     Log(String),
     /// A committed entry cannot be decoded: a newer version wrote it, or it is corrupt.
     #[error(

@@ -98,7 +98,7 @@ pub enum ConfigError {
         election: u32,
     },
     /// The minimum election timeout is above the maximum.
-    #[error("election timeout goes from {min} to {max} ticks: the first must not be above the second")]
+    #[error("election timeout goes from {min} to {max} ticks: the minimum must not be above the maximum")]
     ElectionRange {
         /// The minimum.
         min: u32,
@@ -106,7 +106,10 @@ pub enum ConfigError {
         max: u32,
     },
     /// This node is not among the voters.
-    #[error("node {id} is not among the voters {voters:?}: start it with its own id, or another directory")]
+    #[error(
+        "node {id} is not among the voters {voters:?}: start the node with the id that its data directory belongs to, or on \
+         another directory"
+    )]
     NotAVoter {
         /// This node.
         id: NodeId,

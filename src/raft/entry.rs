@@ -45,10 +45,10 @@ pub enum KindError {
     #[error("empty entry: a payload begins with its kind")]
     Empty,
     /// A kind of a later version.
-    #[error("entry kind {0} is reserved: a newer version wrote it, upgrade this node")]
+    #[error("entry kind {0} is reserved: a newer version wrote the entry, upgrade this node")]
     Reserved(u8),
     /// A no-op with trailing bytes.
-    #[error("no-op entry of {0} bytes: it is one byte")]
+    #[error("no-op entry of {0} bytes is malformed: a no-op entry has exactly one byte")]
     NoOpTooLong(usize),
 }
 
@@ -114,21 +114,23 @@ pub enum BootstrapError {
     #[error("{0} trailing bytes after the bootstrap entry")]
     Trailing(usize),
     /// Another kind of entry.
-    #[error("not a bootstrap entry")]
+    #[error("the log's first entry is not a bootstrap entry")]
     OtherKind,
     /// An unsupported format version.
     #[error(
-        "the log's first entry has format {0}, and this program reads format {BOOTSTRAP_VERSION}: upgrade it"
+        "the log's first entry has format {0}, and this program reads format {BOOTSTRAP_VERSION}: upgrade this program"
     )]
     Version(u8),
     /// No voters, or more than [`VOTERS_MAX`].
-    #[error("{0} voters: 1 to {VOTERS_MAX} are supported")]
+    #[error("the bootstrap entry lists {0} voters: 1 to {VOTERS_MAX} are supported")]
     Voters(usize),
     /// Voter ids must be ascending and above 0.
-    #[error("voter id {} is 0 or out of order", .0)]
+    #[error("in the bootstrap entry, voter id {} is 0 or out of order", .0)]
     VoterOrder(NodeId),
     /// The limits are longer than [`LIMITS_BYTES_MAX`].
-    #[error("limits of {0} bytes: at most {LIMITS_BYTES_MAX} are supported")]
+    #[error(
+        "the cluster limits in the bootstrap entry take {0} bytes: at most {LIMITS_BYTES_MAX} are supported"
+    )]
     Limits(usize),
 }
 

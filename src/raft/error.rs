@@ -21,7 +21,7 @@ pub enum ProposeError {
     Busy {
         /// Payload bytes proposed and not committed.
         bytes: u64,
-        /// Their limit.
+        /// The limit on uncommitted bytes.
         max: u64,
     },
     /// A leadership transfer is in progress. Retry shortly at the new leader.
@@ -32,7 +32,7 @@ pub enum ProposeError {
     LogFull {
         /// Bytes of Raft state.
         bytes: u64,
-        /// Their limit.
+        /// The limit on the log's size, in bytes.
         max: u64,
     },
     /// Only the core creates no-op, bootstrap and configuration entries.
@@ -56,7 +56,9 @@ pub enum ChangeError {
     #[error("another membership change is in progress: try again")]
     UnderWay,
     /// Too few of the old or the new voters responded recently: the change could be neither completed nor rolled back.
-    #[error("no quorum of both the old and the new voters responded recently: start them, or remove another")]
+    #[error(
+        "no quorum of both the old and the new voters responded recently: start the voters that are down, or remove those first"
+    )]
     NoMajority,
     /// The change removes the leader. It must transfer leadership first, and the next leader makes the change.
     #[error("the leader cannot remove itself: transfer leadership, then ask the new leader")]
@@ -84,7 +86,7 @@ pub enum ReadIndexError {
     /// Too many reads are pending. Retry.
     #[error("{max} reads are already pending: try again")]
     Busy {
-        /// Their limit.
+        /// The limit on pending reads.
         max: usize,
     },
 }
@@ -100,7 +102,7 @@ pub enum ReadError {
     #[error("cannot read evicted log entries from disk")]
     Store(#[source] Box<dyn Error + Send + Sync>),
     /// The store returned no entries.
-    #[error("entry {from} is live but the store returned none")]
+    #[error("entry {from} has not been compacted, but the log on disk did not return it")]
     Missing {
         /// The first index requested.
         from: Index,

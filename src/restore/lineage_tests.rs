@@ -198,7 +198,7 @@ impl Sources {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Verdict {
-    /// So many pairs, of this cluster.
+    /// The restore succeeds: the number of pairs restored, and the id of their cluster.
     Restores(u64, Option<ClusterUuid>),
     OtherCluster,
     Diverged(u64),

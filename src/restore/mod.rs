@@ -124,7 +124,7 @@ pub struct Restored {
 #[non_exhaustive]
 pub enum RestoreError {
     /// Nothing to restore from.
-    #[error("there is no source: name a backup, or the data directory of a stopped member")]
+    #[error("there is no source to restore from: name a backup, or the data directory of a stopped member")]
     NoSource,
     /// A member's data directory cannot be read.
     #[error("cannot restore from {}", path.display())]
@@ -139,7 +139,8 @@ pub enum RestoreError {
     Snapshot(SnapshotError),
     /// Two sources belong to different clusters.
     #[error(
-        "{} and {} are from different clusters, or from one cluster before and after a restore: keep both, and use the sources of only one",
+        "{} and {} are from different clusters, or from one cluster before and after a restore: keep both, and use the sources \
+         of only one",
         one.display(), other.display()
     )]
     OtherCluster {

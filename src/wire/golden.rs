@@ -217,7 +217,7 @@ fn handshakes() {
     }
 }
 
-/// That of an empty node which has heard of a cluster.
+/// The handshake extension of an empty node that has heard of a cluster.
 fn extension() -> Extension {
     Extension {
         process: Process { id: 7, address: "a:1".parse().expect("an address") },

@@ -66,9 +66,9 @@ pub enum IdSource {
 pub struct Receiver {
     /// The sender's command line lists it among the peers.
     pub is_in_command_line: bool,
-    /// Its data directory by the sender's newest configuration, if that names the node.
+    /// The receiver's data directory in the sender's newest configuration, if that names the receiver.
     pub disk: Option<DiskId>,
-    /// Its address by that configuration.
+    /// The receiver's address in the sender's newest configuration.
     pub address: Option<Address>,
     /// The process that is connected to the sender under this node id from another socket address, and its data directory.
     pub connected: Option<(Process, DiskId)>,

@@ -38,7 +38,7 @@ impl fmt::Display for Damage {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another open store holds the directory, in this process or another.
-    #[error("{} is in use by {}, which may run in another container; stop it first", path.display(), holder(*pid))]
+    #[error("{} is in use by {}, which may run in another container; stop that process first", path.display(), holder(*pid))]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -90,7 +90,7 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// No disk space to create or repair the directory. Free some and open again.
-    #[error("no space left for {}; free some and start again", path.display())]
+    #[error("no space left for {}; free disk space and start again", path.display())]
     NoSpace {
         /// What was being written.
         path: PathBuf,

@@ -43,7 +43,7 @@ pub struct Salvaged<F: Fs> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece(u64);
 
-/// An entry that the log has, or once had.
+/// A log entry that is known to have been written, even if its frame is now lost or unreadable.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     term: Term,
@@ -107,7 +107,7 @@ impl<F: Fs> Salvaged<F> {
         self.disk
     }
 
-    /// The index of every entry that the log has, or once had, in order.
+    /// The index of every entry known to be in the log, in order, including entries whose frames are lost or unreadable.
     pub fn indexes(&self) -> Vec<Index> {
         self.places.keys().copied().collect()
     }
@@ -122,7 +122,7 @@ impl<F: Fs> Salvaged<F> {
         self.term
     }
 
-    /// The last entry up to `limit` that the log has, or once had.
+    /// The last entry up to index `limit` that is known to be in the log, even if its frame is lost or unreadable.
     pub fn last(&self, limit: Index) -> Position {
         let last = self.places.range(..=limit).next_back();
         last.map_or(Position::ZERO, |(index, place)| Position { index: *index, term: place.term })

@@ -482,7 +482,7 @@ async fn an_older_copy_of_the_leader_is_known_by_its_followers() {
 
     // The copy is told what it lacks only once the original is gone.
     cluster.kill(leader);
-    copy_says(&cluster, "it had acknowledged entry").await;
+    copy_says(&cluster, "the node had acknowledged entry").await;
     double.kill().unwrap();
     double.wait().unwrap();
     writer.check(&clerk).await;

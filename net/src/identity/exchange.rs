@@ -24,7 +24,10 @@ const BEFORE_FILE: &str = "ca-before.pem";
 #[non_exhaustive]
 pub enum ExchangeError {
     /// A rotation is in progress: the previous CA is still trusted. Drop it first.
-    #[error("{} still contains the previous CA: give every member and client a new identity, then run: raftmap cert drop-authority", path.display())]
+    #[error(
+        "{} still contains the previous CA: give every member and client a new identity, then run: raftmap cert drop-authority",
+        path.display()
+    )]
     UnderWay {
         /// The path of `ca.pem`.
         path: PathBuf,
@@ -36,7 +39,7 @@ pub enum ExchangeError {
         path: PathBuf,
     },
     /// `ca.pem` holds the maximum number of CAs. Remove those that signed no certificate in use.
-    #[error("{} already has the maximum of {AUTHORITIES_MAX} CAs; remove one that signed no certificate in use", path.display())]
+    #[error("{} already has the maximum of {AUTHORITIES_MAX} CAs; remove a CA that signed no certificate in use", path.display())]
     Full {
         /// The path of `ca.pem`.
         path: PathBuf,

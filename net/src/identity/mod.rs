@@ -65,7 +65,11 @@ pub enum IdentityError {
         path: PathBuf,
     },
     /// A private key or its directory is accessible to other users. Restrict its permissions.
-    #[error("{} has mode {mode:04o} and is open to other users; run: chmod {wanted:04o} {}; a secret of Kubernetes needs defaultMode: 0400", path.display(), path.display())]
+    #[error(
+        "{} has mode {mode:04o} and is open to other users; run: chmod {wanted:04o} {}; a secret of Kubernetes needs \
+         defaultMode: 0400",
+        path.display(), path.display()
+    )]
     Permissions {
         /// The file or directory.
         path: PathBuf,
@@ -95,7 +99,7 @@ pub enum IdentityError {
         why: String,
     },
     /// The client name is not allowed in a certificate. Choose another.
-    #[error("client name {name:?} must have 1 to 64 letters, digits, '.', '_' or '-'; choose another")]
+    #[error("client name {name:?} must have 1 to 64 letters, digits, '.', '_' or '-'; choose another name")]
     ClientName {
         /// The name.
         name: String,
@@ -131,7 +135,8 @@ pub enum IdentityError {
 /// The development identity was about to be used with a non-loopback address. Issue an identity for this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{addr} is not a loopback address, and the development identity is for loopback only: make one with {command} and name it with --identity DIR"
+    "{addr} is not a loopback address, and the development identity is for loopback only: make one with {command} and name it \
+     with --identity DIR"
 )]
 pub struct OutOfReach {
     addr: SocketAddr,

@@ -24,14 +24,14 @@ enum DialError {
     #[error("{}", stream::reason(.0))]
     Handshake(quinn::ConnectionError),
     #[error(
-        "no answer within {0:?}: is it up, and does UDP pass between the two, in packets of 1,200 bytes?"
+        "no answer within {0:?}: is the peer up, and does UDP pass between the two nodes, in packets of 1,200 bytes?"
     )]
     Timeout(Duration),
     #[error("the wrong node responded: {}{}", .0, advice(.0))]
     Refused(AdmitError),
-    #[error("it is this node's own address")]
+    #[error("the peer's address is this node's own address: check the list of peers")]
     Itself,
-    #[error("the node there is connected already")]
+    #[error("the node at the dialled address is connected already, so no second connection is needed")]
     Connected,
     #[error(transparent)]
     Distrusted(Distrust),
@@ -54,8 +54,8 @@ const SEEK_PAUSE: Duration = Duration::from_secs(1);
 /// Backoff range of the node with the larger id. Jitter at most halves a wait, so the smaller id has at least a second to dial
 /// first. Handshakes are expensive for both sides, so these extra dials are rare.
 const SECOND: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
-/// This many of the next larger ids dial after one second, and then as often as smaller ids do. The reason: a node with an empty
-/// data directory and no known peers listens for three seconds, then bootstraps its own log.
+/// How many of the next larger node ids dial after one second, and then as often as smaller ids do. The reason: a node with an
+/// empty data directory and no known peers listens for three seconds, then bootstraps its own log.
 const NEIGHBOURS: usize = 2;
 /// Limit on the resolved addresses tried for one host name.
 const FOUND_MAX: usize = 8;

@@ -46,11 +46,11 @@ impl Established {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GreetError {
-    #[error("its hello is refused: {0}")]
+    #[error("the peer's hello message is refused: {0}")]
     Refused(String),
     #[error("{0}")]
     RefusedThere(String),
-    #[error("no hello within {0:?}")]
+    #[error("the peer connected, but sent no hello within {0:?}")]
     Silent(Duration),
     #[error(transparent)]
     Connection(#[from] quinn::ConnectionError),

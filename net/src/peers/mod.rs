@@ -70,13 +70,13 @@ pub struct PeerConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The limits contradict each other.
-    #[error("limits contradict each other")]
+    #[error("the configured network limits contradict each other")]
     Limits(#[from] LimitsError),
     /// The identity is a client's. Use a node's.
     #[error("identity is {0}, but a node identity is needed; make one with: raftmap cert node")]
     NotANode(Role),
     /// The identity's certificate, key and CAs do not match.
-    #[error("identity cannot be used")]
+    #[error("this node's identity (certificate, key and CA) cannot be used for TLS")]
     Identity(#[from] TlsError),
     /// The address cannot be listened on. Free it or choose another.
     #[error("cannot listen on {addr}{}", advice(.source))]
@@ -93,7 +93,10 @@ pub enum StartError {
 #[non_exhaustive]
 pub enum RenewError {
     /// These connected members would no longer be trusted. Give them new certificates first.
-    #[error("{} connected with a certificate from a CA that the new ca.pem lacks: give every member a new certificate first", nodes(.0))]
+    #[error(
+        "{} connected with a certificate from a CA that the new ca.pem lacks: give every member a new certificate first",
+        nodes(.0)
+    )]
     Strangers(Vec<u64>),
     /// The identity's certificate, key and CAs do not match.
     #[error(transparent)]

@@ -111,19 +111,19 @@ pub enum SnapshotReport {
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum SnapshotError {
     /// The node is not connected. Retry once it is.
-    #[error("not connected")]
+    #[error("the snapshot was not sent, because the receiving node is not connected: try again once it is")]
     NotConnected,
     /// Another transfer to the same node is under way. Wait for its end.
-    #[error("another transfer to the same node is under way")]
+    #[error("another snapshot transfer to the same node is under way: wait for its end")]
     Busy,
     /// The receiver refused the snapshot, or could not store it.
-    #[error("refused by the receiver: {0}")]
+    #[error("the snapshot was refused by the receiver: {0}")]
     Refused(String),
     /// The transfer made no progress for too long. Retry.
-    #[error("no progress for {0:?}")]
+    #[error("the snapshot transfer made no progress for {0:?}: try again")]
     Stalled(Duration),
     /// The connection was lost. Retry after it is reestablished.
-    #[error("transfer interrupted: {0}")]
+    #[error("snapshot transfer interrupted: {0}")]
     Lost(String),
 }
 

@@ -40,7 +40,7 @@ struct Mirrored {
     confirmed: Duration,
     /// The client's count of cluster changes that the mirror's requests belong to.
     asks: u64,
-    /// That count for the visible view: less than `asks` while the new cluster's copy is loading.
+    /// The client's count of cluster changes that the visible view belongs to: below `asks` while a new cluster's copy loads.
     shows: u64,
 }
 

@@ -2,8 +2,8 @@
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
-/// Deduplicates, and keeps only IPv4 addresses if there are any: a machine has one address of each family, and few nodes listen
-/// on the IPv6 address of `localhost`.
+/// Reduces the addresses that a host name resolved to: drops duplicates, and drops the IPv6 ones if there is an IPv4 one.
+/// Otherwise one machine would count twice, and few nodes listen on the IPv6 address of `localhost`.
 pub(crate) fn one_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut addresses: Vec<SocketAddr> = found.collect();
     addresses.sort_unstable();

@@ -87,7 +87,7 @@ pub struct Found {
 /// The files in `damaged/`.
 #[derive(Clone, Copy, Debug)]
 pub struct Quarantine {
-    /// Their cluster id, if it can still be read.
+    /// The cluster id in the quarantined files, if it can still be read.
     pub cluster_id: Option<ClusterUuid>,
 }
 

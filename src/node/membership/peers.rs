@@ -52,7 +52,7 @@ impl Contact {
 pub(super) struct Peer {
     /// Its latest incarnation that had a log. `PEERS` keeps this across restarts.
     pub(super) last_start: Option<PeerStart>,
-    /// That incarnation was met before both sides had a cluster id, and may yet turn out to be of another cluster.
+    /// `last_start` was met before both sides had a cluster id, and may yet turn out to be of another cluster.
     pub(super) is_unconfirmed: bool,
     /// The latest handshake that was admitted in this run.
     pub(super) contact: Option<Contact>,

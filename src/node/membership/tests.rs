@@ -331,7 +331,7 @@ impl Node {
         self.meet_from(self.admission().own.process.address.clone(), peer)
     }
 
-    /// The same, where the peer sees this node at `seen_at`.
+    /// A peer that sees this node at `seen_at` calls. Returns why the peer is refused.
     fn meet_from(&mut self, seen_at: Address, peer: &Node) -> Option<Cause> {
         let said = peer.admission().handshake(self.admission().incarnation().id, seen_at.socket().unwrap());
         let contact = self.contact(said);

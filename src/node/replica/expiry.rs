@@ -12,12 +12,13 @@ const STEP_MAX: Duration = Duration::from_secs(1);
 
 /// Ticks between two entries that only advance log time.
 const PAUSE_TICKS: u32 = 100;
-/// Ticks between two such entries while there are keys with a TTL.
+/// Ticks between two entries that only advance log time, while there are keys with a TTL.
 const TTL_PAUSE_TICKS: u32 = 10;
-/// Log time that may pass without an entry while there are such keys. The next leader continues from the last entry, so a leader
-/// change extends a TTL by this much at most.
+/// Log time that may pass without an entry while there are keys with a TTL. The next leader continues from the last entry, so a
+/// leader change extends a TTL by this much at most.
 const UNWRITTEN_MS_MAX: u64 = 5_000;
-/// That limit at the start of a term. It doubles from there, so that at least half of a short term's time counts.
+/// Log time that may pass without an entry at the start of a term, while there are keys with a TTL. The allowance doubles up to
+/// `UNWRITTEN_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
 const UNWRITTEN_MS_MIN: u64 = 250;
 
 /// The leader's clock: it stamps entries, and decides when sessions and TTLs need an entry in order to expire.

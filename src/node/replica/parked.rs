@@ -9,7 +9,7 @@ use crate::kv::WatchRequest;
 
 /// Prefixes are truncated to this length, which bounds the lookups per write.
 const PREFIX_BYTES: usize = 64;
-/// Maximum of parked requests per connection. Overflow is refused with `Busy`.
+/// Maximum number of watch requests that one connection may have waiting. Further ones are refused with `Busy`.
 const OF_ONE_MAX: usize = 16_384;
 /// Maximum bytes of all parked requests. Overflow is refused with `Busy`.
 const BYTES_MAX: usize = 64 << 20;
@@ -32,9 +32,9 @@ pub(super) struct ParkedRequests {
     parked: BTreeMap<Ticket, Parked>,
     /// By the length of a prefix, and by the prefix.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<Ticket>>>,
-    /// To be answered.
+    /// Watch requests whose wait has ended, and that are still to be answered.
     woken: VecDeque<Parked>,
-    /// For `parked` and `woken` together: the count per connection, and the total bytes.
+    /// How many watch requests each connection has waiting, parked or woken. `OF_ONE_MAX` bounds each count.
     of_each: BTreeMap<ClientId, usize>,
     bytes: usize,
     ticks: u64,

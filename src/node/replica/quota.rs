@@ -34,19 +34,19 @@ pub(super) struct Accounting {
     was_found_larger: bool,
     /// For each entry that this leader has proposed and not applied, an upper bound of the bytes that it adds.
     reservations: VecDeque<(Index, u64)>,
-    /// Their sum.
+    /// The sum of the bytes in `reservations`.
     reserved: u64,
     has_warned: bool,
 }
 
 impl Accounting {
-    /// The entry at `index` is proposed, and adds at most `bytes`.
+    /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
     pub(super) fn reserve(&mut self, index: Index, bytes: u64) {
         self.reservations.push_back((index, bytes));
         self.reserved += bytes;
     }
 
-    /// The entries up to `index` are applied, or will never be.
+    /// Frees the quota reserved for the entries up to `index`, which are applied or never will be.
     pub(super) fn release(&mut self, index: Index) {
         while let Some((_, bytes)) = self.reservations.front().copied().filter(|(at, _)| *at <= index) {
             self.reservations.pop_front();

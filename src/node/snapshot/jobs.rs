@@ -246,13 +246,13 @@ pub enum LoadError {
     /// The file is damaged or unreadable.
     #[error(transparent)]
     File(#[from] SnapshotError),
-    /// Its content is damaged, or another version wrote it.
+    /// The snapshot's content is damaged, or another version wrote it.
     #[error(transparent)]
     Content(#[from] RestoreError),
-    /// Its configuration cannot be read.
+    /// The snapshot's cluster configuration cannot be read.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
-    /// It belongs to another cluster.
+    /// The snapshot belongs to another cluster.
     #[error("the snapshot is of cluster {found}, this node is of {ours}")]
     OtherCluster {
         /// The snapshot's cluster.
@@ -261,7 +261,7 @@ pub enum LoadError {
         ours: ClusterId,
     },
     /// The map's last entry differs from the position in the file name.
-    #[error("the snapshot is named {name} but ends at {found}")]
+    #[error("the snapshot is named for log position {name}, but its content ends at {found}")]
     OtherPosition {
         /// The position in the file name.
         name: Position,

@@ -71,7 +71,8 @@ pub enum AdminError {
     },
     /// The change could be neither completed nor rolled back: start the voters that are down, or remove or replace lost ones.
     #[error(
-        "no quorum: the change needs a majority of both the old and the new voters, and only {} responded: start or remove others",
+        "no quorum: the change needs a majority of both the old and the new voters, and only {} responded: start the voters \
+         that are down, or remove lost ones",
         nodes(heard)
     )]
     NoMajority {
@@ -79,18 +80,18 @@ pub enum AdminError {
         heard: Vec<NodeId>,
     },
     /// The change would leave no voter.
-    #[error("the last voter cannot be removed: add another one first")]
+    #[error("the last voter cannot be removed: add another voter first")]
     LastVoter,
     /// Some members run an old version: upgrade them first.
-    #[error("this needs a newer version on every member: upgrade {} first", nodes(ids))]
+    #[error("this change needs a newer version on every member: upgrade {} first", nodes(ids))]
     Older {
         /// The members that do not support membership changes.
         ids: Vec<NodeId>,
     },
     /// Two machines use one node id: stop the wrong one.
     #[error(
-        "this node id is in use with another data directory, at {address}, heard {heard_ms} ms ago: if that node still runs, stop one of \
-         the two machines"
+        "this node id is in use with another data directory, at {address}, heard {heard_ms} ms ago: if that node still runs, \
+         stop one of the two machines"
     )]
     Taken {
         /// The address of the other machine.

@@ -39,7 +39,7 @@ pub struct VoterCheck {
 pub enum Tolerance {
     /// A voter may still answer or catch up, and the timeout has not passed.
     Pending,
-    /// So many more voters may fail while a quorum remains.
+    /// The number of further voters that may fail while a quorum remains.
     Voters(usize),
     /// The term in which this node led has ended.
     NotLeader,

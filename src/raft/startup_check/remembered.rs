@@ -35,10 +35,10 @@ pub struct Known {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
     /// Two processes run from a directory and its copy. The later one stays.
-    #[error("another process has since taken part in the cluster from a copy of it")]
+    #[error("another process has since taken part in the cluster from a copy of this data directory")]
     Followed,
     /// Committed entries are missing.
-    #[error("it had acknowledged entry {held}, and its log ends at {last}")]
+    #[error("the node had acknowledged entry {held}, but its log ends at {last}")]
     Entries {
         /// The highest index that the node acknowledged.
         held: Index,
@@ -46,7 +46,7 @@ pub enum Loss {
         last: Index,
     },
     /// A term is missing, with any vote in it.
-    #[error("it had taken part in term {had}, but its stored term is {has}")]
+    #[error("the node had taken part in term {had}, but its stored term is {has}")]
     Term {
         /// The term in which the node responded.
         had: Term,
@@ -54,7 +54,7 @@ pub enum Loss {
         has: Term,
     },
     /// A vote is missing.
-    #[error("it had voted in term {term}, but has no record of that vote")]
+    #[error("the node had voted in term {term}, but has no record of that vote")]
     Vote {
         /// The term.
         term: Term,

@@ -34,7 +34,7 @@ pub(super) struct Member {
     pub(super) raft: Option<Raft>,
     pub(super) disk: Disk,
     pub(super) queue: Queue,
-    /// It came after the first entry: an empty log of its knows nobody.
+    /// The node joined after the log's first entry, so with an empty log it knows no members.
     late: bool,
     /// Syncs do not end by themselves.
     pub(super) held: bool,

@@ -13,8 +13,7 @@ pub(super) struct Disk {
     pub(super) snapshot: Option<SnapshotId>,
     /// Entries above the snapshot.
     pub(super) log: Vec<Entry>,
-    /// Those before it that were not replaced by a leader's: whoever has their segments open can still read
-    /// them.
+    /// Entries covered by the snapshot that no leader replaced: whoever has their segments open can still read them.
     pub(super) evicted: Vec<Entry>,
     /// Older entries are read beside the core: whoever asks is told to come back.
     pub(super) slow: bool,

@@ -192,7 +192,7 @@ fn a_leader_without_space_asks_its_disk_and_makes_way_when_that_hangs() {
     );
 }
 
-/// The same where it is followers that cannot go on: what may wait for them does, so no write comes.
+/// A leader also probes its disk when it cannot commit: proposals then wait for the followers, so no write tests the disk.
 #[test]
 fn a_leader_that_cannot_commit_asks_its_disk_and_makes_way_when_that_hangs() {
     let mut raft = leader_of_two();

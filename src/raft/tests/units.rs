@@ -223,7 +223,7 @@ fn what_is_cut_before_it_is_written_is_not_acknowledged() {
     assert_eq!(said, [(2, &accepted(1)), (3, &accepted(2))], "what was not cut stays said");
 }
 
-/// The same where a snapshot takes the place of the whole log.
+/// Entries that a snapshot replaced before they were written are not acknowledged.
 #[test]
 fn what_a_snapshot_drops_before_it_is_written_is_not_acknowledged() {
     let mut raft = follower_of_two(&[1], 1000);

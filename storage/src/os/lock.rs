@@ -117,7 +117,7 @@ fn holder(path: &Path) -> Option<u32> {
 mod tests {
     use super::*;
 
-    /// Such programs are about during a rolling upgrade.
+    /// Older versions lock only the lock file, and still run during a rolling upgrade.
     #[test]
     fn a_program_that_locks_the_file_alone_is_kept_out_and_keeps_out() {
         let temp = tempfile::tempdir().unwrap();

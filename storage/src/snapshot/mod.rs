@@ -50,7 +50,11 @@ const MAKE: &str = "make a temporary file for";
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The file is corrupt or incomplete. It is left untouched.
-    #[error("damaged snapshot {} at byte {offset}: {what}; keep the file, and rebuild this member from the others or restore a backup", path.display())]
+    #[error(
+        "damaged snapshot {} at byte {offset}: {what}; keep the file, and rebuild this member from the others or restore a \
+         backup",
+        path.display()
+    )]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -61,7 +65,10 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// A read failed: damage that the disk itself detected.
-    #[error("cannot read snapshot {} at byte {offset}; keep the file, and rebuild this member from the others or restore a backup", path.display())]
+    #[error(
+        "cannot read snapshot {} at byte {offset}; keep the file, and rebuild this member from the others or restore a backup",
+        path.display()
+    )]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -77,7 +84,10 @@ pub enum SnapshotError {
         path: PathBuf,
     },
     /// An intact file that uses a feature this version does not support.
-    #[error("snapshot {} has {what} that this version does not know; use the version that wrote it or a later one", path.display())]
+    #[error(
+        "snapshot {} has {what} that this version does not know; use the version that wrote it or a later one",
+        path.display()
+    )]
     Unsupported {
         /// The file.
         path: PathBuf,
@@ -85,7 +95,7 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// The bytes that arrived are not the snapshot that was announced. Nothing was published.
-    #[error("received bytes are not the announced snapshot {}: {what}; ask for it again", path.display())]
+    #[error("received bytes are not the announced snapshot {}: {what}; ask for the snapshot again", path.display())]
     Mismatch {
         /// The snapshot's intended path.
         path: PathBuf,
@@ -101,19 +111,19 @@ pub enum SnapshotError {
         limit: u64,
     },
     /// More voters than a header holds.
-    #[error("{members} members do not fit into a snapshot header, {MEMBERS_MAX} do")]
+    #[error("{members} members do not fit into a snapshot header, which holds at most {MEMBERS_MAX}")]
     TooManyMembers {
         /// Voters given.
         members: usize,
     },
     /// A different intact snapshot of the same position exists. It is kept, because the log may refer to it.
-    #[error("snapshot {} exists with other content for the same position; use that one", path.display())]
+    #[error("snapshot {} exists with other content for the same position; use the existing snapshot", path.display())]
     Exists {
         /// The existing file.
         path: PathBuf,
     },
     /// The disk is full. Nothing was published; an attempt made later, with space, may succeed.
-    #[error("no space for snapshot {}; free some or raise the quota", path.display())]
+    #[error("no space for snapshot {}; free disk space or raise the disk quota", path.display())]
     NoSpace {
         /// The snapshot's intended path.
         path: PathBuf,
@@ -132,7 +142,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// An earlier call on the same writer failed. Drop it and start over.
-    #[error("an earlier write of snapshot {} failed; start it again", path.display())]
+    #[error("an earlier write of snapshot {} failed; write the snapshot again from its beginning", path.display())]
     Failed {
         /// The snapshot's intended path.
         path: PathBuf,

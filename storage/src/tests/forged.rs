@@ -274,7 +274,7 @@ fn a_sealed_segment_gives_nothing_under_another_number() {
     }
 }
 
-/// The same directory, with one file of it sealed anew by `change`.
+/// Checks that a segment whose header has `value` at offset `at`, and a valid checksum, is refused with `words`.
 fn header_refused(at: usize, value: &[u8], words: &str) {
     let mut forged = Forged::first();
     forged.bytes[at..at + value.len()].copy_from_slice(value);

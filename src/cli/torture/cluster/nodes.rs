@@ -103,7 +103,8 @@ impl Nodes {
         Self { settings: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
     }
 
-    /// The same number of nodes with the same settings, at new addresses and with `--join`. They know only each other.
+    /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know
+    /// only each other.
     pub(crate) fn elsewhere(&self, dir: &Path) -> io::Result<Self> {
         let mut nodes =
             Self { settings: self.settings.clone(), ..Self::new(dir, self.members.len() as u64)? };

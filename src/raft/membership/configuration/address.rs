@@ -22,10 +22,10 @@ pub enum AddressError {
     #[error("an address of {0} bytes: at most {BYTES_MAX} are supported")]
     Long(usize),
     /// The host is missing or invalid.
-    #[error("no host before the port: write it as host:port, an IPv6 address in brackets")]
+    #[error("no host before the port: write the address as host:port, an IPv6 address in brackets")]
     Host,
     /// The port is missing or invalid.
-    #[error("no port from 1 to 65535 after the last colon: write it as host:port")]
+    #[error("no port from 1 to 65535 after the last colon: write the address as host:port")]
     Port,
 }
 

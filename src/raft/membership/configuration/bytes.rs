@@ -38,10 +38,12 @@ const JOINING: u8 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigurationError {
     /// A later version wrote it.
-    #[error("the cluster configuration has format {0}, and this node reads format {VERSION}: upgrade it")]
+    #[error(
+        "the cluster configuration has format {0}, and this node reads format {VERSION}: upgrade this node"
+    )]
     Version(u8),
     /// The configuration is invalid in every version.
-    #[error("not a configuration: {0}")]
+    #[error("the encoded cluster configuration is malformed: {0}")]
     Malformed(&'static str),
 }
 
