@@ -164,7 +164,8 @@ impl StateMachine {
         change: Change<'_>,
         observer: &mut impl Observer,
     ) -> Outcome {
-        let run = |map: &mut Self| map.pairs.execute(change, map.applied.index.0, &map.limits, observer);
+        let version = self.applied.index.0;
+        let run = |pairs: &mut Pairs, limits: &Limits| pairs.execute(change, version, limits, observer);
         match self.once(owner, id, change.fingerprint(), |kept| kept.reply(), run) {
             Ok((at, reply)) if at == self.applied.index => Outcome::Executed { at, reply },
             Ok((at, reply)) => Outcome::Duplicate { at, reply },
@@ -179,9 +180,9 @@ impl StateMachine {
         observer: &mut impl Observer,
     ) -> Outcome {
         self.version = VERSION;
-        let run = |map: &mut Self| {
-            map.pairs.transact(transaction, map.applied.index.0, map.log_time, &map.limits, observer)
-        };
+        let (version, now) = (self.applied.index.0, self.log_time);
+        let run =
+            |pairs: &mut Pairs, limits: &Limits| pairs.transact(transaction, version, now, limits, observer);
         match self.once(owner, *id, transaction.fingerprint(), |kept| kept.transacted(), run) {
             Ok((at, result)) => Outcome::Transacted { at, result },
             Err(reason) => Outcome::Refused { reason },
@@ -195,20 +196,19 @@ impl StateMachine {
         id: RequestId,
         fingerprint: Fingerprint,
         recall: impl FnOnce(Kept) -> Option<R>,
-        run: impl FnOnce(&mut Self) -> R,
+        run: impl FnOnce(&mut Pairs, &Limits) -> R,
     ) -> Result<(Index, R), SessionError> {
-        match self.sessions.begin(owner, id, self.log_time, &self.limits)? {
+        let (found, vacancy) = self.sessions.begin(owner, id, self.log_time, &self.limits)?;
+        match found {
             Some(executed) if executed.is_another(fingerprint) => Err(SessionError::NumberTaken),
             Some(Executed { at, reply, .. }) => {
                 sometimes!("a write came twice and was answered from its session");
                 Ok((at, recall(reply).ok_or(SessionError::NumberTaken)?))
             }
             None => {
-                let (at, result, fingerprint) = (self.applied.index, run(self), Some(fingerprint));
-                self.sessions.record(
-                    id.session,
-                    Executed { sequence: id.sequence, at, reply: result.into(), fingerprint },
-                );
+                let (at, result) = (self.applied.index, run(&mut self.pairs, &self.limits));
+                let (reply, fingerprint) = (result.into(), Some(fingerprint));
+                vacancy.record(Executed { sequence: id.sequence, at, reply, fingerprint });
                 Ok((at, result))
             }
         }

@@ -52,7 +52,7 @@ impl Executed {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) struct Session {
     pub(super) owner: Owner,
     /// Log time of its last request.
@@ -61,8 +61,9 @@ pub(super) struct Session {
     pub(super) queued: LogTime,
     /// At least 1. Never decreases.
     pub(super) acked_below: u64,
-    /// Sorted by sequence number, each in `acked_below..acked_below + window`. One reply is stored inline, so a client with one
-    /// request at a time needs no extra memory. Windows are short, so shifting elements is cheap.
+    /// Sorted by sequence number, each below `acked_below + window`. Up to a quarter, at the front, are acknowledged: they are no
+    /// replicated state, and wait to be dropped together. One reply is stored inline, so a client with one request at a time needs
+    /// no extra memory.
     pub(super) replies: SmallVec<[Executed; 1]>,
 }
 
@@ -71,8 +72,25 @@ pub(super) struct Sessions {
     pub(super) table: OrdMap<SessionId, Arc<Session>>,
     /// `(session.queued, id)` of every session in the table.
     queue: OrdSet<(LogTime, SessionId)>,
-    /// Replies in all sessions.
+    /// At most the earliest time in `queue`, so that most entries need not look there. No replicated state.
+    queued_min: LogTime,
+    /// Unacknowledged replies in all sessions.
     replies: usize,
+}
+
+/// The place for the reply to a request that has not been executed.
+pub(super) struct Vacancy<'a> {
+    session: &'a mut Session,
+    /// [`Sessions::replies`].
+    replies: &'a mut usize,
+}
+
+impl Vacancy<'_> {
+    pub(super) fn record(self, executed: Executed) {
+        let place = self.session.place(executed.sequence);
+        self.session.replies.insert(place, executed);
+        *self.replies += 1;
+    }
 }
 
 impl Sessions {
@@ -111,6 +129,7 @@ impl Sessions {
     pub(super) fn insert(&mut self, id: SessionId, session: Session) {
         self.replies += session.replies.len();
         self.queue.insert((session.queued, id));
+        self.queued_min = self.queued_min.min(session.queued);
         self.table.insert(id, Arc::new(session));
     }
 
@@ -121,71 +140,44 @@ impl Sessions {
         now: LogTime,
         limits: &Limits,
     ) -> Result<(), SessionError> {
-        self.live(id, owner, now, limits)?;
+        live(&mut self.table, id, owner, now, limits)?;
         self.remove(id);
         Ok(())
     }
 
-    /// Updates the session's last use and acknowledgements, and returns the cached reply if the request was executed before. On
-    /// `Ok(None)` the caller executes the request and records it.
+    /// Updates the session's last use and acknowledgements, and returns the cached reply if the request was executed before. If
+    /// there is none, the caller executes the request and records it in the vacancy.
     pub(super) fn begin(
         &mut self,
         owner: Owner,
         number: RequestId,
         now: LogTime,
         limits: &Limits,
-    ) -> Result<Option<Executed>, SessionError> {
-        let session = self.live(number.session, owner, now, limits)?;
-        let before = session.replies.len();
+    ) -> Result<(Option<Executed>, Vacancy<'_>), SessionError> {
+        let session = live(&mut self.table, number.session, owner, now, limits)?;
         session.last_used = now;
-        session.acknowledge(number.acked_below);
-        let found = session.look_up(number.sequence, limits.window);
-        let forgotten = before - session.replies.len();
-        self.replies -= forgotten;
-        found
-    }
-
-    /// Caches the reply to a request for which [`Sessions::begin`] returned `Ok(None)`.
-    pub(super) fn record(&mut self, id: SessionId, executed: Executed) {
-        if let Some(session) = self.table.get_mut(&id) {
-            Arc::make_mut(session).record(executed);
-            self.replies += 1;
-        }
-    }
-
-    /// The session, if it exists and belongs to `owner`. A session past its TTL is expired even if it is still queued.
-    fn live(
-        &mut self,
-        id: SessionId,
-        owner: Owner,
-        now: LogTime,
-        limits: &Limits,
-    ) -> Result<&mut Session, SessionError> {
-        let session = self.table.get_mut(&id).ok_or(SessionError::SessionExpired)?;
-        if session.last_used.is_over(limits.session_ttl_ms, now) {
-            return Err(SessionError::SessionExpired);
-        }
-        if session.owner != owner {
-            return Err(SessionError::NotOwner);
-        }
-        Ok(Arc::make_mut(session))
+        self.replies -= session.acknowledge(number.acked_below);
+        let found = session.look_up(number.sequence, limits.window)?;
+        Ok((found, Vacancy { session, replies: &mut self.replies }))
     }
 
     fn remove(&mut self, id: SessionId) {
         if let Some(session) = self.table.remove(&id) {
             self.queue.remove(&(session.queued, id));
-            self.replies -= session.replies.len();
+            self.replies -= session.unacknowledged().len();
         }
     }
 
     /// Processes the head of the expiry queue: requeues sessions used since they were queued, and removes the others.
     pub(super) fn expire(&mut self, now: LogTime, limits: &Limits) {
         for _ in 0..EXPIRED_PER_ENTRY {
-            match self.queue.get_min().copied() {
-                Some((queued, id)) if queued.is_over(limits.session_ttl_ms, now) => {
-                    self.expire_or_requeue(id, now, limits);
-                }
-                Some(_) | None => return,
+            if !self.queued_min.is_over(limits.session_ttl_ms, now) {
+                return;
+            }
+            let Some(&(queued, id)) = self.queue.get_min() else { return };
+            self.queued_min = queued;
+            if queued.is_over(limits.session_ttl_ms, now) {
+                self.expire_or_requeue(id, now, limits);
             }
         }
     }
@@ -207,15 +199,57 @@ impl Sessions {
     }
 }
 
+/// The session, if it exists and belongs to `owner`. A session past its TTL is expired even if it is still queued.
+fn live<'a>(
+    table: &'a mut OrdMap<SessionId, Arc<Session>>,
+    id: SessionId,
+    owner: Owner,
+    now: LogTime,
+    limits: &Limits,
+) -> Result<&'a mut Session, SessionError> {
+    let session = table.get_mut(&id).ok_or(SessionError::SessionExpired)?;
+    if session.last_used.is_over(limits.session_ttl_ms, now) {
+        return Err(SessionError::SessionExpired);
+    }
+    if session.owner != owner {
+        return Err(SessionError::NotOwner);
+    }
+    Ok(Arc::make_mut(session))
+}
+
 impl Session {
-    fn acknowledge(&mut self, acked_below: u64) {
-        self.acked_below = self.acked_below.max(acked_below);
-        let kept_from = self.replies.partition_point(|kept| kept.sequence < self.acked_below);
-        self.replies.drain(..kept_from);
-        // Release memory after a burst, so that an idle session is always small.
-        if self.replies.spilled() && self.replies.len() * 4 <= self.replies.capacity() {
-            self.replies.shrink_to_fit();
+    pub(super) fn unacknowledged(&self) -> &[Executed] {
+        &self.replies[self.place(self.acked_below)..]
+    }
+
+    /// How many replies are below `sequence`. The numbers seldom have gaps, and then no search is needed.
+    fn place(&self, sequence: u64) -> usize {
+        let replies = &self.replies[..];
+        let distance = replies.first().map_or(0, |first| sequence.saturating_sub(first.sequence));
+        let most = distance.min(replies.len() as u64) as usize;
+        match replies[..most].last() {
+            Some(last) if last.sequence >= sequence => {
+                replies.partition_point(|kept| kept.sequence < sequence)
+            }
+            Some(_) | None => most,
         }
+    }
+
+    /// Returns how many replies are newly acknowledged.
+    fn acknowledge(&mut self, acked_below: u64) -> usize {
+        if acked_below <= self.acked_below {
+            return 0;
+        }
+        let (before, acknowledged) = (self.place(self.acked_below), self.place(acked_below));
+        self.acked_below = acked_below;
+        if acknowledged * 4 >= self.replies.len() {
+            self.replies.drain(..acknowledged);
+            // Release memory after a burst, so that an idle session is always small.
+            if self.replies.spilled() && self.replies.len() * 4 <= self.replies.capacity() {
+                self.replies.shrink_to_fit();
+            }
+        }
+        acknowledged - before
     }
 
     fn look_up(&self, sequence: u64, window: u32) -> Result<Option<Executed>, SessionError> {
@@ -229,12 +263,6 @@ impl Session {
                 below: acked_below.saturating_add(u64::from(window)),
             });
         }
-        let place = self.replies.binary_search_by_key(&sequence, |kept| kept.sequence);
-        Ok(place.ok().and_then(|place| self.replies.get(place).copied()))
-    }
-
-    fn record(&mut self, executed: Executed) {
-        let place = self.replies.partition_point(|kept| kept.sequence < executed.sequence);
-        self.replies.insert(place, executed);
+        Ok(self.replies.get(self.place(sequence)).filter(|kept| kept.sequence == sequence).copied())
     }
 }

@@ -46,12 +46,8 @@ impl Change<'_> {
             Verb::Delete => (2, 0),
             Verb::CompareAndPut { version } => (3, version),
         };
-        let mut head = [kind; 17];
-        head[1..9].copy_from_slice(&version.to_le_bytes());
-        head[9..].copy_from_slice(&(self.key.len() as u64).to_le_bytes());
-        let mut checksum = crc32fast::Hasher::new();
-        [&head, self.key, self.value].into_iter().for_each(|part| checksum.update(part));
-        Fingerprint(checksum.finalize())
+        let sum = absorb(absorb(mix(kind ^ ODD[0], version ^ ODD[1]), self.key), self.value);
+        Fingerprint((sum ^ sum >> 32) as u32)
     }
 
     /// See [`Command::check`].
@@ -59,6 +55,29 @@ impl Change<'_> {
         limits.check_key(self.key)?;
         limits.check_value(self.value.len() as u64)
     }
+}
+
+/// Odd numbers without a pattern: those of SplitMix64.
+const ODD: [u64; 3] = [0x9E37_79B9_7F4A_7C15, 0xBF58_476D_1CE4_E5B9, 0x94D0_49BB_1331_11EB];
+
+/// Both halves of the product, folded into one.
+fn mix(one: u64, other: u64) -> u64 {
+    let product = u128::from(one) * u128::from(other);
+    product as u64 ^ (product >> 64) as u64
+}
+
+/// Adds `bytes` and their length to a checksum. As in XXH3, each block is masked by its position and multiplied by itself, so no
+/// multiplication waits for another. Only accidents are guarded against: a session's clients have one owner.
+fn absorb(mut sum: u64, bytes: &[u8]) -> u64 {
+    let (blocks, rest) = bytes.as_chunks::<16>();
+    let mut masks = (ODD[0], ODD[1]);
+    let mut add = |block: u128| {
+        sum = sum.wrapping_add(mix(block as u64 ^ masks.0, (block >> 64) as u64 ^ masks.1));
+        masks = (masks.0.wrapping_add(ODD[1]), masks.1.wrapping_add(ODD[2]));
+    };
+    blocks.iter().for_each(|block| add(u128::from_le_bytes(*block)));
+    add(rest.iter().fold(0, |block, byte| block << 8 | u128::from(*byte)));
+    mix(sum ^ ODD[2], bytes.len() as u64 ^ ODD[0])
 }
 
 /// Decodes the write in an encoded [`Proposal`](super::Proposal), with its log time and owner. `None` for another kind of request

@@ -1,7 +1,7 @@
 //! The map's recent changes, which serve watches. The history is not replicated state: each member holds the changes that it
 //! applied itself, up to a memory limit.
 //!
-//! Changes are appended to blocks, so that a write needs no allocation of its own here.
+//! Changes are appended to blocks, so that a write needs no allocation of its own here. An evicted block is used again.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -94,13 +94,16 @@ impl History {
     }
 
     fn add_block(&mut self, capacity: usize) {
+        let mut spare = None;
         while self.bytes + capacity > self.bytes_max
             && let Some(oldest) = self.blocks.pop_front()
         {
             self.bytes -= oldest.records.capacity();
             self.since = oldest.last;
+            spare = Some(oldest.records).filter(|records| records.capacity() == capacity);
         }
-        let records = Vec::with_capacity(capacity);
+        let mut records = spare.unwrap_or_else(|| Vec::with_capacity(capacity));
+        records.clear();
         self.bytes += records.capacity();
         self.blocks.push_back(Block { last: self.since, records });
     }
@@ -128,5 +131,20 @@ impl Block {
             };
             Some((index, key, effect))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_that_is_used_again_holds_only_new_changes() {
+        let mut history = History::new(1_000);
+        for index in 1..500 {
+            history.note(index, b"key", Effect::Stored(&vec![7; if index % 50 == 0 { 400 } else { 30 }]));
+            assert!(history.after(0).map(|(at, ..)| at).eq(history.since() + 1..=index));
+            assert!(history.blocks.iter().map(|block| block.records.capacity()).sum::<usize>() <= 1_000);
+        }
     }
 }

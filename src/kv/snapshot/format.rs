@@ -167,13 +167,13 @@ pub(in crate::kv) fn take_pair(mut body: Body<'_>) -> Option<StoredPair<'_>> {
 }
 
 pub(in crate::kv) fn put_session(out: &mut Vec<u8>, id: SessionId, session: &Session) {
-    put_header(out, Kind::Session, SESSION_FIXED + session.replies.len() * REPLY);
+    put_header(out, Kind::Session, SESSION_FIXED + session.unacknowledged().len() * REPLY);
     out.put_u64_le(id.0);
     out.put_slice(&session.owner.0);
     [session.last_used.0, session.queued.0, session.acked_below]
         .into_iter()
         .for_each(|word| out.put_u64_le(word));
-    for executed in &session.replies {
+    for executed in session.unacknowledged() {
         let Kept { kind, first, second } = executed.reply;
         out.put_u64_le(executed.sequence);
         out.put_u64_le(executed.at.0);

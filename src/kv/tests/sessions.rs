@@ -63,6 +63,31 @@ fn each_part_of_a_command_counts_in_its_fingerprint() {
 }
 
 #[test]
+fn each_bit_and_each_position_of_a_value_counts_in_its_fingerprint() {
+    let mut values: Vec<Vec<u8>> = (0..70).map(|length| vec![0; length]).collect();
+    for bit in 0..8 * 70 {
+        values.push((0..70).map(|at| u8::from(at == bit / 8) << (bit % 8)).collect());
+    }
+    let of = |value: &Vec<u8>| Command::Put { key: bytes("k"), value: value.clone().into() }.fingerprint();
+    assert_eq!(values.iter().map(of).collect::<std::collections::BTreeSet<_>>().len(), values.len());
+}
+
+#[test]
+fn acknowledged_replies_that_are_still_in_memory_are_no_state() {
+    let mut log = Log::new(Limits::default());
+    let session = log.open(0, ALICE);
+    for sequence in 1..200_u64 {
+        log.run(0, session, (sequence, sequence.saturating_sub(39).max(1)), put("k", "v"));
+        assert_eq!(log.map.replies_len() as u64, sequence.min(40));
+        assert!(log.map.sessions.table[&session].replies.len() <= 40 * 4 / 3);
+        let restored = restore(&whole(&log.map.image()), 100).unwrap();
+        assert_eq!(restored.replies_len(), log.map.replies_len());
+    }
+    log.close(0, ALICE, session);
+    assert_eq!(log.map.replies_len(), 0);
+}
+
+#[test]
 fn requests_in_flight_may_arrive_in_any_order() {
     let mut log = Log::new(SMALL);
     let session = log.open(0, ALICE);
