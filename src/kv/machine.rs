@@ -15,6 +15,7 @@ use super::session::{Executed, Sessions};
 use super::snapshot::format::{FIRST_VERSION, VERSION};
 use super::snapshot::write::Image;
 use super::store::pairs::{Pairs, Versioned};
+use super::store::tree::PREFETCH_KEYS;
 use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
 use super::transaction::Transact;
 use super::write::{self, Change};
@@ -109,6 +110,18 @@ impl StateMachine {
         };
         self.begin(position, at, EXPIRED_PER_ENTRY, &mut observer);
         Ok(self.execute(owner, id, change, &mut observer))
+    }
+
+    /// Brings into the processor's cache what [`StateMachine::apply_bytes`] will need for the writes among the first
+    /// [`PREFETCH_KEYS`] of these proposals, so that their cache misses overlap. Changes nothing, and ignores other bytes.
+    pub fn prefetch<'a>(&self, proposals: impl Iterator<Item = &'a [u8]>) {
+        let writes = proposals.take(PREFETCH_KEYS).filter_map(|bytes| write::read(bytes, &self.limits));
+        self.prefetch_keys(writes.map(|(.., change)| change.key));
+    }
+
+    /// As [`StateMachine::prefetch`], for the first [`PREFETCH_KEYS`] of these keys, which are about to be read or written.
+    pub fn prefetch_keys<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.pairs.tree.prefetch(keys);
     }
 
     fn begin(&mut self, position: Position, at: LogTime, ended_most: usize, observer: &mut impl Observer) {

@@ -36,6 +36,7 @@ pub use self::snapshot::read::{Restore, RestoreError};
 pub use self::snapshot::write::{Chunks, Image};
 pub use self::store::footprint::Growth;
 pub use self::store::pairs::Versioned;
+pub use self::store::tree::PREFETCH_KEYS;
 pub use self::transaction::{
     AbortReason, Aborted, COUNTED_MAX, Condition, PARTS_MAX, Step, Transact, Transacted, Transaction,
     TransactionError,

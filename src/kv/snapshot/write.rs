@@ -1,16 +1,18 @@
 //! A point-in-time view of the state, serialized while the map keeps changing.
 
+use std::mem;
 use std::sync::Arc;
 
 use imbl::ordmap;
 use imbl::shared_ptr::DefaultSharedPtr;
 use raftmap_storage::types::Position;
 
-use super::format::{self, Head, StoredPair, put_life, put_session};
+use super::format::{self, Head, put_life, put_session};
 use crate::kv::command::{LogTime, SessionId};
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::key::Key;
+use crate::kv::store::page::PAGE_BYTES;
 use crate::kv::store::tree::Pages;
 
 /// A chunk ends with the record that fills it to this many bytes.
@@ -65,19 +67,17 @@ pub struct Chunks<'a> {
     ttls: ordmap::Iter<'a, Key, LogTime, DefaultSharedPtr>,
 }
 
-impl<'a> Chunks<'a> {
-    fn next_pair(&mut self) -> Option<StoredPair<'a>> {
-        loop {
-            match self.pairs.next() {
-                Some(pair) => return Some(pair),
-                None => self.pairs = self.pages.next()?.pairs(),
-            }
-        }
-    }
-
-    /// Appends the next record; `false` where there is none.
+impl Chunks<'_> {
+    /// Appends the next record, or all that are left of a page if they fit; `false` where there is none.
     fn put_next(&mut self, chunk: &mut Vec<u8>) -> bool {
-        if let Some(pair) = self.next_pair() {
+        if self.pairs.0.is_empty()
+            && let Some(page) = self.pages.next()
+        {
+            self.pairs = page.pairs();
+        }
+        if !self.pairs.0.is_empty() && chunk.len() + self.pairs.0.len() <= CHUNK_BYTES {
+            chunk.extend_from_slice(mem::take(&mut self.pairs.0));
+        } else if let Some(pair) = self.pairs.next() {
             pair.put(chunk);
         } else if let Some((id, session)) = self.sessions.next() {
             put_session(chunk, *id, session);
@@ -102,7 +102,7 @@ impl Iterator for Chunks<'_> {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
-        let mut chunk = Vec::new();
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES + PAGE_BYTES);
         self.fill(&mut chunk).then_some(chunk)
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 /// The longest short key: a UUID as text is one.
 const SHORT_MAX: usize = 30;
 
-/// A key, ordered by its bytes. Short keys are stored inline in the tree's nodes: a write compares a dozen keys, and chasing a
-/// pointer for each was a fifth of its cost. Long keys are shared, so that nodes are cheap to copy during a snapshot.
+/// A key or a part of one, ordered by its bytes. Short keys are stored inline, so that a comparison follows no pointer. Long keys
+/// are shared, so that nodes are cheap to copy during a snapshot.
 #[derive(Clone, Debug)]
 pub(in crate::kv) enum Key {
     Short { length: u8, bytes: [u8; SHORT_MAX] },
@@ -22,25 +22,7 @@ impl Default for Key {
     }
 }
 
-/// The first 16 bytes as a number, zero-padded. If two heads differ, they compare as their keys do.
-#[inline]
-pub(in crate::kv) fn head(key: &[u8]) -> u128 {
-    u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(|| {
-        let mut filled = [0; 16];
-        filled[..key.len()].copy_from_slice(key);
-        filled
-    }))
-}
-
 impl Key {
-    #[inline]
-    pub(in crate::kv) fn head(&self) -> u128 {
-        match self {
-            Self::Short { bytes, .. } => head(bytes),
-            Self::Long(bytes) => head(bytes),
-        }
-    }
-
     /// An owned copy, which keeps no larger buffer alive.
     pub(in crate::kv) fn copy(key: &[u8]) -> Self {
         let mut bytes = [0; SHORT_MAX];

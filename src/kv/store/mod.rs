@@ -4,5 +4,6 @@ pub(super) mod footprint;
 pub(super) mod key;
 pub(super) mod page;
 pub(super) mod pairs;
+mod separators;
 pub(super) mod tree;
 pub(super) mod ttl;

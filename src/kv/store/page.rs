@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 
-use super::key::Key;
 use crate::kv::snapshot::format::{Pairs, StoredPair};
 
 /// The maximum page size; a longer pair gets its own page. Writes during a snapshot copy each page once, so larger pages make
 /// them more expensive; smaller pages have more memory overhead.
 pub(in crate::kv) const PAGE_BYTES: usize = 1_000;
+
+const CACHE_LINE_BYTES: usize = 64;
 
 /// Pair records in ascending key order.
 #[derive(Clone, Debug, Default)]
@@ -36,17 +37,40 @@ impl Page {
         Self(page)
     }
 
-    pub(in crate::kv) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// A page of these records, then those of `next`.
+    pub(in crate::kv) fn join(&self, next: &Self) -> Self {
+        Self([self.records(), next.records()].concat().into())
+    }
+
+    pub(in crate::kv) fn records(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// The reference count.
+    pub(in crate::kv) fn holders(&self) -> usize {
+        Arc::strong_count(&self.0)
+    }
+
+    /// Reads each cache line; of a long pair only the start, from which the processor reads ahead by itself. The result means
+    /// nothing.
+    pub(in crate::kv) fn touch(&self) -> usize {
+        let start = &self.0[..self.0.len().min(PAGE_BYTES)];
+        let last = start.last().copied().unwrap_or_default();
+        start.iter().step_by(CACHE_LINE_BYTES).fold(last, |sum, byte| sum ^ byte).into()
     }
 
     pub(in crate::kv) fn pairs(&self) -> Pairs<'_> {
         Pairs(&self.0)
     }
 
-    /// The first key; empty where there is none.
-    pub(in crate::kv) fn first(&self) -> Key {
-        Key::copy(self.pairs().next().map_or(&[], |pair| pair.key))
+    /// Empty where there is none.
+    pub(in crate::kv) fn first_key(&self) -> &[u8] {
+        self.pairs().next().map_or(&[], |pair| pair.key)
+    }
+
+    /// Empty where there is none.
+    pub(in crate::kv) fn last_key(&self) -> &[u8] {
+        self.pairs().last().map_or(&[], |pair| pair.key)
     }
 
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<StoredPair<'_>> {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::Key;
 use super::page::{PAGE_BYTES, Page};
+use super::separators;
 use super::tree::Tree;
 use super::ttl::Ttls;
 use crate::codec::octets;
@@ -161,7 +162,7 @@ impl Pairs {
 pub(in crate::kv) struct Builder {
     /// Everything except the tree.
     pairs: Pairs,
-    /// Finished pages, each with its first key.
+    /// Finished pages, each with its separator from the page before.
     pages: Vec<(Key, Page)>,
     /// The records of the page being filled.
     filling: Vec<u8>,
@@ -200,7 +201,8 @@ impl Builder {
     fn end_page(&mut self) {
         if !self.filling.is_empty() {
             let page = Page::copy(&self.filling);
-            self.pages.push((page.first(), page));
+            let before = self.pages.last().map_or(&[][..], |(_, page)| page.last_key());
+            self.pages.push((separators::between(before, page.first_key()), page));
             self.filling.clear();
         }
     }

@@ -1,170 +1,310 @@
-//! A copy-on-write ordered tree of pages. A clone is one pointer; a write copies only the page and the branches above it.
+//! A wide copy-on-write B+tree of pages. A clone is one pointer; a write copies only the page and the branches above it.
+//!
+//! All pages are at the same depth, and no page or branch but the root is empty. A child that shrinks to half of its limit is
+//! merged with a neighbour if both fit into three quarters, so the memory of a map follows its size down.
+//!
+//! Most of the time in a large tree is spent waiting for memory. So whatever is about to visit many places reads them first, in
+//! a loop so short that the cache misses overlap.
 
+use std::hint::black_box;
 use std::sync::Arc;
-use std::{iter, mem, slice};
+use std::{iter, slice};
 
-use super::key::{self, Key};
-use super::page::Page;
+use smallvec::SmallVec;
+
+use super::key::Key;
+use super::page::{PAGE_BYTES, Page};
+use super::separators::{self, Separators, WIDTH};
 use crate::kv::snapshot::format::StoredPair;
 
-/// Children of a branch, at most.
-const WIDTH: usize = 16;
+/// Keys that a prefetch takes down the tree together, at most.
+pub const PREFETCH_KEYS: usize = 16;
 
-type Children = [Child];
-
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(in crate::kv) struct Tree {
-    root: Arc<Children>,
+    root: Arc<Branch>,
 }
 
-#[derive(Clone, Debug, Default)]
-struct Child {
-    /// The separator: at most this child's first key, and above all keys of the previous child. Unused for a branch's first
-    /// child.
-    from: Key,
-    below: Below,
+#[derive(Debug)]
+struct Branch {
+    /// One between each two children: above all keys of the left, and at most the first key of the right.
+    separators: Separators,
+    /// At most [`WIDTH`], without spare capacity.
+    children: Vec<Child>,
 }
 
 #[derive(Clone, Debug)]
-enum Below {
-    Branch(Arc<Children>),
+enum Child {
+    Branch(Arc<Branch>),
     Page(Page),
 }
 
-impl Default for Below {
+impl Default for Tree {
     fn default() -> Self {
-        Self::Page(Page::default())
+        Self { root: Branch::new(&[], Vec::new()) }
     }
 }
 
-/// The index of the child that would hold `key`.
-fn place(children: &[Child], key: &[u8]) -> usize {
-    let (rest, head) = (children.get(1..).unwrap_or_default(), key::head(key));
-    // A linear scan of all heads loads their cache lines in parallel; a binary search would wait for each in turn.
-    let (below, equal) = rest.iter().map(|child| child.from.head()).fold((0, 0), |(below, equal), other| {
-        (below + usize::from(other < head), equal + usize::from(other == head))
-    });
-    below + rest[below..below + equal].partition_point(|child| child.from[..] <= *key)
-}
-
 impl Tree {
-    /// Builds a tree from pages in ascending order, each with its first key.
-    pub(in crate::kv) fn build(pages: impl IntoIterator<Item = (Key, Page)>) -> Self {
-        let mut level: Vec<Child> =
-            pages.into_iter().map(|(from, page)| Child { from, below: Below::Page(page) }).collect();
-        while level.len() > WIDTH {
-            let mut children = level.into_iter();
-            level = Vec::new();
-            while let Some(first) = children.next() {
-                let from = first.from.clone();
-                let branch = iter::once(first).chain(children.by_ref().take(WIDTH - 1)).collect();
-                level.push(Child { from, below: Below::Branch(branch) });
-            }
+    /// Builds a tree from pages in ascending order, each with its separator from the page before.
+    pub(in crate::kv) fn build(pages: Vec<(Key, Page)>) -> Self {
+        let mut level = branches(pages.into_iter().map(|(from, page)| (from, Child::Page(page))));
+        while level.len() > 1 {
+            level = branches(level.into_iter().map(|(from, branch)| (from, Child::Branch(branch))));
         }
-        Self { root: level.into() }
+        level.pop().map(|(_, root)| Self { root }).unwrap_or_default()
     }
 
     /// The page that would hold `key`.
     pub(in crate::kv) fn page(&self, key: &[u8]) -> Option<&Page> {
-        let mut children = &self.root;
+        let mut branch = &self.root;
         loop {
-            match &children.get(place(children, key))?.below {
-                Below::Branch(branch) => children = branch,
-                Below::Page(page) => return Some(page),
+            match branch.child(key)? {
+                Child::Branch(below) => branch = below,
+                Child::Page(page) => return Some(page),
             }
         }
     }
 
+    /// Brings the branches and pages of the first [`PREFETCH_KEYS`] keys into the cache, level by level.
+    pub(in crate::kv) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let start = |key| Some((key, self.root.child(key)?));
+        let mut ways: SmallVec<[_; PREFETCH_KEYS]> = keys.take(PREFETCH_KEYS).filter_map(start).collect();
+        while let Some((_, Child::Branch(_))) = ways.first() {
+            touch(ways.iter().map(|(_, child)| match child {
+                Child::Branch(branch) => branch.separators.touch() ^ child.holders(),
+                Child::Page(_) => 0,
+            }));
+            for (key, child) in &mut ways {
+                if let Child::Branch(branch) = child {
+                    *child = branch.child(key).unwrap_or(child);
+                }
+            }
+        }
+        touch(ways.iter().map(|(_, child)| child.holders()));
+        touch(ways.iter().map(|(_, child)| child.touch_page()));
+    }
+
     /// Stores a pair and returns the old value's length, if any.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
-        let (replaced, right) = put(&mut self.root, pair);
-        if let Some(right) = right {
-            let left = Child { from: Key::default(), below: Below::Branch(mem::take(&mut self.root)) };
-            self.root = Arc::new([left, right]);
+        let replaced = Arc::make_mut(&mut self.root).put(pair);
+        if self.root.children.len() > WIDTH {
+            let (separator, right) = Arc::make_mut(&mut self.root).split();
+            self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
         }
+        self.lower();
         replaced
     }
 
-    /// Removes `key` if it exists. Shrinking pages are not merged: an almost empty page costs no more than a pair would in a tree
-    /// of single pairs.
+    /// Removes `key` if it exists.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
-        remove(&mut self.root, key);
+        Arc::make_mut(&mut self.root).remove(key);
+        self.lower();
+    }
+
+    /// Drops the levels at the top that have a single child.
+    fn lower(&mut self) {
+        while let [Child::Branch(only)] = &self.root.children[..] {
+            self.root = Arc::clone(only);
+        }
     }
 
     /// The pages in order, starting with the one that would hold `key`.
     pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> Pages<'_> {
-        let (mut way, mut children) = (Vec::new(), &self.root);
+        let (mut way, mut branch) = (Vec::new(), &self.root);
         loop {
-            let mut rest = children.get(place(children, key)..).unwrap_or_default().iter();
-            let branch = match rest.as_slice().first() {
-                Some(Child { below: Below::Branch(branch), .. }) => Some(branch),
-                Some(Child { below: Below::Page(_), .. }) | None => None,
-            };
-            let Some(branch) = branch else {
-                way.push(rest);
+            let rest = &branch.children[branch.separators.place(key)..];
+            let [Child::Branch(below), later @ ..] = rest else {
+                way.push(rest.iter());
                 return Pages { way };
             };
-            rest.next();
-            way.push(rest);
-            children = branch;
+            way.push(later.iter());
+            branch = below;
+        }
+    }
+
+    /// The number of branches, each checked against the rules of the tree.
+    #[cfg(test)]
+    pub(in crate::kv) fn checked_branches(&self) -> usize {
+        let (mut level, mut count) = (vec![&self.root], 0);
+        while !level.is_empty() {
+            count += level.len();
+            for branch in &level {
+                assert!(branch.children.len() <= WIDTH);
+                assert_eq!(branch.separators.keys().len(), branch.children.len().saturating_sub(1));
+            }
+            let children = level.iter().flat_map(|branch| &branch.children);
+            assert!(children.clone().all(|child| child.fill().0 > 0));
+            let below = children.clone().filter_map(|child| match child {
+                Child::Branch(branch) => Some(branch),
+                Child::Page(_) => None,
+            });
+            let below: Vec<_> = below.collect();
+            assert!(below.is_empty() || below.len() == children.count(), "pages at two depths");
+            level = below;
+        }
+        count
+    }
+}
+
+/// Performs the reads behind `values`, although nothing needs them.
+fn touch(values: impl Iterator<Item = usize>) {
+    black_box(values.fold(0, |sum, value| sum ^ value));
+}
+
+/// Gathers one level into full branches. Each child and each branch comes with its separator from the one before.
+fn branches(mut level: impl Iterator<Item = (Key, Child)>) -> Vec<(Key, Arc<Branch>)> {
+    let next = || {
+        let (keys, children): (Vec<_>, _) = level.by_ref().take(WIDTH).unzip();
+        let (from, separators) = keys.split_first()?;
+        Some((from.clone(), Branch::new(separators, children)))
+    };
+    iter::from_fn(next).collect()
+}
+
+impl Branch {
+    fn new(separators: &[Key], children: Vec<Child>) -> Arc<Self> {
+        Arc::new(Self { separators: Separators::of(separators), children })
+    }
+
+    #[inline]
+    fn child(&self, key: &[u8]) -> Option<&Child> {
+        self.children.get(self.separators.place(key))
+    }
+
+    /// Returns the old value's length. The caller splits a branch that has become too wide.
+    fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
+        let at = self.separators.place(pair.key);
+        let replaced = match self.children.get_mut(at) {
+            Some(Child::Branch(below)) => {
+                let below = Arc::make_mut(below);
+                let replaced = below.put(pair);
+                if below.children.len() > WIDTH {
+                    let (separator, right) = below.split();
+                    self.insert_after(at, &separator, right);
+                }
+                replaced
+            }
+            Some(Child::Page(page)) => {
+                let (replaced, more) = page.put(pair);
+                for (at, right) in (at..).zip(more.into_iter().flatten()) {
+                    if let Child::Page(left) = &self.children[at] {
+                        let separator = separators::between(left.last_key(), right.first_key());
+                        self.insert_after(at, &separator, Child::Page(right));
+                    }
+                }
+                replaced
+            }
+            None => {
+                self.children = vec![Child::Page(Page::default())];
+                return self.put(pair);
+            }
+        };
+        if replaced.is_some_and(|length| length > pair.value.len()) {
+            self.mend(at);
+        }
+        replaced
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        let at = self.separators.place(key);
+        match self.children.get_mut(at) {
+            Some(Child::Branch(below)) => Arc::make_mut(below).remove(key),
+            Some(Child::Page(page)) => page.remove(key),
+            None => return,
+        }
+        self.mend(at);
+    }
+
+    /// Keeps the left half, and returns the right half with the separator between them.
+    fn split(&mut self) -> (Key, Child) {
+        let (keys, half) = (self.separators.keys(), self.children.len() / 2);
+        let right = Self::new(&keys[half..], self.children.split_off(half));
+        self.children.shrink_to_fit();
+        self.separators = Separators::of(&keys[..half - 1]);
+        (keys[half - 1].clone(), Child::Branch(right))
+    }
+
+    /// Removes the child at `at` if it has become empty, and merges it with a neighbour if it has become small.
+    fn mend(&mut self, at: usize) {
+        let (fill, limit) = self.children[at].fill();
+        if fill == 0 {
+            return self.remove_child(at);
+        }
+        let fits = |other: usize| {
+            self.children.get(other).is_some_and(|other| fill + other.fill().0 <= limit * 3 / 4)
+        };
+        let left = match at.checked_sub(1) {
+            _ if fill > limit / 2 => return,
+            Some(before) if fits(before) => before,
+            _ if fits(at + 1) => at,
+            _ => return,
+        };
+        self.children[left] = match (&self.children[left], &self.children[left + 1]) {
+            (Child::Page(one), Child::Page(next)) => Child::Page(one.join(next)),
+            (Child::Branch(one), Child::Branch(next)) => {
+                let keys = [one.separators.keys(), vec![self.separators.key(left)], next.separators.keys()];
+                Child::Branch(Self::new(&keys.concat(), [&one.children[..], &next.children].concat()))
+            }
+            (Child::Page(_), Child::Branch(_)) | (Child::Branch(_), Child::Page(_)) => return,
+        };
+        self.remove_child(left + 1);
+    }
+
+    fn insert_after(&mut self, at: usize, separator: &Key, child: Child) {
+        self.separators.insert(at, separator);
+        self.children.reserve_exact(1);
+        self.children.insert(at + 1, child);
+    }
+
+    /// Leaves the child's range of keys to the child before it, or to the next if it is the first.
+    fn remove_child(&mut self, at: usize) {
+        self.children.remove(at);
+        self.children.shrink_to_fit();
+        if !self.children.is_empty() {
+            self.separators.remove(at.saturating_sub(1));
         }
     }
 }
 
-/// Returns the old value's length, and the right half of the branch if it was split.
-fn put(branch: &mut Arc<Children>, pair: StoredPair<'_>) -> (Option<usize>, Option<Child>) {
-    let at = place(branch, pair.key);
-    let children = Arc::make_mut(branch);
-    let (replaced, more) = match children.get_mut(at).map(|child| &mut child.below) {
-        Some(Below::Branch(below)) => {
-            let (replaced, right) = put(below, pair);
-            (replaced, [right, None])
-        }
-        Some(Below::Page(page)) => {
-            let (replaced, more) = page.put(pair);
-            (
-                replaced,
-                more.map(|page| page.map(|page| Child { from: page.first(), below: Below::Page(page) })),
-            )
-        }
-        None => {
-            let mut page = Page::default();
-            page.put(pair);
-            (None, [Some(Child { from: Key::default(), below: Below::Page(page) }), None])
-        }
-    };
-    if more[0].is_none() {
-        return (replaced, None);
+/// An atomic change of a reference count waits for its cache miss alone, so the counts are read first.
+impl Clone for Branch {
+    fn clone(&self) -> Self {
+        touch(self.children.iter().map(Child::holders));
+        Self { separators: self.separators.clone(), children: self.children.clone() }
     }
-    let mut children: Vec<Child> = children.iter_mut().map(mem::take).collect();
-    let behind = children.len().min(at + 1);
-    children.splice(behind..behind, more.into_iter().flatten());
-    let right = if children.len() > WIDTH { children.split_off(children.len() / 2) } else { Vec::new() };
-    *branch = children.into();
-    let from = right.first().map(|child| child.from.clone());
-    (replaced, from.map(|from| Child { from, below: Below::Branch(right.into()) }))
 }
 
-/// Returns whether the branch is now empty.
-fn remove(branch: &mut Arc<Children>, key: &[u8]) -> bool {
-    let at = place(branch, key);
-    let empty = match Arc::make_mut(branch).get_mut(at).map(|child| &mut child.below) {
-        Some(Below::Branch(below)) => remove(below, key),
-        Some(Below::Page(page)) => {
-            page.remove(key);
-            page.is_empty()
-        }
-        None => false,
-    };
-    if empty {
-        *branch = branch
-            .iter()
-            .enumerate()
-            .filter(|(child, _)| *child != at)
-            .map(|(_, child)| child.clone())
-            .collect();
+/// The counts are read first, as for a clone.
+impl Drop for Branch {
+    fn drop(&mut self) {
+        touch(self.children.iter().map(Child::holders));
     }
-    branch.is_empty()
+}
+
+impl Child {
+    /// The size and its limit: in children for a branch, in bytes for a page.
+    fn fill(&self) -> (usize, usize) {
+        match self {
+            Self::Branch(branch) => (branch.children.len(), WIDTH),
+            Self::Page(page) => (page.records().len(), PAGE_BYTES),
+        }
+    }
+
+    /// The reference count.
+    fn holders(&self) -> usize {
+        match self {
+            Self::Branch(branch) => Arc::strong_count(branch),
+            Self::Page(page) => page.holders(),
+        }
+    }
+
+    fn touch_page(&self) -> usize {
+        match self {
+            Self::Branch(_) => 0,
+            Self::Page(page) => page.touch(),
+        }
+    }
 }
 
 /// The pages of a [`Tree`] in order.
@@ -179,8 +319,11 @@ impl<'a> Iterator for Pages<'a> {
     fn next(&mut self) -> Option<&'a Page> {
         loop {
             match self.way.last_mut()?.next() {
-                Some(Child { below: Below::Branch(branch), .. }) => self.way.push(branch.iter()),
-                Some(Child { below: Below::Page(page), .. }) => return Some(page),
+                Some(Child::Branch(branch)) => {
+                    touch(branch.children.iter().map(Child::holders));
+                    self.way.push(branch.children.iter());
+                }
+                Some(Child::Page(page)) => return Some(page),
                 None => {
                     self.way.pop();
                 }

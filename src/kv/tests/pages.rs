@@ -7,7 +7,7 @@ use raftmap_storage::random::SplitMix64;
 
 use super::*;
 use crate::kv::store::page::PAGE_BYTES;
-use crate::kv::store::pairs::Pairs;
+use crate::kv::store::pairs::{Builder, Pairs};
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
@@ -15,8 +15,8 @@ fn check(pairs: &Pairs, model: &Model) {
     assert_eq!(pairs.length, model.len());
     let bytes: usize = model.iter().map(|(key, (value, _))| key.len() + value.len()).sum();
     assert_eq!(pairs.bytes, bytes as u64);
+    pairs.tree.checked_branches();
     let stored = pairs.tree.pages_from(&[]).flat_map(|page| {
-        assert!(!page.is_empty());
         let bytes: usize = page.pairs().map(|pair| pair.length()).sum();
         assert!(bytes <= PAGE_BYTES || page.pairs().count() == 1, "a page of {bytes} bytes");
         page.pairs().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)))
@@ -24,37 +24,66 @@ fn check(pairs: &Pairs, model: &Model) {
     assert!(stored.eq(model.clone()));
 }
 
-/// Keys close together, so that they meet; values of nothing, of some bytes, and over a page.
-fn play(seed: u64, steps: u64) {
+/// The key of a number, in one of six families.
+fn key(family: u64, number: u64) -> Vec<u8> {
+    let digits = number.to_string().into_bytes();
+    match family {
+        0 => digits,
+        1 => format!("key-{number:012}").into_bytes(),
+        // Keys that begin with each other, of the bytes that pad a head and fill an unused one.
+        2 => (0..=number.max(1).ilog2()).map(|bit| [0, 255][(number >> bit) as usize % 2]).collect(),
+        // Equal heads, with the difference in the tails.
+        3 => [&vec![b'a' + (number % 5) as u8; 4 + number as usize % 45], &digits[..]].concat(),
+        4 if number < 6 => [&vec![255; KEY_BYTES_MAX as usize - 1], &digits[..]].concat(),
+        4 => [&[255; 300], &digits[..]].concat(),
+        _ => key(number % 5, number / 5),
+    }
+}
+
+fn loaded(pairs: &Pairs) -> Pairs {
+    let mut builder = Builder::default();
+    pairs.tree.pages_from(&[]).flat_map(|page| page.pairs()).for_each(|pair| builder.push(pair));
+    builder.finish()
+}
+
+/// The map grows, shrinks and grows again; values of nothing, of some bytes, over a page, and of the limit.
+fn play(seed: u64) {
     let mut random = SplitMix64(seed);
     let mut below = move |bound: u64| random.draw() % bound;
-    let (keys, long) = (10 + below(3_000), below(4) * 600);
+    // One seed in seven has a page for most pairs, and so three levels of branches.
+    let deep = seed.is_multiple_of(7);
+    let (keys, long) = if deep { (12_000, 0) } else { (10 + below(1_500), below(4) * 600) };
     let (mut pairs, mut model) = (Pairs::default(), Model::new());
     let mut images = vec![(pairs.clone(), model.clone())];
-    for version in 1..=steps {
-        let key = match below(keys) {
-            number if number % 50 == 7 => vec![b'k'; 30 + number as usize % 60],
-            number => number.to_string().into_bytes(),
-        };
-        let deletes = if version / 1_000 % 3 == 2 { 8 } else { 2 };
-        let expected = model.get(&key).map_or(0, |(_, version)| *version);
-        assert_eq!(pairs.get(&key).map_or(0, |found| found.version), expected);
-        if below(10) < deletes {
-            let existed = model.remove(&key).is_some();
-            assert_eq!(pairs.delete(&key), existed);
+    for version in 1..=keys * 5 / 2 {
+        let mut key = key(seed % 6, below(keys));
+        let shrinks = version / keys == 1;
+        let next = model.range(key.clone()..).next().map(|(key, _)| key.clone());
+        let from = Keys::Range { start: key.clone().into(), end: None };
+        assert_eq!(pairs.within(&from).next().map(|pair| pair.key), next.as_deref());
+        if shrinks {
+            key = next.unwrap_or(key);
+        }
+        pairs.tree.prefetch([&key[..], &[], &[255; 9]].into_iter());
+        let found = pairs.find(&key).map(|pair| (pair.value.to_vec(), pair.version));
+        assert_eq!(found.as_ref(), model.get(&key));
+        if below(10) < if shrinks { 9 } else { 1 } {
+            assert_eq!(pairs.delete(&key), model.remove(&key).is_some());
         } else {
-            let length = [0, 8, 8, 60, below(1 + long)][below(5) as usize];
+            let length = match below(2_000) {
+                0 => VALUE_BYTES_MAX.into(),
+                _ if deep => 600,
+                _ => [0, 8, 8, 60, below(1 + long)][below(5) as usize],
+            };
             let value = vec![version as u8; length as usize];
             pairs.put(&key, &value, version);
             model.insert(key, (value, version));
         }
-        if below(500) == 0 {
+        if below(keys / 2) == 0 {
             images.push((pairs.clone(), model.clone()));
         }
-        if below(700) == 0 {
-            let (image, then) = images.swap_remove(below(images.len() as u64) as usize);
-            check(&image, &then);
-            images.push((pairs.clone(), model.clone()));
+        if below(keys * 2) == 0 {
+            pairs = loaded(&pairs);
         }
     }
     images.iter().for_each(|(image, then)| check(image, then));
@@ -70,9 +99,44 @@ fn play(seed: u64, steps: u64) {
     }
 }
 
+/// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
 fn pages_hold_what_a_plain_map_holds() {
-    (0..12).for_each(|seed| play(seed, 4_000));
+    let seeds = match std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok()) {
+        Some(seed) => seed..seed + 1,
+        None => 15..28,
+    };
+    for seed in seeds {
+        assert!(
+            std::panic::catch_unwind(|| play(seed)).is_ok(),
+            "seed {seed}: RAFTMAP_SEED={seed} cargo test -p raftmap pages_hold_what_a_plain_map_holds"
+        );
+    }
+}
+
+#[test]
+fn a_map_that_shrinks_merges_its_pages_and_branches() {
+    let size = |pairs: &Pairs| (pairs.tree.pages_from(&[]).count(), pairs.tree.checked_branches());
+    let mut full = Pairs::default();
+    (0..5_000_u32).for_each(|number| full.put(&number.to_be_bytes(), &[7; 600], 1));
+    let (mut emptied, mut thinned) = (full.clone(), full.clone());
+    for number in 0..5_000_u32 {
+        emptied.put(&number.to_be_bytes(), &[], 2);
+        if number % 200 != 0 {
+            thinned.delete(&number.to_be_bytes());
+        }
+    }
+    assert_eq!(size(&full).0, 5_000);
+    let (pages, branches) = size(&emptied);
+    assert!(pages < 300 && branches < 15, "{pages} pages and {branches} branches");
+    assert_eq!(size(&thinned), (25, 1));
+}
+
+#[test]
+fn a_long_value_is_shared_with_its_readers() {
+    let mut pairs = Pairs::default();
+    pairs.put(b"key", &[7; 2 * PAGE_BYTES], 1);
+    assert_eq!(pairs.get(b"key").unwrap().value.as_ptr(), pairs.find(b"key").unwrap().value.as_ptr());
 }
 
 #[test]
