@@ -117,6 +117,12 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Renames `temp` to `to`, replacing any existing file. The caller must sync the file before and the directory after.
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File>;
 
+    /// The inverse of [`Fs::persist`]: renames a file to a new `tmp-…` name in its directory, and opens it for writing. The
+    /// caller must sync the directory before it writes. Without this method, segments are not recycled.
+    fn retire(&self, _path: &Path) -> io::Result<Self::Temp> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Unlinks a file. Readers that have it open or mapped keep it.
     fn remove(&self, path: &Path) -> io::Result<()>;
 

@@ -277,11 +277,12 @@ fn seal_in_place(bytes: &mut [u8], offset: u64) {
     }
 }
 
-/// The template logs: just created, a few entries, several segments with a snapshot, and one that was killed.
+/// The template logs: just created, a few entries, several segments with a snapshot, one that was killed, and one that ends in a
+/// recycled segment and has a recycled spare.
 fn templates() -> &'static [Template] {
     static TEMPLATES: OnceLock<Vec<Template>> = OnceLock::new();
-    let made = |number| Template::of(template(number).unwrap_or_else(|| ModelFs::new(1)));
-    TEMPLATES.get_or_init(|| (0..4).map(made).collect())
+    let made = |fs: Option<ModelFs>| Template::of(fs.unwrap_or_else(|| ModelFs::new(1)));
+    TEMPLATES.get_or_init(|| (0..4).map(template).chain([recycled()]).map(made).collect())
 }
 
 /// A log, its entries, and the locations of its frames.
@@ -353,6 +354,22 @@ fn template(number: u64) -> Option<ModelFs> {
     wal.idle().ok()?;
     drop(wal);
     Some(fs.cut(Cut::LoseAll))
+}
+
+/// The segments have a second page of frames, which keeps its old bytes.
+fn recycled() -> Option<ModelFs> {
+    let fs = ModelFs::new(4);
+    let (mut wal, _) =
+        open(fs.clone(), dir(), identity(), Options { segment_bytes: 12288, ..options() }).ok()?;
+    wal.recycle_segments(u64::MAX);
+    for index in 1..=56 {
+        append(&mut wal, index)?;
+        if index % 18 == 0 {
+            mark_snapshot(&fs, &mut wal, index, b"")?;
+        }
+    }
+    assert!(wal.counters().named().contains(&("log_segments_recycled", 2)));
+    Some(fs.kill())
 }
 
 fn append(wal: &mut Wal<ModelFs>, index: u64) -> Option<()> {

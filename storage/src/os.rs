@@ -160,6 +160,15 @@ impl Fs for OsFs {
         Ok(OsFile(temp.0.persist(to).map_err(|failed| failed.error)?))
     }
 
+    fn retire(&self, path: &Path) -> io::Result<OsTemp> {
+        let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        let OsFile(file) = self.open(path, true)?;
+        // A rename replaces its target, so the old name is part of the new one: no other temporary file has it.
+        let renamed =
+            tempfile::Builder::new().prefix("tmp-").suffix(name).make_in(dir, |to| fs::rename(path, to))?;
+        Ok(OsTemp(NamedTempFile::from_parts(file, renamed.into_temp_path())))
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         fs::remove_file(path)
     }

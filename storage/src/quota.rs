@@ -123,6 +123,10 @@ impl<F: Fs> Fs for Quota<F> {
         Ok(self.bound(self.inner.persist(temp.file, to)?, to))
     }
 
+    fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
+        Ok(self.bound(self.inner.retire(path)?, path))
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.inner.remove(path)
     }

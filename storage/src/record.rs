@@ -300,25 +300,36 @@ fn le64(bytes: &[u8; HEADER], at: usize) -> u64 {
 /// witness: the writer knew what was synced, whether or not the payload reached the disk. A durable_lsn above the header's own
 /// LSN is ignored: such a "header" is payload bytes that match the checksum by chance.
 pub(crate) fn highest_promise(seed: &Seed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
-    let step = FRAME_ALIGN as usize;
-    let mut highest: Option<(Lsn, u64)> = None;
-    let mut at = offset.next_multiple_of(FRAME_ALIGN) as usize;
-    while let Some(header) = file.get(at..).and_then(|rest| rest.first_chunk::<HEADER>()) {
-        // Most of a file is zeros: skip them in blocks.
-        if file[at..].starts_with(&[0; 256]) {
-            at += 256;
-            continue;
+    let promises = headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
+    promises.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
+}
+
+/// The end of the last frame from `offset` on whose header is intact, as that header claims it.
+pub(crate) fn claimed_end(seed: &Seed, file: &[u8], offset: u64) -> Option<u64> {
+    headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
+}
+
+/// Every intact frame header of `file` from `offset` on, with its offset.
+fn headers(seed: &Seed, file: &[u8], offset: u64) -> impl Iterator<Item = (u64, Fields)> {
+    let mut next = offset.next_multiple_of(FRAME_ALIGN) as usize;
+    std::iter::from_fn(move || {
+        while let Some(header) = file.get(next..).and_then(|rest| rest.first_chunk::<HEADER>()) {
+            // Most of a file is zeros: skip them in blocks.
+            if file[next..].starts_with(&[0; 256]) {
+                next += 256;
+                continue;
+            }
+            let at = next as u64;
+            next += FRAME_ALIGN as usize;
+            if header[0] != 0
+                && let Some(fields) = fields(seed, header, at)
+                && fields.durable <= seed.segment.at(at)
+            {
+                return Some((at, fields));
+            }
         }
-        if header[0] != 0
-            && let Some(fields) = fields(seed, header, at as u64)
-            && fields.durable <= seed.segment.at(at as u64)
-            && highest.is_none_or(|(durable, _)| durable < fields.durable)
-        {
-            highest = Some((fields.durable, at as u64));
-        }
-        at += step;
-    }
-    highest
+        None
+    })
 }
 
 impl<'a> Frame<'a> {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
@@ -55,7 +55,8 @@ impl Table {
     }
 }
 
-/// One sealed segment, mapped. Cheap to share; stays readable after a purge has unlinked its file.
+/// One sealed segment, mapped. Cheap to share; stays readable after a purge has unlinked its file, which is not recycled
+/// while this exists.
 ///
 /// Segments may overlap after a truncation: of several that hold an index, the newest is authoritative, see [`find`]. A segment
 /// whose last entry is not above the current snapshot is obsolete.
@@ -64,7 +65,10 @@ pub struct SealedSegment {
     id: SegmentId,
     seed: Seed,
     table: Table,
+    /// No slice of it may outlive `self`: entries are copied out.
     file: Arc<dyn Mapped>,
+    /// Declared after `file`, and so dropped after it.
+    mapping: Arc<()>,
 }
 
 // The file is only read, so a panic leaves no broken state; `dyn Mapped` does not declare that.
@@ -73,7 +77,12 @@ impl std::panic::RefUnwindSafe for SealedSegment {}
 
 impl SealedSegment {
     pub(crate) fn new(path: PathBuf, id: SegmentId, seed: Seed, table: Table, file: Arc<dyn Mapped>) -> Self {
-        Self { path, id, seed, table, file }
+        Self { path, id, seed, table, file, mapping: Arc::new(()) }
+    }
+
+    /// A reference that is dead once the file is no longer mapped.
+    pub(crate) fn mapping(&self) -> Weak<()> {
+        Arc::downgrade(&self.mapping)
     }
 
     /// The segment's number; later ones are greater.

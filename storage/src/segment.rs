@@ -1,4 +1,4 @@
-//! Segment files: their names, their header block, and how they are created.
+//! Segment files: their names, their header block, and how they are created and recycled.
 //!
 //! A segment is renamed into place only after its header and zero fill are durable, so a named segment is never incomplete: a bad
 //! header, or a length other than the header's capacity, is damage.
@@ -10,7 +10,7 @@
 //! | 12     | 4     | header length  | 4096                                                       |
 //! | 16     | 16    | disk id        | the same in every file of a directory                      |
 //! | 32     | 8     | segment id     | the one in the name                                        |
-//! | 40     | 8     | salt           | random, per file                                           |
+//! | 40     | 8     | salt           | random, per file; a recycled file keeps it                 |
 //! | 48     | 8     | capacity       | bytes of the file                                          |
 //! | 56     | 4     | reserved       | 0                                                          |
 //! | 60     | 4     | crc            | CRC-32 of bytes 0..60                                      |
@@ -40,6 +40,8 @@ pub(crate) const ID_END: SegmentId = SegmentId(1 << 32);
 pub(crate) const CAPACITY_MAX: u64 = 1 << 30;
 /// The smallest valid segment: header, OPEN, and the space reserved for SYNCED and SEAL.
 pub(crate) const CAPACITY_MIN: u64 = HEADER_LEN + record::OPEN_LEN + record::RESERVE;
+/// The last bytes of a recycled file, until the log overwrites them: what follows the frames may be of an earlier use.
+pub(crate) const RECYCLED: [u8; 8] = *b"RECYCLED";
 /// Zeros are written in pieces of this many bytes.
 const ZEROS_STEP: usize = 1 << 20;
 
@@ -196,8 +198,31 @@ pub(crate) fn make<F: Fs>(
     write_all_at(&temp, &head, 0).map_err(IoFailed::before("write", &path))?;
     fill_zeros(&temp, head.len() as u64..header.capacity, Some(pace))
         .map_err(IoFailed::before("write", &path))?;
-    temp.sync_data().map_err(IoFailed::before("sync", &path))?;
-    let file = fs.persist(temp, &path).map_err(IoFailed::one_name("name", &path))?;
+    publish(fs, dir, temp, &path)
+}
+
+/// Makes a segment durably of `temp`, a purged segment whose old name is durably gone. `header` differs from the file's old one
+/// in its id alone, which is what makes every old frame fail its checksum (FORMAT.md has the proof).
+pub(crate) fn recycle<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    header: &Header,
+    temp: F::Temp,
+) -> Result<F::File, IoFailed> {
+    let path = dir.join(file_name(header.id));
+    // The block after the header is cleared too: a spare has zeros where OPEN belongs.
+    let mut head = vec![0; 2 * HEADER_LEN as usize];
+    head[..FIELDS_LEN].copy_from_slice(&header.encode());
+    write_all_at(&temp, &head, 0).map_err(IoFailed::before("write", &path))?;
+    write_all_at(&temp, &RECYCLED, header.capacity - RECYCLED.len() as u64)
+        .map_err(IoFailed::before("write", &path))?;
+    publish(fs, dir, temp, &path)
+}
+
+/// Gives a segment its name once its content is durable.
+fn publish<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailed> {
+    temp.sync_data().map_err(IoFailed::before("sync", path))?;
+    let file = fs.persist(temp, path).map_err(IoFailed::one_name("name", path))?;
     fs.sync_dir(dir).map_err(IoFailed::naming("sync", dir))?;
     Ok(file)
 }

@@ -144,7 +144,7 @@ pub enum DumpLine {
     End {
         /// Where they end.
         at: Lsn,
-        /// Why the bytes there are not a frame; `None` for zeros or the end of the file.
+        /// Why the bytes there are not a frame; `None` for zeros, the end of the file, or what an earlier use left in it.
         what: Option<&'static str>,
     },
 }
@@ -173,7 +173,7 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                     offset += frame.len();
                 }
                 Found::Zero => break None,
-                Found::Bad { what, .. } => break Some(what),
+                Found::Bad { what, .. } => break (segment.written_from(offset) > 0).then_some(what),
             }
         };
         show(DumpLine::End { at: id.at(offset), what });

@@ -16,6 +16,7 @@ mod chore;
 mod latch;
 mod pace;
 mod queue;
+mod recycle;
 mod stats;
 mod write;
 
@@ -40,6 +41,7 @@ use crate::segment::{self, HEADER_LEN, Header, IoFailed};
 use crate::state::LogState;
 use crate::types::{Batch, DiskId, Entry, Index, Position};
 use queue::Queue;
+use recycle::Pool;
 use write::Write;
 
 /// A disk with room for this many more segments is not nearly full: no node accepts more than that before it writes.
@@ -64,6 +66,8 @@ pub struct Wal<F: Fs> {
     spares: VecDeque<Spare<F>>,
     /// Spares left by an earlier run, with their sizes. Each is recreated before it is used.
     stale: Vec<(SegmentId, u64)>,
+    /// Purged segments that are kept for reuse.
+    pool: Pool<F>,
     queue: Queue,
     /// The state after the last frame that left the queue.
     written: LogState,
@@ -82,7 +86,7 @@ pub struct Wal<F: Fs> {
     /// The number of chore steps that [`Wal::chore_got_on`] has reported.
     steps_told: u64,
     no_space: NoSpace,
-    /// Free bytes on the disk after the last spare was created; 0 before the first.
+    /// Free bytes on the disk after the last spare was created, kept segments counted as free; 0 before the first.
     free: u64,
     /// The last purge found no space to unlink; the next one waits for [`Wal::retry_chores`].
     purge_waits: bool,
@@ -219,6 +223,7 @@ impl<F: Fs> Wal<F> {
             live: from.live,
             spares: VecDeque::new(),
             stale: from.stale,
+            pool: Pool::new(),
             queue: Queue::new(from.state),
             written: from.state,
             settled: from.state,
@@ -298,7 +303,7 @@ impl<F: Fs> Wal<F> {
         Some(self.room().saturating_sub(FOR_VOTES) + self.spares.len() as u64 * each)
     }
 
-    /// Free bytes on the disk after the last segment was created; 0 before the first.
+    /// Free bytes on the disk after the last segment was created; 0 before the first. Segments kept for reuse count as free.
     pub fn free_bytes(&self) -> u64 {
         self.free
     }
@@ -315,12 +320,13 @@ impl<F: Fs> Wal<F> {
         self.active.header.frames_end().saturating_sub(self.active.offset)
     }
 
-    /// The directory's disk usage in bytes: segments in use, spares and the current snapshot.
+    /// The directory's disk usage in bytes: segments in use, spares, segments kept for reuse and the current snapshot.
     pub fn disk_bytes(&self) -> u64 {
         let live: u64 = self.live.iter().map(|segment| segment.bytes).sum();
         let spares: u64 = self.spares.iter().map(|spare| spare.header.capacity).sum();
         let stale: u64 = self.stale.iter().map(|&(_, bytes)| bytes).sum();
-        live + spares + stale + self.written.snapshot.map_or(0, |snapshot| snapshot.length)
+        let snapshot = self.written.snapshot.map_or(0, |snapshot| snapshot.length);
+        live + spares + stale + self.pool.bytes() + snapshot
     }
 
     /// Bytes of frames that recovery would replay, which is what compaction would free. Hard states and truncations count too, so

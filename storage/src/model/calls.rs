@@ -1,13 +1,13 @@
 //! The file traits on the model disk, and the effect of each fault on them.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::fault::{Effect, Op};
 use super::random::Random;
-use super::{ModelFile, ModelFs, ModelLock, ModelTemp};
+use super::{ModelFile, ModelFs, ModelLock, ModelTemp, State};
 use crate::fs::{Claim, File, Fs, LOCK, LockError};
 
 /// What a sync does with the dirty data.
@@ -146,6 +146,17 @@ impl Drop for ModelLock {
     }
 }
 
+/// An unused temporary name. Some may be left over from before a crash.
+fn temp_name(state: &mut State, dir: &Path) -> PathBuf {
+    loop {
+        state.temps += 1;
+        let path = dir.join(format!("tmp-{:06}", state.temps));
+        if state.disk.find(&path).is_none() {
+            return path;
+        }
+    }
+}
+
 impl Fs for ModelFs {
     type File = ModelFile;
     type Temp = ModelTemp;
@@ -186,14 +197,7 @@ impl Fs for ModelFs {
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
-            // A name may be left over from before a crash.
-            let path = loop {
-                state.temps += 1;
-                let path = dir.join(format!("tmp-{:06}", state.temps));
-                if state.disk.find(&path).is_none() {
-                    break path;
-                }
-            };
+            let path = temp_name(state, dir);
             let inode = state.disk.create(&path);
             Ok(ModelTemp { file: state.file(self, inode, &path, true)?, persisted: false })
         })
@@ -210,6 +214,18 @@ impl Fs for ModelFs {
             }
             failed?;
             state.file(self, temp.file.inode, to, true)
+        })
+    }
+
+    fn retire(&self, path: &Path) -> io::Result<ModelTemp> {
+        self.call(Op::Persist, path, None, |state, effect| {
+            let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
+            let (to, failed) = (temp_name(state, path.parent().unwrap_or(path)), plain(effect));
+            if failed.is_ok() || effect != Some(Effect::Enospc) && state.random.one_in(2) {
+                state.disk.rename(path, &to);
+            }
+            failed?;
+            Ok(ModelTemp { file: state.file(self, inode, &to, true)?, persisted: false })
         })
     }
 

@@ -1,4 +1,4 @@
-//! The only `unsafe` code: a read-only memory map of a file that is no longer written.
+//! The only `unsafe` code: a read-only memory map of a file that is not written while the map exists.
 //!
 //! Touching a mapped page that is unreadable, or beyond the end of a truncated file, raises SIGBUS and kills the application. So
 //! each range is first populated, which returns an error instead, and then copied at once. No slice of the map is returned,
@@ -17,8 +17,10 @@ use crate::fs::Mapped;
 
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
 pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
-    // SAFETY: only sealed segments and published snapshots are mapped. Neither is written again or truncated (the directory is
-    // locked, and files leave it only by unlink), so the mapped bytes do not change.
+    // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
+    // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
+    // the writer that sealed it, after the one `SealedSegment` that maps it is dropped (`wal/recycle.rs`). So the mapped bytes do
+    // not change.
     match unsafe { Mmap::map(&file) } {
         // Populating an empty range probes for kernel support (Linux 5.14 and later).
         Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => Ok(Arc::new(Populated(map))),

@@ -12,7 +12,7 @@ use super::walk::{AtEnd, Walked};
 pub(super) enum Found {
     /// Never written.
     Zero,
-    /// Written, but not a valid frame.
+    /// Written, but not a valid frame. In a recycled file it may be of an earlier use, and the end a clean one.
     Bad,
 }
 

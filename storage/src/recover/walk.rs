@@ -12,6 +12,9 @@ use crate::types::{Entry, Index, Position};
 use super::replay::{Next, Replay};
 use super::survey::{Survey, read_segment};
 
+/// Bytes that a disk writes whole or not at all.
+const SECTOR: u64 = 512;
+
 /// A log, read from its beginning to its end.
 #[derive(Debug)]
 pub(crate) struct Walked {
@@ -57,6 +60,25 @@ pub(crate) struct Loaded {
     pub(crate) header: Header,
     pub(crate) seed: Seed,
     pub(crate) bytes: Vec<u8>,
+}
+
+impl Loaded {
+    /// Bytes from `offset`, where the valid frames end, up to the last non-zero byte that was written to this segment.
+    pub(crate) fn written_from(&self, offset: u64) -> u64 {
+        let mut end = self.bytes.len() as u64;
+        // In a recycled file only two things are surely not of an earlier use: the sector in which the last valid frame ends,
+        // which was written whole, and frames with an intact header.
+        if self.bytes.ends_with(&segment::RECYCLED) {
+            let claimed = record::claimed_end(&self.seed, &self.bytes, offset).unwrap_or(0);
+            end = end.min(claimed.max(offset.next_multiple_of(SECTOR)));
+        }
+        let mut behind = self.bytes.get(offset as usize..end as usize).unwrap_or_default();
+        // Most of the rest is zeros: skip them in blocks.
+        while let Some((before, _)) = behind.split_last_chunk().filter(|(_, last)| **last == [0; 256]) {
+            behind = before;
+        }
+        behind.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
+    }
 }
 
 /// Walks the log, and keeps the entries whose payload begins with `keep`. Changes nothing.
@@ -206,14 +228,9 @@ impl Walked {
         self.replay.said <= self.durable
     }
 
-    /// Bytes after the log's end, up to the last non-zero byte.
+    /// Bytes after the log's end that were written to this segment.
     pub(crate) fn written_behind_end(&self) -> u64 {
-        let mut behind = self.tail.bytes.get(self.end.offset() as usize..).unwrap_or_default();
-        // Most of the rest is zeros: skip them in blocks.
-        while let Some((before, _)) = behind.split_last_chunk().filter(|(_, last)| **last == [0; 256]) {
-            behind = before;
-        }
-        behind.iter().rposition(|&byte| byte != 0).map_or(0, |last| last as u64 + 1)
+        self.tail.written_from(self.end.offset())
     }
 
     /// The entries above `base` in the last segment, with copies of their payloads.

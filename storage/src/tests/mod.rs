@@ -5,6 +5,7 @@ mod damage;
 mod forged;
 mod os;
 mod recovery;
+mod recycling;
 mod sealed;
 mod threads;
 mod writing;

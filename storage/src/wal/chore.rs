@@ -2,10 +2,12 @@
 //!
 //! At most one chore runs at a time, so spares appear in order and each directory sync completes before the next rename.
 
+use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use super::recycle::{Keep, Kept, Source, Used};
 use super::{Latch, NoSpace, Pace, Spare, Wal};
 use crate::error::{StoreError, is_no_space, lacks_descriptors};
 use crate::fs::Fs;
@@ -20,21 +22,28 @@ use crate::types::{DiskId, Position};
 #[doc(alias("SegmentMaintenance"))]
 #[must_use]
 pub struct Chore<F: Fs> {
+    work: Work<F>,
+    site: Site<F>,
+}
+
+/// The directory in which a chore works, and what the chore shares with the log.
+struct Site<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
     latch: Latch,
     pace: Arc<Pace>,
-    work: Work,
     /// Held while the chore runs, even when the log is dropped meanwhile.
     _lock: Arc<Mutex<F::Lock>>,
 }
 
-enum Work {
+enum Work<F: Fs> {
     /// Create the segment `id`, replacing any file that an earlier run left under its name.
-    Spare { id: SegmentId, capacity: u64 },
-    /// Unlink the segments before `start`, oldest first, and the snapshot files below `base`.
-    Purge { start: SegmentId, base: Position },
+    Spare { id: SegmentId, capacity: u64, source: Source<F> },
+    /// Unlink or keep the segments before `start`, oldest first, and unlink the snapshot files below `base`.
+    Purge { start: SegmentId, base: Position, keep: Keep },
+    /// Unlink segments that were kept for reuse.
+    Release(VecDeque<Kept<F>>),
 }
 
 /// The outcome of a [`Chore`].
@@ -46,15 +55,20 @@ enum Done<F: Fs> {
         spare: Spare<F>,
         /// Free bytes on the disk afterwards.
         free: u64,
+        recycled: bool,
     },
     /// No space for a spare, even after unlinking the stale spare `unlinked` of an earlier run.
-    NoRoom { unlinked: Option<SegmentId> },
+    NoRoom {
+        unlinked: Option<SegmentId>,
+    },
     Purged {
         /// The oldest segment that may remain.
         start: SegmentId,
         /// No snapshot file below this position remains; `None` if the purge was interrupted.
         base: Option<Position>,
+        kept: Vec<Kept<F>>,
     },
+    Released,
     /// The file system needs free space even to unlink.
     NotPurged,
     /// A transient shortage of another resource; nothing was done.
@@ -80,20 +94,20 @@ impl<F: Fs> Wal<F> {
             return None;
         }
         let work = match self.pace.is_awaited() {
-            true => self.spare().or_else(|| self.purge()),
-            false => self.purge().or_else(|| self.spare()),
+            true => self.spare().or_else(|| self.purge()).or_else(|| self.release()),
+            false => self.purge().or_else(|| self.spare()).or_else(|| self.release()),
         }?;
         self.chore_out = true;
         let lock = Arc::clone(&self.lock);
-        Some(Chore {
+        let site = Site {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
             disk: self.disk,
             latch: self.latch.clone(),
             pace: self.pace.clone(),
-            work,
             _lock: lock,
-        })
+        };
+        Some(Chore { work, site })
     }
 
     /// Records a chore's outcome.
@@ -104,39 +118,55 @@ impl<F: Fs> Wal<F> {
         self.latch.check()?;
         self.chore_out = false;
         match done.0 {
-            Done::Spare { spare, free } => {
+            Done::Spare { spare, free, recycled } => {
                 self.stale.retain(|&(id, _)| id != spare.header.id);
                 self.spares.push_back(spare);
-                (self.no_space, self.free) = (NoSpace::Fine, free);
+                (self.no_space, self.free) = (NoSpace::Fine, free.saturating_add(self.pool.bytes()));
+                self.counters.segments_recycled += u64::from(recycled);
+                if free < self.free_min() {
+                    self.release_kept_segments();
+                }
             }
             Done::NoRoom { unlinked } => {
                 self.stale.retain(|&(id, _)| Some(id) != unlinked);
                 (self.no_space, self.free) = (NoSpace::Wait, 0);
+                self.release_kept_segments();
             }
             Done::NotPurged => self.purge_waits = true,
             Done::PutOff => self.chores_wait = true,
-            Done::Purged { start, base } => {
+            Done::Released => self.made_room(),
+            Done::Purged { start, base, kept } => {
                 self.live.retain(|segment| segment.id >= start);
                 self.swept = base.unwrap_or(self.swept);
-                if self.no_space == NoSpace::Wait {
-                    sometimes!("a purge made room for a spare");
-                    self.no_space = NoSpace::Retry;
-                }
+                self.pool.on_purged(start, kept);
+                self.made_room();
             }
         }
         Ok(())
     }
 
-    fn spare(&self) -> Option<Work> {
+    fn made_room(&mut self) {
+        if self.no_space == NoSpace::Wait {
+            sometimes!("a purge made room for a spare");
+            self.no_space = NoSpace::Retry;
+        }
+    }
+
+    fn release(&mut self) -> Option<Work<F>> {
+        self.pool.surplus().map(Work::Release)
+    }
+
+    fn spare(&mut self) -> Option<Work<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
         let wanted = self.spares.len() < self.options.spares && self.no_space != NoSpace::Wait && id < ID_END;
-        wanted.then_some(Work::Spare { id, capacity: self.options.segment_bytes })
+        let capacity = self.options.segment_bytes;
+        wanted.then(|| Work::Spare { id, capacity, source: self.pool.source(capacity) })
     }
 
     /// A segment may be deleted once recovery would start after it: at the newest segment from which on the log has every entry
     /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
     /// cut.
-    fn purge(&self) -> Option<Work> {
+    fn purge(&self) -> Option<Work<F>> {
         if self.purge_waits {
             return None;
         }
@@ -144,7 +174,7 @@ impl<F: Fs> Wal<F> {
         let starts = |segment: &&super::Live| segment.before <= base.index && segment.open() < self.durable;
         let start = self.live.iter().rev().find(starts)?.id;
         let wanted = self.live.front().is_some_and(|oldest| oldest.id < start) || self.swept != base;
-        wanted.then_some(Work::Purge { start, base })
+        wanted.then(|| Work::Purge { start, base, keep: self.keep(start) })
     }
 }
 
@@ -154,10 +184,17 @@ impl<F: Fs> Chore<F> {
     /// # Errors
     /// [`StoreError::Io`], which also fails the log that issued the chore.
     pub fn run(self) -> Result<ChoreDone<F>, StoreError> {
+        self.site.run(self.work)
+    }
+}
+
+impl<F: Fs> Site<F> {
+    fn run(&self, work: Work<F>) -> Result<ChoreDone<F>, StoreError> {
         self.latch.check()?;
-        let done = node_file::still_of(&self.fs, &self.dir, self.disk).and_then(|_| match self.work {
-            Work::Spare { id, capacity } => self.spare(id, capacity),
-            Work::Purge { start, base } => self.purge(start, base),
+        let done = node_file::still_of(&self.fs, &self.dir, self.disk).and_then(|_| match work {
+            Work::Spare { id, capacity, source } => self.spare(id, capacity, source),
+            Work::Purge { start, base, keep } => self.purge(start, base, keep),
+            Work::Release(kept) => self.release(kept),
         });
         match done {
             Err(failed) if is_shortage(&failed) => {
@@ -172,7 +209,16 @@ impl<F: Fs> Chore<F> {
 
     /// Creates a spare. On a full disk it unlinks the stale spare of the same name and retries: at startup that may be the only
     /// space.
-    fn spare(&self, id: SegmentId, capacity: u64) -> Result<Done<F>, IoFailed> {
+    fn spare(&self, id: SegmentId, capacity: u64, source: Source<F>) -> Result<Done<F>, IoFailed> {
+        match source {
+            Source::New => {}
+            Source::Replacing(kept) => drop(kept),
+            Source::Recycled(kept) => match self.recycle(id, kept) {
+                // The file is unlinked now, which may be the space for a new one.
+                Err(failed) if failed.lacks_space() => {}
+                done => return done,
+            },
+        }
         let mut unlinked = None;
         loop {
             match self.make_spare(id, capacity) {
@@ -198,36 +244,77 @@ impl<F: Fs> Chore<F> {
 
     fn make_spare(&self, id: SegmentId, capacity: u64) -> Result<Done<F>, IoFailed> {
         let failed = |op| IoFailed::before(op, &self.dir);
-        let available = self.fs.available_space(&self.dir).map_err(failed("get the free space of"))?;
-        let Some(free) = available.checked_sub(capacity) else {
+        let Some(free) = self.free()?.checked_sub(capacity) else {
             return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));
         };
         let salt = segment::salt(&self.fs).map_err(failed("generate a salt for"))?;
         let header = Header { disk: self.disk, id, salt, capacity };
         let file = segment::make(&self.fs, &self.dir, &header, &[], &self.pace)?;
-        Ok(Done::Spare { spare: Spare { header, file }, free })
+        Ok(Done::Spare { spare: Spare { header, file }, free, recycled: false })
     }
 
-    /// Unlinks the files one by one. Stops early, after at least one, if the writer is waiting for a spare.
-    fn purge(&self, start: SegmentId, base: Position) -> Result<Done<F>, IoFailed> {
-        let names = self.fs.list(&self.dir).map_err(IoFailed::before("list", &self.dir))?;
-        let passed = |name: &&String| segment::parse_file_name(name).is_some_and(|id| id < start);
-        let old = |name: &&String| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index);
-        let mut done = Done::Purged { start, base: Some(base) };
-        for (at, name) in names.iter().filter(passed).chain(names.iter().filter(old)).enumerate() {
-            if at > 0 && self.pace.is_awaited() {
-                sometimes!("a purge made way for a spare");
-                done = Done::Purged { start: segment::parse_file_name(name).unwrap_or(start), base: None };
-                break;
-            }
-            match self.unlink(&self.dir.join(name)) {
-                Err(failed) if failed.lacks_space() => return Ok(Done::NotPurged),
-                unlinked => unlinked?,
-            };
+    fn recycle(&self, id: SegmentId, Kept { used, file }: Kept<F>) -> Result<Done<F>, IoFailed> {
+        let free = self.free()?;
+        let header = Header { id, ..used.header };
+        let file = segment::recycle(&self.fs, &self.dir, &header, file)?;
+        sometimes!("a purged segment was recycled");
+        Ok(Done::Spare { spare: Spare { header, file }, free, recycled: true })
+    }
+
+    fn free(&self) -> Result<u64, IoFailed> {
+        self.fs.available_space(&self.dir).map_err(IoFailed::before("get the free space of", &self.dir))
+    }
+
+    fn release(&self, kept: VecDeque<Kept<F>>) -> Result<Done<F>, IoFailed> {
+        for file in kept {
+            drop(file);
             self.pace.got_on();
         }
         self.fs.sync_dir(&self.dir).map_err(IoFailed::naming("sync", &self.dir))?;
-        Ok(done)
+        Ok(Done::Released)
+    }
+
+    /// Unlinks or keeps the files one by one. Stops early, after at least one, if the writer is waiting for a spare. Kept files
+    /// reach the pool only after the directory sync: a crash must not bring back the old name of a file with a new header.
+    fn purge(&self, start: SegmentId, base: Position, mut keep: Keep) -> Result<Done<F>, IoFailed> {
+        if !keep.segments.is_empty() && self.free()? < keep.free_min {
+            keep.segments.clear();
+        }
+        let names = self.fs.list(&self.dir).map_err(IoFailed::before("list", &self.dir))?;
+        let passed = |name: &&String| segment::parse_file_name(name).is_some_and(|id| id < start);
+        let old = |name: &&String| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index);
+        let (mut reached, mut swept, mut kept) = (start, Some(base), Vec::new());
+        for (at, name) in names.iter().filter(passed).chain(names.iter().filter(old)).enumerate() {
+            let id = segment::parse_file_name(name);
+            if at > 0 && self.pace.is_awaited() {
+                sometimes!("a purge made way for a spare");
+                (reached, swept) = (id.unwrap_or(start), None);
+                break;
+            }
+            let used = keep.segments.iter().find(|used| Some(used.header.id) == id);
+            match self.keep_or_unlink(&self.dir.join(name), used) {
+                Err(failed) if failed.lacks_space() => return Ok(Done::NotPurged),
+                file => kept.extend(file?),
+            }
+            self.pace.got_on();
+        }
+        self.fs.sync_dir(&self.dir).map_err(IoFailed::naming("sync", &self.dir))?;
+        Ok(Done::Purged { start: reached, base: swept, kept })
+    }
+
+    /// Keeps the file if it is `used` and can be renamed.
+    fn keep_or_unlink(&self, path: &Path, used: Option<&Used>) -> Result<Option<Kept<F>>, IoFailed> {
+        if let Some(used) = used {
+            match self.fs.retire(path) {
+                Ok(file) => return Ok(Some(Kept { used: used.clone(), file })),
+                // These failures have renamed nothing.
+                Err(error) if is_no_space(&error) || lacks_descriptors(&error) => {}
+                Err(error)
+                    if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::NotFound) => {}
+                Err(error) => return Err(IoFailed::naming("rename", path)(error)),
+            }
+        }
+        self.unlink(path).map(|_| None)
     }
 
     /// Returns whether the file existed.

@@ -49,5 +49,7 @@ counters! {
     named {
         /// In-place writes that found no disk space.
         writes_without_room,
+        /// Spares made of a purged segment, without writing zeros.
+        segments_recycled,
     }
 }

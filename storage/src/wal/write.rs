@@ -58,6 +58,7 @@ impl<F: Fs> Wal<F> {
                 synced.waiting_for_spare &= synced.sealed.is_none() && self.spares.is_empty();
             } else {
                 self.counters.writes_without_room += 1;
+                self.release_kept_segments();
                 self.unfinished = Some(write);
                 synced.waiting_for_spare = true;
             }
@@ -180,7 +181,7 @@ impl<F: Fs> Wal<F> {
         Ok(attested)
     }
 
-    /// Probes the disk: overwrites the zeros after the log's end with zeros, and syncs. "No space" also counts as a response.
+    /// Probes the disk: writes zeros after the log's end, and syncs. "No space" also counts as a response.
     fn touch(&mut self) -> Result<(), StoreError> {
         self.buffer.resize(FRAME_ALIGN as usize, 0);
         let Active { file, path, offset, .. } = &self.active;
@@ -252,13 +253,15 @@ impl<F: Fs> Wal<F> {
         };
         let full = std::mem::replace(&mut self.active, next);
         let map = full.file.mapped().map_err(|source| self.latch.fail("map", &full.path, 0, source))?;
-        Ok(Some(Arc::new(SealedSegment::new(full.path, full.header.id, full.seed, full.table, map))))
+        let sealed = SealedSegment::new(full.path, full.header.id, full.seed, full.table, map);
+        self.pool.on_sealed(full.header, &sealed);
+        Ok(Some(Arc::new(sealed)))
     }
 }
 
 /// Writes all of `bytes`. Returns `false` if there is no space; the same bytes may then be retried at the same offset.
 ///
-/// The write is padded with zeros (over zeros) to the end of the page. A partial write to an uncached page would have to read the
+/// The write is padded with zeros to the end of the page. A partial write to an uncached page would have to read the
 /// page first, and queue behind other reads on this disk. The first page was written just before.
 fn place(
     file: &impl File,

@@ -26,6 +26,7 @@ mod flipped_bits;
 mod ghosts;
 mod no_place;
 mod random;
+mod recycling;
 mod story;
 mod stray_writes;
 mod world;

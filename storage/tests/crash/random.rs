@@ -1,8 +1,8 @@
 //! Random steps, faults and crashes beside a story that knows what must be there. Each run has a seed, and
 //! the seed is in every failure.
 
-use raftmap_storage::Options;
 use raftmap_storage::model::{Cut, Effect, Fault, ModelFs, Op, Random};
+use raftmap_storage::{Options, marks};
 
 use crate::sample;
 use crate::world::{Act, World, attempt_open, open_and_read_with, options};
@@ -127,8 +127,13 @@ fn random_steps_faults_and_crashes() {
         Some(seed) => seed..seed + 1,
         None => 0..sample(600, 100_000),
     };
+    let mut recycled = 0;
+    marks::take(|_| ());
     for seed in seeds {
         let replay = "cargo test -p raftmap-storage --test crash random_steps_faults_and_crashes";
         run(seed).unwrap_or_else(|error| panic!("{error}\nRAFTMAP_SEED={seed} {replay}"));
+        marks::take(|mark| recycled += u64::from(mark == "a purged segment was recycled"));
     }
+    println!("{recycled} segments recycled");
+    assert!(recycled > 20 || wanted.is_some(), "{recycled} segments recycled");
 }

@@ -225,7 +225,8 @@ impl World {
             self.fs.keep_photos();
         }
         self.note();
-        let (wal, state) = open_and_read_with(&self.fs, self.options)?;
+        let (mut wal, state) = open_and_read_with(&self.fs, self.options)?;
+        wal.recycle_segments(2 * self.options.segment_bytes);
         let at = self.story.place(&state)?;
         self.story.settle(at);
         self.note();

@@ -5,10 +5,14 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use raftmap_storage::os::OsFs;
-use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, Term};
+use raftmap_storage::snapshot::{Header, Writer};
+use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, Membership, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{Chore, Identity, Options, open};
 
 type Failed = Box<dyn std::error::Error>;
+
+/// The log is compacted at this size, by an empty snapshot, and its segments are recycled.
+const LOG_BYTES_MAX: u64 = 128 << 20;
 
 fn main() -> Result<(), Failed> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -18,17 +22,27 @@ fn main() -> Result<(), Failed> {
     let (batch, bytes, seconds): (u64, usize, u64) = (batch.parse()?, bytes.parse()?, seconds.parse()?);
     let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
     let (mut wal, _) = open(OsFs, Path::new(dir), identity, Options::new(None, 1 << 20))?;
+    wal.recycle_segments(LOG_BYTES_MAX);
     wal.push(0, Batch { hard_state: Some(HardState { term: Term(1), vote: None }), ..Batch::default() })?;
     // As in a node, another thread makes the next files.
     let ((chores, to_do), (done, results)) = (channel::<Chore<OsFs>>(), channel());
     std::thread::spawn(move || to_do.iter().try_for_each(|chore| done.send(chore.run())));
     let (start, mut micros, mut last) = (Instant::now(), Vec::new(), 0);
+    let mut compacted_at = 0;
     while start.elapsed() < Duration::from_secs(seconds) {
         let entries: Vec<Entry> =
             (last + 1..=last + batch).map(|at| Entry::new(Position::new(at, 1), value(bytes, at).into())).collect();
         last += batch;
+        let mut snapshot = None;
+        if wal.stats().bytes - compacted_at >= LOG_BYTES_MAX {
+            compacted_at = wal.stats().bytes;
+            let membership = Membership { voters: [identity.node].into() };
+            let header = Header { position: Position::new(last, 1), cluster: identity.cluster, membership };
+            let published = Writer::create(OsFs, Path::new(dir), header)?.publish()?;
+            snapshot = Some(SnapshotMark { snapshot: published, reset: false });
+        }
         let begun = Instant::now();
-        wal.push(last, Batch { entries, ..Batch::default() })?;
+        wal.push(last, Batch { entries, snapshot, ..Batch::default() })?;
         while wal.queued() {
             wal.next_chore().into_iter().try_for_each(|chore| chores.send(chore))?;
             let waits = wal.sync()?.waiting_for_spare;

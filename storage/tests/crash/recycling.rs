@@ -1,0 +1,123 @@
+//! Segments that are recycled, more than once: crashed behind every call, with every call failing, and damaged.
+
+use raftmap_storage::Options;
+use raftmap_storage::model::{Cut, Effect, Fault, ModelFs};
+
+use crate::damage::{Small, Verdict, frames};
+use crate::explore::Explorer;
+use crate::sample;
+use crate::world::{Act, Moment, World, segments};
+
+use Act::*;
+
+/// Fills a segment and purges the one before it. Every round has its frames at the same offsets, so new frames end where old ones
+/// begin.
+const ROUND: &[Act] = &[TO_PAGE_END, Sync, Chores, Append(2, 600), Snapshot(0), Sync, Chores, Idle];
+/// With OPEN before it and SYNCED after it, this fills a page: no zeros are written behind it.
+const TO_PAGE_END: Act = Append(1, 3880);
+/// More than one page of frames, since recycling clears the first.
+const SEGMENT: usize = 16384;
+
+fn world(seed: u64, photos: bool) -> World {
+    let options = Options { segment_bytes: SEGMENT as u64, payload_max: 4000, spares: 1, batch_bytes: 8192 };
+    World::with(ModelFs::new(seed), options, photos).unwrap()
+}
+
+fn script() -> Vec<Act> {
+    // No snapshot, and so no other directory sync, comes between this purge and the recycling of its file.
+    let without_snapshot = [TO_PAGE_END, Sync, Chores, Overwrite(1), Append(2, 3880), Sync, Chores];
+    [&ROUND.repeat(4)[..], &without_snapshot].concat()
+}
+
+fn recycled(world: &mut World) -> u64 {
+    let named = world.wal().counters().named();
+    named.into_iter().find(|(name, _)| *name == "log_segments_recycled").unwrap().1
+}
+
+/// Whether a recycled file with its new header is on the disk under a name that begins with `prefix`.
+fn has_recycled(disk: &ModelFs, prefix: &str) -> bool {
+    segments(disk).iter().any(|path| {
+        let named = path.file_name().unwrap().to_string_lossy().starts_with(prefix);
+        let bytes = disk.peek(path).unwrap();
+        named
+            && bytes.starts_with(b"RAFTMAP")
+            && bytes.len() == SEGMENT
+            && bytes[4096] == 0
+            && bytes.ends_with(b"RECYCLED")
+    })
+}
+
+#[test]
+fn crashes_while_segments_are_recycled() {
+    let mut world = world(31, true);
+    world.run(&script()).unwrap();
+    assert!(recycled(&mut world) >= 4, "{} segments", recycled(&mut world));
+    let (_, _, moments) = world.finish();
+    let count = |prefix| moments.iter().filter(|moment| has_recycled(&moment.disk, prefix)).count();
+    assert!(count("tmp-") >= 8 && count("seg-") >= 8, "no crash inside a recycling");
+    let mut explorer = Explorer::new("crashes_while_segments_are_recycled");
+    moments.iter().for_each(|moment| explorer.crash(moment));
+    println!("{} moments, {} inside a recycling, {} opens", moments.len(), count("tmp-"), explorer.opened);
+}
+
+#[test]
+fn calls_fail_while_segments_are_recycled() {
+    let mut explorer = Explorer::new("calls_fail_while_segments_are_recycled");
+    for effect in [Effect::Eio, Effect::Enospc, Effect::SyncDroppedSome(3)] {
+        for nth in 0.. {
+            let mut world = world(32, false);
+            world.run(&ROUND.repeat(2)).unwrap();
+            let before = recycled(&mut world);
+            world.fs.fail(Fault { on: None, after: nth, effect, lasting: false });
+            let calls = world.fs.calls();
+            let went_on = ROUND.iter().all(|act| world.attempt(*act).unwrap());
+            if world.fs.calls() - calls <= nth {
+                assert!(went_on && recycled(&mut world) > before, "the round recycles nothing");
+                break;
+            }
+            world.fs.heal();
+            if went_on {
+                world.run(ROUND).unwrap_or_else(|error| panic!("{effect:?} at call {nth}: {error}"));
+            }
+            explorer.crash(&Moment {
+                disk: world.fs.clone(),
+                call: nth,
+                story: world.story.clone(),
+                act: None,
+            });
+        }
+    }
+}
+
+/// A lost write shows the frames of the file's earlier use, where a new file would show zeros.
+#[test]
+fn damage_in_a_recycled_segment_is_not_taken_for_the_end() {
+    let mut world = world(33, false);
+    world.run(&ROUND.repeat(4)).unwrap();
+    let earlier = world.fs.kill();
+    world.run(&[TO_PAGE_END, Sync, Chores, Append(2, 600), Sync, Idle]).unwrap();
+    let (disk, story, _) = world.finish();
+    let small = Small::new(&disk.cut(Cut::LoseAll), &story);
+    let in_use = |(_, bytes): &(_, Vec<u8>)| bytes.ends_with(b"RECYCLED") && bytes[4096] != 0;
+    let mut named = small.files().into_iter().filter(|(path, _)| path.extension().is_some());
+    let (path, bytes) = named.rfind(in_use).expect("the log ends in a recycled segment");
+    let (witness, _) = *frames(&bytes).last().unwrap();
+    let old = segments(&earlier)
+        .iter()
+        .map(|path| earlier.peek(path).unwrap())
+        .find(|old| old.len() == SEGMENT && frames(old).len() > 5)
+        .unwrap();
+    for byte in (4096..witness).step_by(sample(23, 1) as usize) {
+        let flipped = small.disk.kill();
+        assert!(flipped.flip(&path, byte, byte as u8 % 8));
+        assert_eq!(small.judge(&flipped, &path, &bytes, byte, "a flipped bit"), Verdict::Refused);
+    }
+    for start in (4096..witness - 512).step_by(512) {
+        let mut lost = bytes.clone();
+        lost[start..start + 512].copy_from_slice(&old[start..start + 512]);
+        let byte = (start..start + 512).find(|&at| lost[at] != bytes[at]).unwrap();
+        let damaged = small.disk.kill();
+        damaged.put(&path, lost);
+        assert_eq!(small.judge(&damaged, &path, &bytes, byte, "a lost write"), Verdict::Refused);
+    }
+}
