@@ -329,6 +329,11 @@ impl<F: Fs> Wal<F> {
         live + spares + stale + self.pool.bytes() + snapshot
     }
 
+    /// Bytes of the purged segments that are kept for reuse.
+    pub fn kept_bytes(&self) -> u64 {
+        self.pool.bytes()
+    }
+
     /// Bytes of frames that recovery would replay, which is what compaction would free. Hard states and truncations count too, so
     /// a log that grows by them alone is seen to grow.
     pub fn log_bytes(&self) -> u64 {

@@ -24,6 +24,9 @@ const SHORTAGE_PAUSE: Duration = Duration::from_millis(100);
 /// without a report, so progress must be reported meanwhile.
 const LOOK: Duration = Duration::from_millis(50);
 
+/// Segments that are kept for reuse are deleted if the log needs none for this long. A snapshot may need their space.
+const KEPT_FOR: Duration = Duration::from_secs(10);
+
 /// A disk is quick while its latest [`QUICK_SYNCS`] syncs took no longer than this.
 const QUICK: Duration = Duration::from_millis(5);
 const QUICK_SYNCS: u32 = 32;
@@ -72,6 +75,8 @@ pub struct LogWriter<F: Fs> {
     retry_at: Option<Duration>,
     /// When the last witness is synced; `None` once it is.
     quiet_at: Option<Duration>,
+    /// When the segments that are kept for reuse are deleted; `None` if there are none.
+    release_at: Option<Duration>,
     /// When the latest sync began.
     began: Duration,
     /// Quick syncs in a row.
@@ -88,6 +93,7 @@ impl<F: Fs> LogWriter<F> {
             no_space: false,
             retry_at: None,
             quiet_at: None,
+            release_at: None,
             began: Duration::ZERO,
             quick: 0,
             stopping: false,
@@ -121,7 +127,9 @@ impl<F: Fs> LogWriter<F> {
             self.retry_at = Some(now + SHORTAGE_PAUSE);
         }
         self.look_at = None;
-        self.wal.chore_done(done)
+        self.wal.chore_done(done)?;
+        self.release_at = (self.wal.kept_bytes() > 0).then_some(now + KEPT_FOR);
+        Ok(())
     }
 
     /// Whether a batch would be durable almost at once: the queue is empty, and the disk is fast. The host is then waiting to
@@ -139,6 +147,9 @@ impl<F: Fs> LogWriter<F> {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
             self.wal.retry_chores();
+        }
+        if self.release_at.take_if(|at| *at <= now).is_some() {
+            self.wal.release_kept_segments();
         }
         let chore = if self.stopping { None } else { self.wal.next_chore() };
         let tell = self.news_of_space().or_else(|| self.news_of_chore(now));
@@ -166,7 +177,9 @@ impl<F: Fs> LogWriter<F> {
         match self.quiet_at {
             Some(at) if at <= now || self.stopping => Step::SyncWitness,
             _ if self.stopping => Step::End,
-            quiet_at => Step::Wait([quiet_at, self.retry_at, self.look_at].into_iter().flatten().min()),
+            quiet_at => Step::Wait(
+                [quiet_at, self.retry_at, self.look_at, self.release_at].into_iter().flatten().min(),
+            ),
         }
     }
 

@@ -153,6 +153,9 @@ pub fn open_sized<F: Fs>(
     let identity = Identity { cluster, node: NodeId(config.id) };
     let (mut wal, mut recovered, kept) =
         raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, CONFIGURATION)?;
+    // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
+    let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
+    wal.recycle_segments(if options.log_follows_map { u64::MAX } else { log_bytes_max });
     let mut configurations = configurations(&kept)?;
     if recovered.fresh {
         tell_of_new_log(options);

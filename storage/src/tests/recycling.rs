@@ -243,3 +243,15 @@ fn the_fuzz_target_has_a_recycled_log() {
         }
     }
 }
+
+#[test]
+fn a_kept_file_that_was_deleted_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = recycling(&OsFs, dir.path(), 8);
+    log.cycle();
+    let kept: Vec<_> =
+        OsFs.list(dir.path()).unwrap().into_iter().filter(|name| name.starts_with("tmp-")).collect();
+    assert!(!kept.is_empty());
+    kept.iter().for_each(|name| std::fs::remove_file(dir.path().join(name)).unwrap());
+    log.cycle();
+}

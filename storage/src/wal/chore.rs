@@ -216,6 +216,8 @@ impl<F: Fs> Site<F> {
             Source::Recycled(kept) => match self.recycle(id, kept) {
                 // The file is unlinked now, which may be the space for a new one.
                 Err(failed) if failed.lacks_space() => {}
+                // An operator has deleted what looked like a leftover.
+                Err(failed) if failed.op == "name" && failed.source.kind() == io::ErrorKind::NotFound => {}
                 done => return done,
             },
         }

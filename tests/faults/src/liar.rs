@@ -141,6 +141,10 @@ impl Fs for Liar {
         Ok(LiarFile::new(OsFs.persist(temp.inner, to)?, self.0))
     }
 
+    fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
+        Ok(LiarFile::new(OsFs.retire(path)?, self.0))
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         OsFs.remove(path)
     }

@@ -336,7 +336,11 @@ impl World {
             return Ok(());
         };
         let files = node.disk.files();
-        let unfinished = files.iter().filter(|path| is_unfinished(path)).count();
+        // A segment that is kept for reuse has a temporary name too, but begins with its OPEN. It counts towards the bytes below.
+        let was_used =
+            |bytes: Vec<u8>| bytes.starts_with(b"RAFTMAP") && bytes.get(SEGMENT_HEADER as usize) == Some(&1);
+        let is_kept = |path: &Path| node.disk.peek(path).is_some_and(was_used);
+        let unfinished = files.iter().filter(|path| is_unfinished(path) && !is_kept(path)).count();
         if unfinished > UNFINISHED_LEFT {
             return Err(format!("{} ends with {unfinished} unfinished files: {files:?}", node.id()));
         }

@@ -149,6 +149,7 @@ pub const RARE: &[&str] = &[
     "a proposal was refused for what is not committed",
     "a purge made room for a spare",
     "a purge made way for a spare",
+    "a purged segment was recycled",
     "a quota was to be set",
     "a read failed",
     "a read waited for its leader's first entry",

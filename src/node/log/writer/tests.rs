@@ -371,6 +371,24 @@ fn a_quiet_log_lets_go_what_its_last_witness_made_superfluous() {
 }
 
 #[test]
+fn a_quiet_log_deletes_the_segments_that_it_kept_for_reuse() {
+    let mut bench = Bench::quiet();
+    bench.writer.wal.recycle_segments(u64::MAX);
+    while bench.writer.wal.stats().rotations < 3 {
+        bench.entry(600);
+        bench.settle();
+    }
+    bench.entry(600);
+    bench.mark_snapshot();
+    bench.settle();
+    assert!(bench.writer.wal.kept_bytes() > 0);
+    bench.now += KEPT_FOR;
+    let release = bench.turn().chore.expect("the time is over");
+    bench.run(release);
+    assert!(!bench.fs.files().iter().any(|path| path.to_string_lossy().contains("tmp-")));
+}
+
+#[test]
 fn an_orderly_stop_writes_everything_that_is_queued() {
     // Its spare is still to be made.
     let mut bench = Bench::new();
