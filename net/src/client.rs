@@ -16,7 +16,7 @@ use crate::is_loopback;
 use crate::limits::Limits;
 use crate::queue::{Bounds, Rejected, SendQueue};
 use crate::server::HELLO_MAX;
-use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame, write_queue};
+use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
 use crate::supervise::{Tasks, lock};
 use crate::tls::{self, AdmitError, Alpn, TlsError};
 
@@ -301,7 +301,7 @@ impl Inner {
             let queue = queue.clone();
             async move {
                 // The reader task reports the closed connection; here an error only stops the writer.
-                let _ = write_queue(&mut send, &queue).await;
+                while send.write_all_chunks(&mut queue.gather().await).await.is_ok() {}
             }
         };
         let writer = self.tasks.handle().spawn(self.tasks.guard("request writer", writer));
@@ -377,6 +377,15 @@ impl ClientConnection {
     /// [`SendError`]; the request was not sent.
     pub fn send(&self, parts: &[Bytes]) -> Result<(), SendError> {
         Ok(self.0.queue.push(REQUEST, parts)?)
+    }
+
+    /// As [`send`](Self::send), for a small message that shares a request with those queued just before and after it. The request's
+    /// payload is `start` and then the messages, at most [`PACK_BYTES_MAX`](crate::PACK_BYTES_MAX) in all.
+    ///
+    /// # Errors
+    /// [`SendError`]; the message was not sent.
+    pub fn send_packed(&self, start: &[u8], message: &[u8]) -> Result<(), SendError> {
+        Ok(self.0.queue.push_packed(0, REQUEST, start, message)?)
     }
 
     /// The id of the connected node, from its certificate.

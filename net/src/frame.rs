@@ -136,6 +136,11 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
+    /// Makes room for this many received bytes at once, so that adding them in pieces moves nothing.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.buffer.reserve(bytes);
+    }
+
     /// The next whole frame, or `None` when more bytes are needed.
     ///
     /// # Errors

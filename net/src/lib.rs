@@ -47,6 +47,7 @@ pub use peers::{
     Class, Event, PeerConfig, PeerHandler, Peers, Port, RenewError, Rival, SnapshotAccept, SnapshotBody,
     SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError,
 };
+pub use queue::PACK_BYTES_MAX;
 pub use server::{ClientService, ClientSession, ReplySender};
 pub use stats::Stats;
 pub use stream::Credit;

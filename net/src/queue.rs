@@ -1,6 +1,7 @@
 //! The send queue of a stream: bounded in bytes, never blocking the sender, and drained in batches.
 //!
-//! Small parts are copied into one buffer, so that a hundred small frames cost one write. Large parts are not copied.
+//! Small parts are copied into one buffer, so that a hundred small frames cost one write. Large parts are not copied. Small
+//! messages can also share a frame, which stays open until the writer takes it.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -13,6 +14,9 @@ use crate::supervise::lock;
 
 /// Parts up to this size are copied: the copy costs less than a chunk of their own would.
 const COPY_MAX: usize = 4 * 1024;
+
+/// Limit on the payload of a frame that small messages share.
+pub const PACK_BYTES_MAX: usize = 48 * 1024;
 
 /// Why a frame was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +46,14 @@ pub(crate) struct SendQueue {
 #[derive(Debug, Default)]
 struct State {
     open: bool,
-    /// Bytes in `chunks` and `tail`.
+    /// Bytes in `chunks` and `tail`, and of the frame in `pack`.
     queued: usize,
     /// Bytes taken by the writer and perhaps not yet written. They still count towards the limit.
     taken: usize,
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
+    /// The kind and the payload so far of a last frame that takes more messages; empty if there is none.
+    pack: (u8, BytesMut),
 }
 
 impl SendQueue {
@@ -82,18 +88,61 @@ impl SendQueue {
             return Err(Rejected::Full);
         }
         let header = frame::header(kind, parts).ok_or(Rejected::Full)?;
+        self.enqueue(
+            spare,
+            |_| HEADER_LEN + length,
+            |state| {
+                state.close_pack();
+                state.add(&header, parts);
+            },
+        )
+    }
+
+    /// Adds `message` to the last frame, if this method opened it and it has room. Otherwise opens a frame that begins with
+    /// `start`.
+    pub(crate) fn push_packed(
+        &self,
+        spare: usize,
+        kind: u8,
+        start: &[u8],
+        message: &[u8],
+    ) -> Result<(), Rejected> {
+        let most = PACK_BYTES_MAX.min(self.bounds.frame);
+        if start.len() + message.len() > most {
+            return Err(Rejected::Full);
+        }
+        let joins = |State { pack: (open, pack), .. }: &State| {
+            !pack.is_empty() && *open == kind && pack.len() + message.len() <= most
+        };
+        let bytes = |state: &State| message.len() + if joins(state) { 0 } else { HEADER_LEN + start.len() };
+        self.enqueue(spare, bytes, |state| {
+            if !joins(state) {
+                state.close_pack();
+                state.pack.0 = kind;
+                state.pack.1.extend_from_slice(start);
+            }
+            state.pack.1.extend_from_slice(message);
+        })
+    }
+
+    fn enqueue(
+        &self,
+        spare: usize,
+        bytes: impl FnOnce(&State) -> usize,
+        add: impl FnOnce(&mut State),
+    ) -> Result<(), Rejected> {
         let mut state = lock(&self.state);
         if !state.open {
             return Err(Rejected::Closed);
         }
-        let waiting = state.queued + state.taken;
+        let (waiting, bytes) = (state.queued + state.taken, bytes(&state));
         let spare = if waiting == 0 { 0 } else { spare };
-        if waiting + HEADER_LEN + length > self.bounds.queue.saturating_sub(spare) {
+        if waiting + bytes > self.bounds.queue.saturating_sub(spare) {
             return Err(Rejected::Full);
         }
         let was_empty = state.queued == 0;
-        state.queued += HEADER_LEN + length;
-        state.add(&header, parts);
+        state.queued += bytes;
+        add(&mut state);
         drop(state);
         if was_empty {
             self.ready.notify_one();
@@ -104,6 +153,22 @@ impl SendQueue {
     /// Waits for frames and takes all of them. The previous batch now counts as written.
     pub(crate) async fn take(&self) -> Vec<Bytes> {
         self.take_up_to(usize::MAX).await
+    }
+
+    /// As `take`, but first lets the runtime's other tasks run, so that their messages leave in the same packets.
+    pub(crate) async fn gather(&self) -> Vec<Bytes> {
+        loop {
+            {
+                let mut state = lock(&self.state);
+                state.taken = 0;
+                if state.queued > 0 {
+                    break;
+                }
+            }
+            self.ready.notified().await;
+        }
+        tokio::task::yield_now().await;
+        self.take().await
     }
 
     /// As `take`, but at most `most` bytes, which may end inside a frame. A batch counts towards the limit until all of it is
@@ -131,6 +196,14 @@ impl State {
         }
     }
 
+    fn close_pack(&mut self) {
+        if !self.pack.1.is_empty() {
+            let payload = [self.pack.1.split().freeze()];
+            // A pack is far too short to have no header.
+            frame::header(self.pack.0, &payload).into_iter().for_each(|header| self.add(&header, &payload));
+        }
+    }
+
     fn flush_tail(&mut self) {
         if !self.tail.is_empty() {
             self.chunks.push_back(self.tail.split().freeze());
@@ -142,6 +215,7 @@ impl State {
         if self.queued == 0 {
             return None;
         }
+        self.close_pack();
         self.flush_tail();
         self.taken = self.queued.min(most);
         self.queued -= self.taken;
@@ -189,6 +263,21 @@ mod tests {
         assert_eq!(chunks[1].as_ptr(), large.as_ptr(), "large parts are not copied");
         let seen: Vec<_> = frames(&chunks).iter().map(|frame| (frame.kind, frame.payload.len())).collect();
         assert_eq!(seen, [(16, 2), (17, 1), (18, COPY_MAX + 2), (19, 0)]);
+    }
+
+    #[tokio::test]
+    async fn small_messages_share_a_frame_in_order_and_within_its_limit() {
+        let queue = open(1 << 20);
+        for message in [&b"a"[..], b"b"] {
+            queue.push_packed(0, 16, b">", message).unwrap();
+        }
+        queue.push(16, &[Bytes::from_static(b"c")]).unwrap();
+        queue.push_packed(0, 16, b">", b"d").unwrap();
+        queue.push_packed(0, 16, b">", &[0; PACK_BYTES_MAX - 1]).unwrap();
+        assert_eq!(queue.push_packed(0, 16, b">", &[0; PACK_BYTES_MAX]), Err(Rejected::Full));
+        let seen: Vec<_> = frames(&queue.gather().await).into_iter().map(|frame| frame.payload).collect();
+        assert_eq!(seen[..3], [&b">ab"[..], b"c", b">d"]);
+        assert_eq!((seen.len(), seen[3].len()), (4, PACK_BYTES_MAX));
     }
 
     #[tokio::test]

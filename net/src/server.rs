@@ -89,6 +89,15 @@ impl ReplySender {
         Ok(self.0.queue.push_leaving(self.0.queue.limit() / 4, REPLY, parts)?)
     }
 
+    /// As [`try_send`](Self::try_send), for a small message that shares a reply with others: see
+    /// [`ClientConnection::send_packed`](crate::ClientConnection::send_packed).
+    ///
+    /// # Errors
+    /// As [`try_send`](Self::try_send).
+    pub fn try_send_packed(&self, start: &[u8], message: &[u8]) -> Result<(), SendError> {
+        Ok(self.0.queue.push_packed(self.0.queue.limit() / 4, REPLY, start, message)?)
+    }
+
     /// Whether the connection is still open.
     pub fn is_open(&self) -> bool {
         self.0.connection.close_reason().is_none()

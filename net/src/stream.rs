@@ -175,6 +175,7 @@ impl FrameReader {
             self.decoder.finish()?;
             return Err(StreamError::Ended);
         };
+        self.decoder.reserve(chunks.iter().take(count).map(Bytes::len).sum());
         chunks.iter().take(count).for_each(|chunk| self.decoder.extend(chunk));
         Ok(())
     }

@@ -19,6 +19,7 @@
 mod answers;
 mod calls;
 mod cluster;
+pub mod id_map;
 mod links;
 mod members;
 mod reads;
@@ -27,7 +28,6 @@ pub mod servers;
 mod sessions;
 mod writes;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ use raftmap_storage::types::Index;
 use self::calls::{Call, Calls, Change, State, What};
 use self::cluster::Cluster;
 pub use self::cluster::ServerInfo;
+use self::id_map::IdMap;
 use self::members::Lessons;
 pub use self::reads::Reads;
 use self::sequences::Numbers;
@@ -55,6 +56,12 @@ pub(crate) const CALLS_MAX: usize = 65_536;
 /// The id of a call in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
+
+impl From<CallId> for u64 {
+    fn from(id: CallId) -> Self {
+        id.0
+    }
+}
 
 /// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
@@ -121,7 +128,7 @@ pub struct Machine {
     open_not_before: Duration,
     calls: Calls,
     lessons: Lessons,
-    requests: BTreeMap<u64, CallId>,
+    requests: IdMap<u64, CallId>,
     /// The highest log index known to this client, from its own responses or through `saw`.
     seen: Index,
     /// The highest log index in this client's own responses.
@@ -163,7 +170,7 @@ impl Machine {
             open_not_before: Duration::ZERO,
             calls: Calls::default(),
             lessons: Lessons::default(),
-            requests: BTreeMap::new(),
+            requests: IdMap::default(),
             seen: Index(0),
             told: Index(0),
             first_since_saw: CallId(0),
@@ -180,6 +187,11 @@ impl Machine {
     /// Takes the pending outputs. Call after every input.
     pub fn outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
+    }
+
+    /// As [`outputs`](Self::outputs), without an allocation: they are exchanged for the `empty` buffer.
+    pub fn move_outputs(&mut self, empty: &mut Vec<Output>) {
+        std::mem::swap(&mut self.outputs, empty);
     }
 
     /// When `tick` is due at the latest.

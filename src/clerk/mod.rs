@@ -130,8 +130,10 @@ impl Clerk {
 
     async fn call(&self, begin: impl FnOnce(&mut Machine, Duration, Duration) -> CallId) -> Result<Answer> {
         let (id, ending) = self.begin(begin);
-        let _guard = Forget { shared: &self.shared, id: Some(id) };
-        ending.await.map_err(|_| Error::RuntimeEnded)?.into_result(self.deadline)
+        let guard = Forget { shared: &self.shared, id: Some(id) };
+        let ending = ending.await.map_err(|_| Error::RuntimeEnded)?;
+        guard.keep();
+        ending.into_result(self.deadline)
     }
 
     fn begin(
@@ -195,6 +197,12 @@ fn random() -> u64 {
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
+}
+
+/// Copies a key and its value into one allocation.
+fn copy_pair(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
+    let mut value = Bytes::from([key, value].concat());
+    (value.split_to(key.len()), value)
 }
 
 /// Forgets a call whose future is dropped before its end.

@@ -98,14 +98,15 @@ impl Clerk {
         (id, ending): (CallId, oneshot::Receiver<Ending>),
     ) -> Result<Answer> {
         let guard = Forget { shared: &self.shared, id: Some(id) };
-        let doubt = match ending.await {
+        let ending = ending.await;
+        guard.keep();
+        let doubt = match ending {
             Ok(Ending::Unknown) if self.shared.has_nobody() => Doubt::Stopped,
             Ok(Ending::Unknown) => Doubt::Deadline,
             Ok(ending) => return ending.into_result(self.deadline),
             // Without its runtime the client has no connection on which a response could arrive.
             Err(_) => Doubt::RuntimeEnded,
         };
-        guard.keep();
         Err(Error::Unknown(Pending { clerk: self.clone(), id: Some(id), doubt }))
     }
 }

@@ -1,7 +1,10 @@
 //! Single-key writes and their results.
 
+use tokio::sync::oneshot;
+
 use super::error::{Error, Result};
-use super::{Clerk, copy, too_large, unexpected};
+use super::machine::{CallId, Ending};
+use super::{Clerk, copy, copy_pair, too_large, unexpected};
 use crate::kv::{Command, Limits, Prefixed, Reply, Transacted};
 use crate::wire::client::Answer;
 
@@ -22,7 +25,8 @@ impl Clerk {
     /// with the same sequence number, so it is applied once; a second `put` would be a new write. After [`Error::SessionExpired`]
     /// the outcome is unknown too. After any other error the write was not applied.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
-        self.write(Command::Put { key: copy(key), value: copy(value) }).await?.put()
+        let (key, value) = copy_pair(key.as_ref(), value.as_ref());
+        self.write(Command::Put { key, value }).await?.put()
     }
 
     /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version.
@@ -100,15 +104,18 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`put`](Self::put).
-    pub async fn write(&self, mut command: Command) -> Result<Written> {
+    pub async fn write(&self, command: Command) -> Result<Written> {
+        self.finish_write(self.begin_write(command)?).await.and_then(written)
+    }
+
+    pub(super) fn begin_write(&self, mut command: Command) -> Result<(CallId, oneshot::Receiver<Ending>)> {
         // An empty key is refused also where the prefix would hide that.
         if !command.key().is_empty() {
             command.put_behind(&self.prefix);
         }
         // Checked here, because a request that fits into no frame would be retried until the deadline.
         command.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
-        let id = self.begin(|machine, now, deadline| machine.write(now, deadline, command));
-        self.finish_write(id).await.and_then(written)
+        Ok(self.begin(|machine, now, deadline| machine.write(now, deadline, command)))
     }
 }
 

@@ -192,6 +192,10 @@ pub trait Host {
     }
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
+    /// As [`reply`](Self::reply) for each response, in order.
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        responses.into_iter().for_each(|(client, response)| self.reply(client, response));
+    }
     /// Starts a background job.
     fn start(&mut self, job: Job);
     /// Role, term or leader changed.

@@ -1,4 +1,4 @@
-//! The client protocol. Each request or response is one frame. Many can be in flight at once, matched by `id`. A response never
+//! The client protocol. Each request or response is one frame, or a part of a [pack](super::pack). Many can be in flight at once, matched by `id`. A response never
 //! claims more than the node knows: `Refusal::Lost` is the only refusal after which the request may still take effect.
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ const HELLO_MAX: usize = 16 * 1024;
 const PROTOCOL: u32 = 1;
 /// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`PROTOCOL`].
 const WITH_ERA: u32 = 2;
-/// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes.
+/// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs.
 const WITH_CLUSTER_ID: u32 = 3;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const NOTICE: [u8; 2] = [0, 2];
@@ -356,6 +356,15 @@ pub struct Response {
 }
 
 impl Response {
+    /// Whether this is the result of a write or of a `get`, and short enough for a pack. Other responses are rare or long.
+    pub fn suits_a_pack(&self) -> bool {
+        match &self.body {
+            Ok(Answer::Got { found: Some(found), .. }) => found.value.len() < super::pack::MESSAGE_MAX,
+            Ok(Answer::Got { found: None, .. }) => true,
+            _ => self.proves_session(),
+        }
+    }
+
     /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
     /// client need not check the cluster id again.
     pub fn proves_session(&self) -> bool {

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod handshake;
 pub mod hello;
 pub mod members;
+pub mod pack;
 pub mod peer;
 pub mod quota;
 

@@ -1,15 +1,16 @@
 //! Drives the client's state machine with a clock, connections and callers. Inputs are applied under one lock, and the resulting
 //! I/O is done outside it.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
 use crate::clerk::clock;
+use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerId, Unsent};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
@@ -17,6 +18,9 @@ use crate::wire::members::Address;
 
 /// How long a connection outlives its client, so that the request to close the session arrives.
 const LINGER: Duration = Duration::from_secs(1);
+
+/// The capacity of the output buffer that is kept after a burst.
+const OUTPUTS_KEPT: usize = 256;
 
 /// The state that all clones of a client share.
 pub(in crate::clerk) struct Shared {
@@ -32,9 +36,11 @@ pub(in crate::clerk) struct Shared {
 /// The state machine, with its callers and connections.
 pub(in crate::clerk) struct State {
     pub(in crate::clerk) machine: Machine,
-    pub(in crate::clerk) callers: HashMap<CallId, oneshot::Sender<Ending>>,
+    pub(in crate::clerk) callers: IdMap<CallId, oneshot::Sender<Ending>>,
     pub(in crate::clerk) links: Vec<Option<Connection>>,
     pub(in crate::clerk) next_generation: u64,
+    /// An empty buffer for the state machine's outputs.
+    outputs: Vec<Output>,
     /// When the timer task wakes.
     pub(in crate::clerk) armed: Option<Duration>,
     /// The client's runtime has shut down, and with it the timer and the connections.
@@ -80,6 +86,10 @@ impl Shared {
     fn carry_out(self: &Arc<Self>, work: Work) {
         if work.rearm {
             self.timer.notify_one();
+        }
+        for (caller, ending) in work.endings {
+            // A caller that was dropped removes its call itself.
+            let _gone = caller.send(ending);
         }
         for Connecting { server, address, timeout, generation } in work.connects {
             self.connect(server, address, timeout, generation);
@@ -156,7 +166,8 @@ impl Shared {
 /// The I/O that results from an input, to be done outside the lock.
 struct Work {
     connects: Vec<Connecting>,
-    sends: Vec<Sending>,
+    sends: SmallVec<[Sending; 1]>,
+    endings: Vec<(oneshot::Sender<Ending>, Ending)>,
     rearm: bool,
 }
 
@@ -177,17 +188,21 @@ impl State {
     pub(in crate::clerk) fn new(machine: Machine) -> Self {
         Self {
             machine,
-            callers: HashMap::new(),
+            callers: IdMap::default(),
             links: Vec::new(),
             next_generation: 0,
+            outputs: Vec::new(),
             armed: None,
             over: false,
         }
     }
 
     fn collect(&mut self) -> Work {
-        let mut work = Work { connects: Vec::new(), sends: Vec::new(), rearm: false };
-        for output in self.machine.outputs() {
+        let mut work =
+            Work { connects: Vec::new(), sends: SmallVec::new(), endings: Vec::new(), rearm: false };
+        let mut outputs = std::mem::take(&mut self.outputs);
+        self.machine.move_outputs(&mut outputs);
+        for output in outputs.drain(..) {
             match output {
                 Output::Connect(server) => {
                     let generation = self.draw_generation();
@@ -206,13 +221,12 @@ impl State {
                     work.sends.push(Sending { server, to, request });
                 }
                 Output::Finish(id, ending) => {
-                    if let Some(caller) = self.callers.remove(&id) {
-                        // A caller that was dropped removes its call itself.
-                        let _gone = caller.send(ending);
-                    }
+                    work.endings.extend(self.callers.remove(&id).map(|caller| (caller, ending)));
                 }
             }
         }
+        outputs.shrink_to(OUTPUTS_KEPT);
+        self.outputs = outputs;
         if self.over {
             // Without a timer and connections, no caller would ever get a response.
             self.callers.clear();
@@ -289,9 +303,13 @@ pub(crate) struct LinkEvents {
 }
 
 impl LinkEvents {
-    pub(crate) fn response(&self, response: Response) {
+    pub(crate) fn responses(&self, responses: impl IntoIterator<Item = Response>) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.act(|state, now| state.response(now, self.server, self.generation, response));
+            shared.act(|state, now| {
+                responses
+                    .into_iter()
+                    .for_each(|response| state.response(now, self.server, self.generation, response));
+            });
         }
     }
 }
@@ -299,9 +317,13 @@ impl LinkEvents {
 impl Listener for LinkEvents {
     fn heard(&self, response: Result<Response, WireError>) {
         match response {
-            Ok(response) => self.response(response),
+            Ok(response) => self.responses([response]),
             Err(error) => tracing::warn!(%error, "cannot decode a response"),
         }
+    }
+
+    fn heard_all(&self, responses: Vec<Response>) {
+        self.responses(responses);
     }
 
     fn identified(&self) {

@@ -35,6 +35,10 @@ pub(crate) enum Handed {
 pub(crate) trait Listener: Send + Sync + 'static {
     /// A response arrived, or bytes that do not decode as one.
     fn heard(&self, response: Result<Response, WireError>);
+    /// Several responses arrived together.
+    fn heard_all(&self, responses: Vec<Response>) {
+        responses.into_iter().for_each(|response| self.heard(Ok(response)));
+    }
     /// The server's cluster id has changed: [`Link::info`] has the new one.
     fn identified(&self) {}
     fn ended(&self);

@@ -14,8 +14,10 @@ use raftmap_net::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, 
 use super::link::{Handed, Listener};
 use crate::clerk::machine::ServerInfo;
 use crate::clerk::machine::servers::{Cause, Unreached};
-use crate::wire::WireError;
-use crate::wire::client::{ClientHello, Request, Response, Welcome, decode_response, encode_request};
+use crate::wire::client::{
+    ClientHello, NodeCluster, Request, Response, Welcome, decode_response, encode_request,
+};
+use crate::wire::{WireError, pack};
 
 /// Clients per connection. With more, they would wait long for each other's large values.
 const CLERKS_MAX: usize = 8;
@@ -150,15 +152,23 @@ impl Place {
 
     pub(in crate::clerk) fn send(&self, request: Request) -> Handed {
         let request = Request { id: request.id | self.number << PLACE_SHIFT, ..request };
-        let bytes = match encode_request(&request) {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                // Calls are validated before they are sent. If an invalid one gets here, the connection is not at fault.
-                tracing::warn!(%error, "a request cannot be sent");
-                return Handed::Busy;
+        let Line { connection, welcome, .. } = &*self.line;
+        let length = request.approximate_len();
+        let takes_packs = welcome.cluster != NodeCluster::Untold && length <= pack::MESSAGE_MAX;
+        let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
+        let sent = if takes_packs && pack::encode(&request, &mut packed) {
+            connection.send_packed(pack::START, &packed)
+        } else {
+            match encode_request(&request) {
+                Ok(bytes) => connection.send(&[bytes]),
+                Err(error) => {
+                    // Calls are validated before they are sent. If an invalid one gets here, the connection is not at fault.
+                    tracing::warn!(%error, "a request cannot be sent");
+                    return Handed::Busy;
+                }
             }
         };
-        match self.line.connection.send(&[bytes]) {
+        match sent {
             Ok(()) => Handed::Sent,
             Err(SendError::Busy) => Handed::Busy,
             Err(SendError::Closed) => Handed::Gone,
@@ -208,19 +218,31 @@ const UNREAD: u64 = 0;
 struct Replies(Arc<Mutex<Clerks>>);
 
 impl Replies {
-    fn pass_on(&self, response: Response) {
-        let (place, id) = (response.id >> PLACE_SHIFT, response.id & ((1 << PLACE_SHIFT) - 1));
-        let listener = lock(&self.0).here.get(&place).cloned();
-        if let Some(listener) = listener {
-            listener.heard(Ok(Response { id, ..response }));
+    /// Gives each client its responses in one call.
+    fn pass_on(&self, mut responses: Vec<Response>) {
+        while let Some(first) = responses.first() {
+            let place = first.id >> PLACE_SHIFT;
+            let mut own: Vec<_> =
+                responses.extract_if(.., |response| response.id >> PLACE_SHIFT == place).collect();
+            own.iter_mut().for_each(|response| response.id &= (1 << PLACE_SHIFT) - 1);
+            let listener = lock(&self.0).here.get(&place).cloned();
+            if let Some(listener) = listener {
+                listener.heard_all(own);
+            }
         }
     }
 }
 
 impl ReplyHandler for Replies {
     fn reply(&mut self, payload: Bytes) {
+        if let Some(messages) = pack::messages(&payload) {
+            let undecodable = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
+            let responses = messages
+                .filter_map(|message| message.and_then(decode_response).inspect_err(undecodable).ok());
+            return self.pass_on(responses.collect());
+        }
         match decode_response(&payload) {
-            Ok(response) if response.id != UNREAD => self.pass_on(response),
+            Ok(response) if response.id != UNREAD => self.pass_on(vec![response]),
             // A notice concerns all clients, and any other such message cannot be attributed to one: broadcast both.
             _ => {
                 let notice = Welcome::decode_notice(&payload);

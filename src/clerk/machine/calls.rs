@@ -1,11 +1,13 @@
 //! A client's calls in flight, each in one state. The queues and timers are derived from the states alone.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raftmap_storage::types::Index;
+use smallvec::SmallVec;
 
+use super::id_map::IdMap;
 use super::{CallId, Ending, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
@@ -83,7 +85,7 @@ pub(super) struct Call {
     /// An attempt may have been executed.
     pub(super) doubtful: bool,
     /// The request ids of all attempts, because a late response still counts.
-    pub(super) attempts: Vec<u64>,
+    pub(super) attempts: SmallVec<[u64; 2]>,
     /// The number of backoff pauses so far.
     pub(super) pauses: u32,
     /// How the call ends if its deadline passes before another attempt gets a response.
@@ -103,7 +105,7 @@ impl Call {
             deadline,
             state: State::Ready,
             doubtful: false,
-            attempts: Vec::new(),
+            attempts: SmallVec::new(),
             pauses: 0,
             setback: None,
             renumbered: false,
@@ -185,7 +187,7 @@ impl Call {
 /// All calls, indexed by state and by timer.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
-    all: BTreeMap<CallId, Call>,
+    all: IdMap<CallId, Box<Call>>,
     ready: BTreeSet<CallId>,
     /// Urgent calls sort first.
     blocked: BTreeSet<(Reverse<bool>, CallId)>,
@@ -198,23 +200,23 @@ impl Calls {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &Call)> {
-        self.all.iter().map(|(id, call)| (*id, call))
+        self.all.iter().map(|(id, call)| (id, &**call))
     }
 
     pub(super) fn get(&self, id: CallId) -> Option<&Call> {
-        self.all.get(&id)
+        self.all.get(&id).map(|call| &**call)
     }
 
     pub(super) fn get_mut(&mut self, id: CallId) -> Option<&mut Call> {
-        self.all.get_mut(&id)
+        self.all.get_mut(&id).map(|call| &mut **call)
     }
 
     pub(super) fn insert(&mut self, id: CallId, call: Call) {
-        self.all.insert(id, call);
+        self.all.insert(id, Box::new(call));
         self.enter_queue(id);
     }
 
-    pub(super) fn remove(&mut self, id: CallId) -> Option<Call> {
+    pub(super) fn remove(&mut self, id: CallId) -> Option<Box<Call>> {
         self.leave_queue(id);
         self.all.remove(&id)
     }

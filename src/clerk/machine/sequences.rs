@@ -4,10 +4,10 @@
 //! the same id in the new log. So each session starts at a random sequence number: two clients that share an id are further apart
 //! than any window, the map refuses one of them, and that client opens its own session.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use super::CallId;
+use super::id_map::IdMap;
 use crate::kv::{RequestId, SessionId};
 
 /// The client's session, if one is open, and its sequence numbers.
@@ -16,7 +16,7 @@ pub struct Numbers {
     id: Option<SessionId>,
     next: u64,
     /// By sequence number.
-    unresolved: BTreeMap<u64, CallId>,
+    unresolved: IdMap<u64, CallId>,
     window: u64,
     random: Random,
 }
@@ -28,7 +28,7 @@ impl Numbers {
     /// Starts without a session. At most `window` numbers may be unresolved at once. `random` picks each session's first number.
     pub fn new(window: u64, random: impl FnMut() -> u64 + Send + 'static) -> Self {
         let random = Random(Box::new(random));
-        Self { id: None, next: 1, unresolved: BTreeMap::new(), window, random }
+        Self { id: None, next: 1, unresolved: IdMap::default(), window, random }
     }
 
     /// The open session.
@@ -84,11 +84,11 @@ impl Numbers {
 
     /// The call with the lowest unresolved number, which keeps the window from advancing.
     pub fn lowest(&self) -> Option<CallId> {
-        self.unresolved.first_key_value().map(|(_, call)| *call)
+        self.unresolved.iter().next().map(|(_, call)| *call)
     }
 
     fn low(&self) -> u64 {
-        self.unresolved.first_key_value().map_or(self.next, |(sequence, _)| *sequence)
+        self.unresolved.iter().next().map_or(self.next, |(sequence, _)| sequence)
     }
 }
 

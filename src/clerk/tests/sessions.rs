@@ -254,7 +254,7 @@ impl LocalServer for Desk {
             Ask::Open => Answer::Opened { session: SessionId(7) },
             _ => written(),
         };
-        self.events.response(Response { id, body: Ok(answer) });
+        self.events.responses([Response { id, body: Ok(answer) }]);
         Handed::Sent
     }
 }

@@ -12,6 +12,11 @@ use crate::wire::client::Response;
 pub trait ReplyTo: Send + Sync {
     /// Sends a response, which is lost if the client has disconnected.
     fn reply(&self, response: Response);
+
+    /// Sends several responses, in order.
+    fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
+        responses.for_each(|response| self.reply(response));
+    }
 }
 
 /// The connected clients. Bounded by the connections that the network layer accepts.
@@ -44,6 +49,18 @@ impl Clients {
         let found = lock(&self.connected).get(&id).cloned();
         if let Some(reply_to) = found {
             reply_to.reply(response);
+        }
+    }
+
+    /// As [`reply`](Self::reply) for each response, with one call for each run of responses to the same client.
+    pub fn reply_all(&self, responses: Vec<(ClientId, Response)>) {
+        let mut responses = responses.into_iter().peekable();
+        while let Some(&(id, _)) = responses.peek() {
+            let mut run =
+                std::iter::from_fn(|| responses.next_if(|(to, _)| *to == id)).map(|(_, response)| response);
+            let found = lock(&self.connected).get(&id).cloned();
+            found.into_iter().for_each(|reply_to| reply_to.reply_all(&mut run));
+            run.for_each(drop);
         }
     }
 }

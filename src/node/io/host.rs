@@ -113,6 +113,10 @@ impl<F: Fs> Host for LiveHost<F> {
         self.shared.clients.reply(client, response);
     }
 
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        self.shared.clients.reply_all(responses);
+    }
+
     fn start(&mut self, job: Job) {
         self.jobs.start(job);
     }

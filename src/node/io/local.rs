@@ -75,7 +75,11 @@ struct ToClerk {
 
 impl ReplyTo for ToClerk {
     fn reply(&self, response: Response) {
-        self.events.response(response);
+        self.events.responses([response]);
+    }
+
+    fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
+        self.events.responses(responses);
     }
 }
 

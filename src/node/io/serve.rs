@@ -20,6 +20,7 @@ use crate::wire::client::{
     Answer, Ask, ClientHello, NodeCluster, Refusal, Request, Response, Welcome, decode_request,
     encode_response,
 };
+use crate::wire::{WireError, pack};
 
 /// The session owner for a certificate. It depends on cluster and role only, so a renewed certificate keeps its sessions.
 pub fn owner(name: &Name) -> Owner {
@@ -94,7 +95,7 @@ impl ClientService for Service {
             told: Mutex::new(cluster),
             has_told_id: AtomicBool::new(cluster.id().is_some()),
         });
-        let replies = Arc::new(Remote { replies, notices });
+        let replies = Arc::new(Remote { replies, notices, takes_packs: AtomicBool::new(false) });
         let connection = Connection {
             client: self.shared.clients.add(replies.clone()),
             owner: owner(&client.name),
@@ -113,6 +114,8 @@ struct Remote {
     replies: ReplySender,
     /// `None` for a client of version 0.2.0 or earlier.
     notices: Option<Notices>,
+    /// The client has sent a pack.
+    takes_packs: AtomicBool,
 }
 
 /// Sends a client the cluster id, if the node learned it after the welcome.
@@ -144,13 +147,29 @@ impl Notices {
 }
 
 impl ReplyTo for Remote {
-    fn reply(&self, mut response: Response) {
-        match (&self.notices, &response.body) {
-            (Some(notices), _) => notices.send_before(&response, &self.replies),
-            // Of the refusals that an old client knows, only this one is final and keeps a write in doubt if it was.
-            (None, Err(Refusal::QuotaExceeded { .. })) => response.body = Err(Refusal::NoSpace),
-            (None, _) => {}
+    fn reply(&self, response: Response) {
+        self.reply_all(&mut std::iter::once(response));
+    }
+
+    fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
+        let (takes_packs, mut packed) = (self.takes_packs.load(Ordering::Relaxed), Vec::with_capacity(512));
+        for mut response in responses {
+            match (&self.notices, &response.body) {
+                (Some(notices), _) => notices.send_before(&response, &self.replies),
+                // Of the refusals that an old client knows, only this one is final and keeps a write in doubt if it was.
+                (None, Err(Refusal::QuotaExceeded { .. })) => response.body = Err(Refusal::NoSpace),
+                (None, _) => {}
+            }
+            let is_packed = takes_packs && response.suits_a_pack() && pack::encode(&response, &mut packed);
+            if !is_packed || self.replies.try_send_packed(pack::START, &packed).is_err() {
+                self.send_alone(response);
+            }
         }
+    }
+}
+
+impl Remote {
+    fn send_alone(&self, response: Response) {
         let id = response.id;
         let bytes = encode_response(&response).or_else(|error| {
             let body = Err(Refusal::TooLarge { what: error.to_string() });
@@ -229,7 +248,17 @@ impl Connection {
 impl ClientSession for Connection {
     /// The inbox has its own bounds, so the flow-control credit is returned at once.
     fn request(&mut self, payload: Bytes, _credit: Credit) {
-        match decode_request(&payload) {
+        let Some(messages) = pack::messages(&payload) else { return self.take(Ok(&payload)) };
+        self.replies.takes_packs.store(true, Ordering::Relaxed);
+        messages.for_each(|message| self.take(message));
+    }
+}
+
+impl Connection {
+    /// Decodes one request, and queues or refuses it.
+    fn take(&self, message: Result<&[u8], WireError>) {
+        let length = message.as_ref().map_or(0, |message| message.len());
+        match message.and_then(decode_request) {
             Ok(Request { id, body }) if !may_ask(&self.role, &body) => {
                 self.replies.reply(Response { id, body: Err(Refusal::NotAllowed) });
             }
@@ -242,11 +271,11 @@ impl ClientSession for Connection {
             Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) })
                 if self.soft.borrow().role == RoleKind::Leader =>
             {
-                self.join(id, joiner, payload.len());
+                self.join(id, joiner, length);
             }
             Ok(request) => {
                 // A transaction of many short parts takes more memory than its encoding.
-                let length = payload.len().max(request.approximate_len());
+                let length = length.max(request.approximate_len());
                 if let Err(response) = submit(&self.shared.inbox, self.client, self.owner, request, length) {
                     self.replies.reply(response);
                 }

@@ -209,6 +209,7 @@ fn answers() {
         let request = raftmap::wire::client::Request { id: 5, body };
         save("message", &format!("ask_{name}"), &[&[5], &encode_request(&request).unwrap()]);
     }
+    save("message", "pack", &[&[12, 2, 0, 7, 0, 4, 0, 251, 44, 1, 5]]);
     let pairs = vec![Pair { key, value: value.clone(), version: 9 }; 3];
     let index = Index(70_000);
     let leader: SocketAddr = "127.0.0.1:7001".parse().unwrap();

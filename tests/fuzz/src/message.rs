@@ -18,6 +18,7 @@ use raftmap::wire::client::{
 };
 use raftmap::wire::handshake::{Handshake, Note};
 use raftmap::wire::hello::Hello;
+use raftmap::wire::pack;
 use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
 use raftmap_storage::types::{DiskId, Membership, NodeId, Position, SnapshotId, Term};
 
@@ -38,7 +39,20 @@ pub(crate) fn message(data: &[u8]) {
         128.. => made_otherwise(Input::new(bytes)),
         10 => check(bytes, 2, Note::decode, Note::encode, |_| ()),
         11 => state_file(bytes),
+        12 => packed(bytes),
         _ => read(kind % 10, bytes),
+    }
+}
+
+/// What follows the start of a pack: its messages are all of its bytes, unless the last one is an error.
+fn packed(content: &[u8]) {
+    let frame = [pack::START, content].concat();
+    let messages: Vec<_> = pack::messages(&frame).expect("it starts as one").collect();
+    let length: usize = messages.iter().flatten().map(|message| 2 + message.len()).sum();
+    assert_eq!(length == content.len(), messages.last().is_none_or(Result::is_ok));
+    for message in messages.into_iter().flatten() {
+        read(5, message);
+        read(6, message);
     }
 }
 

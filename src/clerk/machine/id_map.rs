@@ -1,0 +1,122 @@
+//! An ordered map for ids that a counter hands out. Calls end roughly in the order in which they began, so nearly every operation
+//! takes constant time and allocates nothing.
+
+use std::collections::VecDeque;
+
+/// Empty slots that are tolerated in addition to one for each value.
+const SLACK: usize = 32;
+
+/// Values in the order of their ids. Memory is proportional to their number, however far apart the ids are.
+#[derive(Debug)]
+pub struct IdMap<K, V> {
+    /// Sorted by id. A removed value leaves an empty slot, but the first slot is never empty.
+    slots: VecDeque<(K, Option<V>)>,
+    len: usize,
+}
+
+impl<K, V> Default for IdMap<K, V> {
+    fn default() -> Self {
+        Self { slots: VecDeque::new(), len: 0 }
+    }
+}
+
+impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
+    /// The slot of `id`, or where it would be inserted. Recent ids have no gaps, so the distance from the last one is tried first.
+    fn find(&self, id: K) -> Result<usize, usize> {
+        let Some((last, _)) = self.slots.back().filter(|(last, _)| id <= *last) else {
+            return Err(self.slots.len());
+        };
+        let guess = ((self.slots.len() - 1) as u64).saturating_sub((*last).into() - id.into()) as usize;
+        if self.slots[guess].0 == id {
+            Ok(guess)
+        } else {
+            self.slots.binary_search_by_key(&id, |slot| slot.0)
+        }
+    }
+
+    /// The number of values.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether there is no value.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// The value of `id`.
+    pub fn get(&self, id: &K) -> Option<&V> {
+        self.slots[self.find(*id).ok()?].1.as_ref()
+    }
+
+    /// The value of `id`.
+    pub fn get_mut(&mut self, id: &K) -> Option<&mut V> {
+        let at = self.find(*id).ok()?;
+        self.slots[at].1.as_mut()
+    }
+
+    /// Sets the value of `id`.
+    pub fn insert(&mut self, id: K, value: V) {
+        match self.find(id) {
+            Ok(at) => self.len -= usize::from(self.slots[at].1.replace(value).is_some()),
+            Err(at) => self.slots.insert(at, (id, Some(value))),
+        }
+        self.len += 1;
+    }
+
+    /// Removes and returns the value of `id`.
+    pub fn remove(&mut self, id: &K) -> Option<V> {
+        let at = self.find(*id).ok()?;
+        let value = self.slots[at].1.take()?;
+        self.len -= 1;
+        while self.slots.front().is_some_and(|slot| slot.1.is_none()) {
+            self.slots.pop_front();
+        }
+        if self.slots.len() > 2 * self.len + SLACK {
+            self.slots.retain(|slot| slot.1.is_some());
+        }
+        if self.slots.capacity() > 4 * self.slots.len() + SLACK * SLACK {
+            self.slots.shrink_to(2 * self.slots.len());
+        }
+        Some(value)
+    }
+
+    /// Removes all values.
+    pub fn clear(&mut self) {
+        *self = Self::default();
+    }
+
+    /// The ids and values, lowest id first.
+    pub fn iter(&self) -> impl Iterator<Item = (K, &V)> {
+        self.slots.iter().filter_map(|(id, value)| Some((*id, value.as_ref()?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use raftmap_storage::model::Random;
+
+    use super::*;
+
+    #[test]
+    fn it_agrees_with_a_btree_and_stays_small() {
+        for seed in 0..20 {
+            let (mut random, mut ours, mut model) = (Random::new(seed), IdMap::default(), BTreeMap::new());
+            for next in 0..5_000_u64 {
+                let recent = next.saturating_sub(random.below(1 + seed * seed));
+                let id = if random.one_in(10) { recent } else { next + random.below(2) };
+                ours.insert(id, next);
+                model.insert(id, next);
+                // The first id stays, as a watch does.
+                for id in (recent.max(1)..next).take(4) {
+                    assert_eq!(ours.remove(&id), model.remove(&id), "seed {seed}");
+                }
+                assert_eq!((ours.get(&recent), ours.len()), (model.get(&recent), model.len()), "seed {seed}");
+                assert!(ours.slots.len() <= 2 * ours.len() + SLACK + 1, "seed {seed}");
+            }
+            assert!(ours.iter().eq(model.iter().map(|(id, value)| (*id, value))), "seed {seed}");
+        }
+    }
+}
