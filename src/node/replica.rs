@@ -9,6 +9,7 @@ pub mod pending;
 mod quota;
 mod reads;
 mod requests;
+mod rounds;
 mod snapshots;
 mod stages;
 mod status;
@@ -28,6 +29,7 @@ use self::members::MemberRequests;
 use self::pending::Waiting;
 use self::quota::Accounting;
 pub use self::quota::automatic_quota;
+use self::rounds::{Queued, Rounds};
 use self::snapshots::SnapshotState;
 use self::stages::Stages;
 use self::watches::Watches;
@@ -38,7 +40,7 @@ use super::membership::{Membership, PeerEvent};
 use super::stop::{StopReason, chain};
 use crate::kv::StateMachine;
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
-use crate::wire::client::Refusal;
+use crate::wire::client::{Refusal, Response};
 
 /// A replica's own settings.
 #[derive(Clone, Debug)]
@@ -66,6 +68,7 @@ pub struct Replica {
     evicted: Evicted,
     config: ReplicaConfig,
     expiry: Expiry,
+    rounds: Rounds,
     waiting: Waiting,
     watches: Watches,
     member_requests: MemberRequests,
@@ -147,6 +150,7 @@ impl Replica {
             member_requests: MemberRequests::default(),
             accounting: Accounting::default(),
             evicted: Evicted::new(sealed),
+            rounds: Rounds::default(),
             waiting: Waiting::new(config.waiting_max),
             config,
             expiry,
@@ -194,11 +198,15 @@ impl Replica {
             }
             Input::Failed(fault) => self.fault = Some(fault),
             Input::Leave => {
+                self.begin_round(now, host);
                 self.write_log_time(now);
                 self.leaving = Some(if self.raft.transfer_leadership() { LEAVE_TICKS } else { 0 });
             }
             Input::Stop => {
                 self.membership.stop(&self.raft, host);
+                for Queued { asker: Asker { client, id }, .. } in self.rounds.begin(now) {
+                    host.reply(client, Response { id, body: Err(Refusal::Stopping) });
+                }
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
                 self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
                 self.member_requests.refuse_all(&Refusal::Stopping, host);
@@ -214,6 +222,9 @@ impl Replica {
         self.check_fault()?;
         self.answer_members(host);
         self.start_read_round(host);
+        if self.rounds.is_due(now, self.raft.is_all_committed()) || self.soft.role != RoleKind::Leader {
+            self.begin_round(now, host);
+        }
         while self.raft.has_ready() {
             let ready =
                 self.raft.ready(&mut self.evicted).map_err(|error| StopReason::Storage(chain(&error)))?;
@@ -305,13 +316,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether this node may block while the batch is synced. Only a minority of followers do, so that a quorum still responds to
-    /// the leader if all disks stall at once.
+    /// Whether this node may block while the batch is synced. A node without peers may. In a cluster only a minority of followers
+    /// do, so that a quorum still responds to the leader if all disks stall at once.
     fn may_wait_for(&self, batch: &Batch) -> bool {
         let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
         let is_small = (1..=SMALL_ENTRIES).contains(&entries.len())
             && entries.iter().all(|entry| entry.payload.len() <= SMALL_BYTES);
-        is_small && self.raft.may_fall_silent()
+        is_small && (self.raft.may_fall_silent() || self.raft.configuration().named().count() == 1)
     }
 
     fn on_link(&mut self, event: PeerEvent, host: &mut impl Host) {
@@ -419,7 +430,7 @@ impl Replica {
 
     /// The number of ticks until one does something, at least 1. While nothing is pending, ticks may be deferred and coalesced.
     pub fn acts_in(&self) -> u32 {
-        let is_quiet = self.waiting.count() == 0 && self.leaving.is_none() && !self.membership.is_busy();
+        let is_quiet = self.held().waiting == 0 && self.leaving.is_none() && !self.membership.is_busy();
         if is_quiet
             && self.member_requests.is_empty()
             && self.soft.leader.is_some()
@@ -442,7 +453,7 @@ impl Replica {
 
     /// How many requests and snapshots this replica holds. None is held forever.
     pub fn held(&self) -> Held {
-        Held { waiting: self.waiting.count(), arrived: self.arrived.len() }
+        Held { waiting: self.waiting.count() + self.rounds.waiting(), arrived: self.arrived.len() }
     }
 
     /// How often a member reported less than it had acknowledged to this leader, and the latest case.

@@ -31,6 +31,7 @@ mod following;
 mod found;
 mod members;
 mod quota;
+mod rounds;
 mod snapshots;
 mod tolerance;
 

@@ -110,6 +110,11 @@ impl Raft {
         !configuration.is_joint() && first.any(|voter| voter.id == self.core.id())
     }
 
+    /// Whether the last entry is known to be committed.
+    pub fn is_all_committed(&self) -> bool {
+        self.core.committed == self.core.log.last().index
+    }
+
     /// Whether this node leads and is sending a snapshot to a follower.
     pub fn sends_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };

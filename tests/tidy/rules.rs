@@ -247,6 +247,7 @@ const PURE_TESTS: &[&str] = &["src/raft/tests", "src/kv/tests", "src/wire/golden
 
 /// What pure code may use of others.
 const PURE_ALLOWED: &[&str] = &[
+    "std::hint::black_box",
     "std::array",
     "std::borrow",
     "std::cmp",

@@ -232,6 +232,13 @@ impl Waiting {
         !self.readable.is_empty()
     }
 
+    /// The keys of the next reads that can be answered, as long as those are `get`s.
+    pub fn readable_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.readable
+            .iter()
+            .map_while(|read| if let Query::Get { key } = &read.query { Some(&key[..]) } else { None })
+    }
+
     /// The next read that can be answered.
     pub fn next_readable(&mut self) -> Option<ReadWaiter> {
         let read = self.readable.pop_front()?;

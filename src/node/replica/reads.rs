@@ -4,8 +4,8 @@ use raftmap_storage::types::Index;
 
 use super::pending::ReadWaiter;
 use super::watches::Source;
-use super::{Asker, Host, Replica};
-use crate::kv::{PAGE_BYTES, Through};
+use super::{Asker, ClientId, Host, Replica};
+use crate::kv::{PAGE_BYTES, PREFETCH_KEYS, Through};
 use crate::node::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
@@ -81,12 +81,17 @@ impl Replica {
         if applied >= self.found {
             self.waiting.found_is_applied();
         }
-        let mut cost = 0;
-        while cost < READS_AT_ONCE
-            && let Some(read) = self.waiting.next_readable()
-        {
-            cost += self.answer(read, host);
+        let (mut cost, mut responses) = (0, Vec::new());
+        for answered in 0.. {
+            if answered % PREFETCH_KEYS == 0 {
+                self.map.prefetch_keys(self.waiting.readable_keys());
+            }
+            let Some(read) = (cost < READS_AT_ONCE).then(|| self.waiting.next_readable()).flatten() else {
+                break;
+            };
+            cost += self.answer(read, host, &mut responses);
         }
+        host.reply_all(responses);
         // Watches have their own budget, so that neither they nor reads starve the other.
         let (mut cost, is_leader) = (0, self.soft.role == RoleKind::Leader);
         let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };
@@ -97,8 +102,13 @@ impl Replica {
         }
     }
 
-    /// Returns the cost of the response.
-    fn answer(&mut self, ReadWaiter { client, id, query }: ReadWaiter, host: &mut impl Host) -> usize {
+    /// Adds the response to `responses`, unless it is a watch's. Returns its cost.
+    fn answer(
+        &mut self,
+        ReadWaiter { client, id, query }: ReadWaiter,
+        host: &mut impl Host,
+        responses: &mut Vec<(ClientId, Response)>,
+    ) -> usize {
         let index = self.map.applied().index;
         let (cost, answer) = match query {
             Query::Get { key } => (1, Answer::Got { index, found: self.map.get(&key) }),
@@ -121,7 +131,7 @@ impl Replica {
                 Answer::WatchResponse(Box::new(self.map.watch_entry(self.watches.history(), &watch, skip))),
             ),
         };
-        host.reply(client, Response { id, body: Ok(answer) });
+        responses.push((client, Response { id, body: Ok(answer) }));
         cost
     }
 }

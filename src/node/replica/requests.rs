@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::pending::ReadWaiter;
+use super::rounds::Queued;
 use super::{Asker, ClientId, Host, Job, Replica};
 use crate::kv::{self, KEY_BYTES_MAX, Owner};
 use crate::raft::RoleKind;
@@ -18,7 +19,7 @@ impl Replica {
         request: Request,
         host: &mut impl Host,
     ) {
-        let id = request.id;
+        let (id, bytes) = (request.id, request.approximate_len());
         let write = match request.body {
             // Without a cluster this node would report an empty map, and does not know the cluster's limits.
             Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
@@ -105,8 +106,8 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
         };
-        if let Err(refusal) = self.propose(now, client, id, write) {
-            host.reply(client, Response { id, body: Err(refusal) });
+        if self.rounds.add(Queued { asker: Asker { client, id }, request: write, arrived: now }, bytes) {
+            self.begin_round(now, host);
         }
     }
 

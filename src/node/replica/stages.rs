@@ -33,11 +33,11 @@ struct Sent {
 }
 
 impl Stages {
-    /// A write has become an entry.
-    pub(super) fn proposed(&mut self, now: Duration) {
+    /// A write that `arrived` then has become an entry.
+    pub(super) fn proposed(&mut self, arrived: Duration) {
         let (writes, begun) = &mut self.proposed;
         *writes += 1;
-        *begun += now;
+        *begun += arrived;
     }
 
     /// Everything proposed is on its way to the disks, in a batch that ends at `through`.

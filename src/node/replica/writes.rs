@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Entry, Position};
 
-use super::{ClientId, Host, Replica};
+use super::rounds::Queued;
+use super::{Asker, ClientId, Host, Replica};
 use crate::kv::{self, Proposal};
 use crate::node::membership::{NotServing, id_entry};
 use crate::node::stop::StopReason;
@@ -16,13 +17,18 @@ use crate::wire::client::{Refusal, Response, answer_to};
 const PAYLOAD_ROOM: usize = 64;
 
 impl Replica {
-    pub(super) fn propose(
-        &mut self,
-        now: Duration,
-        client: ClientId,
-        id: u64,
-        request: kv::Request,
-    ) -> Result<(), Refusal> {
+    /// Proposes the writes that have waited for this round, or refuses them.
+    pub(super) fn begin_round(&mut self, now: Duration, host: &mut impl Host) {
+        for write in self.rounds.begin(now) {
+            let Asker { client, id } = write.asker;
+            if let Err(refusal) = self.propose(now, write) {
+                host.reply(client, Response { id, body: Err(refusal) });
+            }
+        }
+    }
+
+    fn propose(&mut self, now: Duration, Queued { asker, request, arrived }: Queued) -> Result<(), Refusal> {
+        let Asker { client, id } = asker;
         if self.soft.role != RoleKind::Leader {
             return Err(self.not_leader());
         }
@@ -52,7 +58,7 @@ impl Replica {
         let position = self.append(now, request)?;
         self.accounting.reserve(position.index, growth);
         self.waiting.write(position, write, client, id);
-        self.stages.proposed(now);
+        self.stages.proposed(arrived);
         Ok(())
     }
 
@@ -133,9 +139,12 @@ impl Replica {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.stages.committed(last, now);
         let (begun, mut answers) = (host.time(), Vec::new());
-        let applied = committed.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut answers));
+        let applied = committed.chunks(kv::PREFETCH_KEYS).try_for_each(|entries| {
+            self.map.prefetch(entries.iter().filter_map(|entry| entry.payload.get(1..)));
+            entries.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut answers))
+        });
         let (answered, done) = (answers.len(), host.time());
-        answers.into_iter().for_each(|(client, response)| host.reply(client, response));
+        host.reply_all(answers);
         self.stages.answered(answered, done.saturating_sub(begun), host.time().saturating_sub(done));
         applied?;
         self.raft.applied(last);
