@@ -151,7 +151,7 @@ pub use crate::clerk::error::chain;
 pub use crate::clerk::error::{Error, Limit, Result};
 pub use crate::clerk::{
     Attempt, Change, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Event, Lease, Lock,
-    MemberError, Mirror, Pending, Reads, Registration, Update, View, Watch, Written,
+    MemberError, Mirror, Pending, PutManyError, Reads, Registration, Update, View, Watch, Written,
 };
 #[doc(hidden)]
 pub use crate::compat::*;

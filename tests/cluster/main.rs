@@ -21,4 +21,5 @@ mod cluster_id;
 mod embedded;
 mod faults;
 mod init;
+mod put_many;
 mod recipes;

@@ -12,7 +12,7 @@ use std::io::{self, BufRead, BufReader, Seek};
 use std::path::{Path, PathBuf};
 
 use raftmap::lines::pairs::Pair;
-use raftmap::{Clerk, Compared, Condition, Limits, Transacted, Transaction};
+use raftmap::{Clerk, Compared, Condition, Limits, PutManyError, Transacted, Transaction};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -296,12 +296,22 @@ async fn put_all(
     if_absent: bool,
     done: &mut Done,
 ) -> Result<(), (usize, raftmap::Error)> {
+    let (mut plain, others): (Vec<Pair>, Vec<Pair>) =
+        batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);
+    plain.sort_unstable_by_key(|pair| pair.line);
     let mut puts = JoinSet::new();
-    for pair in batch.into_values() {
+    for pair in others {
         let clerk = clerk.clone();
         puts.spawn(async move { (pair.line, put(&clerk, &pair, if_absent).await) });
     }
     let mut failed: Option<(usize, raftmap::Error)> = None;
+    match clerk.put_many(plain.iter().map(|pair| (&pair.key, &pair.value))).await {
+        Ok(versions) => done.put += versions.len() as u64,
+        Err(PutManyError { results, .. }) => {
+            done.put += results.iter().flatten().count() as u64;
+            failed = plain.iter().zip(results).find_map(|(pair, result)| Some((pair.line, result.err()?)));
+        }
+    }
     while let Some(ended) = puts.join_next().await {
         match ended {
             Ok((_, Ok(true))) => done.put += 1,
@@ -322,18 +332,14 @@ async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -> bool {
     matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
 }
 
-/// Returns `false` if `if_absent` is set and the key exists.
+/// Puts a pair that has a TTL, or must be absent. Returns `false` if `if_absent` is set and the key exists.
 async fn put(clerk: &Clerk, Pair { key, value, ttl, .. }: &Pair, if_absent: bool) -> raftmap::Result<bool> {
     if let Some(ttl) = ttl {
         let condition = if_absent.then(|| Condition::absent(key));
         let put = condition.into_iter().fold(Transaction::new().put_for(key, value, *ttl), Transaction::when);
         return Ok(matches!(clerk.commit(put).await?, Transacted::Done { .. }));
     }
-    if if_absent {
-        let compared = clerk.compare_and_put(key, 0, value).await?;
-        return Ok(matches!(compared, Compared::Swapped { .. }));
-    }
-    clerk.put(key, value).await.map(|_| true)
+    Ok(matches!(clerk.compare_and_put(key, 0, value).await?, Compared::Swapped { .. }))
 }
 
 /// Adds the progress so far to the failure of a partial import. `line` is where to resume.

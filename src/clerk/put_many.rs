@@ -1,0 +1,103 @@
+//! Many independent puts from one caller.
+
+use std::collections::{HashSet, VecDeque};
+use std::fmt;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::error::Result;
+use super::machine::{CallId, Ending};
+use super::writes::written;
+use super::{Clerk, Forget, copy_pair};
+use crate::kv::Command;
+
+/// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
+const IN_FLIGHT_MAX: (usize, usize) = (super::WINDOW as usize / 2, 4 << 20);
+
+/// A [`Clerk::put_many`] in which a put failed.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct PutManyError {
+    /// The result of each put that was started, in the order of the pairs, as [`Clerk::put`] would return it.
+    pub results: Vec<Result<u64>>,
+    /// The position in `results` of the first error. All pairs before it are stored.
+    pub failed: usize,
+}
+
+impl fmt::Display for PutManyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the put of pair {} failed, and no pair after pair {} was sent",
+            self.failed + 1,
+            self.results.len()
+        )
+    }
+}
+
+impl std::error::Error for PutManyError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.results.get(self.failed)?.as_ref().err()?)
+    }
+}
+
+/// A put that has no result yet.
+struct Started<'a> {
+    key: Bytes,
+    bytes: usize,
+    call: Result<(Forget<'a>, (CallId, oneshot::Receiver<Ending>))>,
+}
+
+impl Clerk {
+    /// Stores many pairs, hundreds at a time, and returns their versions. The puts are independent, not atomic together: each
+    /// has its own version and deadline. Puts of the same key take effect in order, those of different keys in any order.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// let versions = map.put_many((0..1_000).map(|number| (format!("user/{number}"), "new"))).await?;
+    /// assert_eq!(map.get("user/7").await?.ok_or("absent")?.version, versions[7]);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// No put is started after one is known to have failed. [`PutManyError`] has the outcome of each one that was started.
+    pub async fn put_many(
+        &self,
+        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) -> Result<Vec<u64>, PutManyError> {
+        let mut pairs = pairs.into_iter().map(|(key, value)| copy_pair(key.as_ref(), value.as_ref()));
+        let (mut results, mut failed, mut next) = (Vec::new(), None, pairs.next());
+        let (mut in_flight, mut keys, mut bytes) = (VecDeque::new(), HashSet::new(), 0);
+        loop {
+            let has_room = failed.is_none() && in_flight.len() < IN_FLIGHT_MAX.0 && bytes < IN_FLIGHT_MAX.1;
+            if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
+                let length = key.len() + value.len();
+                let call = self.begin_write(Command::Put { key: key.clone(), value });
+                let call = call.map(|call| (Forget { shared: &self.shared, id: Some(call.0) }, call));
+                // A pair that is refused at once ends the input.
+                next = call.is_ok().then(|| pairs.next()).flatten();
+                bytes += length;
+                in_flight.push_back(Started { key, bytes: length, call });
+                continue;
+            }
+            let Some(oldest) = in_flight.pop_front() else { break };
+            let result = match oldest.call {
+                Ok((guard, call)) => {
+                    guard.keep();
+                    self.finish_write(call).await.and_then(written).and_then(|written| written.put())
+                }
+                Err(error) => Err(error),
+            };
+            keys.remove(&oldest.key);
+            bytes -= oldest.bytes;
+            failed = failed.or(result.is_err().then_some(results.len()));
+            results.push(result);
+        }
+        match failed {
+            Some(failed) => Err(PutManyError { results, failed }),
+            None => Ok(results.into_iter().flatten().collect()),
+        }
+    }
+}
