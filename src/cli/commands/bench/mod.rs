@@ -1,6 +1,6 @@
 //! `raftmap bench`: a closed-loop benchmark, in which each client has one operation in flight.
 //!
-//! Eight clients share a `Clerk`, and so a session. Each client records its own latencies, which are merged at the end.
+//! Clients share `Clerk`s, and so sessions. Each client records its own latencies, which are merged at the end.
 
 mod histogram;
 mod recipes;
@@ -23,7 +23,7 @@ use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::random::Random;
 use crate::cli::terminal::output::{self, Style};
 
-const CLIENTS_PER_CLERK: usize = 8;
+const CLIENTS_PER_CLERK: u32 = 8;
 /// How long to wait for a leader before the load begins.
 const LEADER_WAIT: Duration = Duration::from_secs(10);
 /// Unmeasured time at the start, in which connections and sessions are opened.
@@ -86,6 +86,9 @@ pub(crate) struct Args {
     /// Number of concurrent clients, each with one operation in flight
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
+    /// Number of library clients (sessions) that the concurrent clients share. Default: one for every eight
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    clerks: Option<u32>,
     /// How long to measure
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
@@ -119,8 +122,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let end = begin + Duration::from_secs(args.seconds);
     let value = vec![b'x'; args.value_bytes as usize];
     let mut tasks = Vec::new();
-    let shared = clerks.iter().flat_map(|clerk| std::iter::repeat_n(clerk, CLIENTS_PER_CLERK));
-    for ((number, clerk), work) in (0..).zip(shared).zip(works) {
+    for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
         let (clerk, value, random) = (clerk.clone(), value.clone(), Random::branch(1, number));
         let (keys, read_ratio) = (args.keys, args.read_ratio);
         let client = Client { clerk, work, keys, read_ratio, value, random };
@@ -142,7 +144,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
 }
 
 fn connect(args: &Args, target: &Target) -> Result<Vec<Clerk>, Failure> {
-    (0..args.clients as usize).step_by(CLIENTS_PER_CLERK).map(|_| target.clerk()).collect()
+    let clerks = args.clerks.unwrap_or(args.clients.div_ceil(CLIENTS_PER_CLERK));
+    (0..clerks.min(args.clients)).map(|_| target.clerk()).collect()
 }
 
 /// A linearizable read succeeds only if there is a leader.

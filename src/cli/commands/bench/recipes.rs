@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raftmap::{Clerk, Error, Event, Keys, Lease, Versioned, Watch};
 
+use super::Op;
 use super::target::Target;
-use super::{CLIENTS_PER_CLERK, Op};
 use crate::cli::exit::Failure;
 
 /// The TTL of leases, and the timeout for a watch to report a change.
@@ -30,8 +30,7 @@ impl Work {
         target: &Target,
     ) -> Result<Vec<Self>, Failure> {
         let (watcher, mut works) = (target.clerk()?, Vec::new());
-        let shared = clerks.iter().flat_map(|clerk| std::iter::repeat_n(clerk, CLIENTS_PER_CLERK));
-        for (number, clerk) in (0..clients).zip(shared) {
+        for (number, clerk) in (0..clients).zip(clerks.iter().cycle()) {
             works.push(match op {
                 Op::Put => Self::Put,
                 Op::Append => Self::Append,
