@@ -110,10 +110,10 @@ struct LastWish(LinkEvents);
 impl LocalServer for LastWish {
     fn send(&self, Request { id, body }: Request) -> Handed {
         let nobody = Refusal::NotLeader { leader: None };
-        self.0.response(Response {
+        self.0.responses([Response {
             id,
             body: matches!(body, Ask::AdminRequest(_)).then_some(Answer::Granted).ok_or(nobody),
-        });
+        }]);
         Handed::Sent
     }
 }
