@@ -56,6 +56,8 @@ pub struct ReplicaConfig {
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     /// Maximum of pending writes, and of pending reads. Overflow gets [`Refusal::Busy`].
     pub waiting_max: usize,
+    /// Pending writes from which on further ones wait for the next replication round. Fewer leave the processors idle anyway.
+    pub round_writes: usize,
     /// Bytes of recent changes that are kept for watches. A quarter of that until the first watch request.
     pub history_bytes: usize,
 }
@@ -222,7 +224,10 @@ impl Replica {
         self.check_fault()?;
         self.answer_members(host);
         self.start_read_round(host);
-        if self.rounds.is_due(now, self.raft.is_all_committed()) || self.soft.role != RoleKind::Leader {
+        // A node that does not lead has no pending writes, and so refuses new ones at once.
+        if self.rounds.is_due(now, self.raft.is_all_committed())
+            || self.waiting.writes() < self.config.round_writes
+        {
             self.begin_round(now, host);
         }
         while self.raft.has_ready() {

@@ -306,6 +306,7 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         log_bytes_max: 1 << 20,
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
         waiting_max: 8,
+        round_writes: 1,
     }
 }
 

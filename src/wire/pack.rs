@@ -6,7 +6,6 @@
 //! ```
 //! A client sends packs to servers of client protocol 3. A server sends packs to clients that have sent one.
 
-use raftmap_net::PACK_BYTES_MAX;
 use serde::Serialize;
 
 use super::WireError;
@@ -14,6 +13,8 @@ use crate::codec;
 
 /// The first bytes of a pack.
 pub const START: &[u8] = &[0, 250, 1];
+/// A longer pack is refused, so that one frame cannot hold a great many messages.
+pub const BYTES_MAX: usize = 64 << 10;
 /// A longer message gets a frame of its own, which saves copying it.
 pub const MESSAGE_MAX: usize = 4_096;
 
@@ -32,7 +33,7 @@ pub fn messages(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireE
     let mut rest = frame.strip_prefix(START)?;
     Some(std::iter::from_fn(move || {
         let unread = Some(std::mem::take(&mut rest)).filter(|unread| !unread.is_empty())?;
-        let split = unread.split_first_chunk().filter(|_| frame.len() <= PACK_BYTES_MAX);
+        let split = unread.split_first_chunk().filter(|_| frame.len() <= BYTES_MAX);
         let split =
             split.and_then(|(length, after)| after.split_at_checked(u16::from_le_bytes(*length).into()));
         let Some((message, after)) = split else {
@@ -68,7 +69,7 @@ mod tests {
             |frame: &[u8]| messages(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>();
         assert_eq!(sound(&[0, 250, 1, 1, 0, 9, 2, 0, 9]), [true, false]);
         assert_eq!(sound(&[0, 250, 1, 1]), [false]);
-        assert_eq!(sound(&[START, &[0; PACK_BYTES_MAX]].concat()), [false]);
+        assert_eq!(sound(&[START, &[0; BYTES_MAX]].concat()), [false]);
         assert!(!encode(&vec![0_u8; MESSAGE_MAX], &mut Vec::new()));
     }
 }

@@ -43,6 +43,7 @@ fn quiet(seed: u64, nodes: usize) -> Setup {
     (setup.load.think, setup.load.lazy) = (millis(40), 1);
     (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
     setup.wakeup = WAKEUP;
+    setup.sizes.round_writes = raftmap::node::start::open::Sizes::new(None, 0).round_writes;
     setup
 }
 

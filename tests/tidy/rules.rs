@@ -56,7 +56,17 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ),
     // Its tests put every error of ours into words.
     ("src/clerk/error", &["crate", "raftmap_net", "raftmap_storage"]),
-    ("src/clerk", &["crate::clerk", "crate::kv", "crate::wire", "raftmap_net", "raftmap_storage::types"]),
+    (
+        "src/clerk",
+        &[
+            "crate::clerk",
+            "crate::kv",
+            "crate::wire",
+            "raftmap_net",
+            "raftmap_storage::random",
+            "raftmap_storage::types",
+        ],
+    ),
     (
         "src/node",
         &[
@@ -354,7 +364,8 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/cli/terminal/stderr.rs",
         ],
     ),
-    (&["imbl", "smallvec"], &["src/kv", "src/clerk/watch/cursor.rs"]),
+    (&["imbl"], &["src/kv", "src/clerk/watch/cursor.rs"]),
+    (&["smallvec"], &["src/kv", "src/clerk"]),
     (&["csv", "dotenvy"], &["src/cli/commands/import"]),
     (&["flate2"], &["src/cli/args/files.rs"]),
     (&["humantime", "parse_size"], &["src/cli/args/duration.rs", "src/cli/args/size.rs"]),

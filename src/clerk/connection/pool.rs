@@ -26,6 +26,8 @@ const PLACES_MAX: u64 = 1 << 16;
 /// A request id holds the slot number in the bits above the client's own id.
 const PLACE_SHIFT: u32 = 48;
 
+const _: () = assert!(raftmap_net::PACK_BYTES_MAX <= pack::BYTES_MAX);
+
 /// A group of up to `CLERKS_MAX` waiting clients, of which one dials at a time. If each of thousands of clients ran its own
 /// handshake, all would time out.
 type Party = tokio::sync::Mutex<()>;

@@ -96,17 +96,17 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use raftmap_storage::model::Random;
+    use raftmap_storage::random::SplitMix64;
 
     use super::*;
 
     #[test]
     fn it_agrees_with_a_btree_and_stays_small() {
         for seed in 0..20 {
-            let (mut random, mut ours, mut model) = (Random::new(seed), IdMap::default(), BTreeMap::new());
+            let (mut random, mut ours, mut model) = (SplitMix64(seed), IdMap::default(), BTreeMap::new());
             for next in 0..5_000_u64 {
-                let recent = next.saturating_sub(random.below(1 + seed * seed));
-                let id = if random.one_in(10) { recent } else { next + random.below(2) };
+                let recent = next.saturating_sub(random.draw() % (1 + seed * seed));
+                let id = if random.draw() % 10 == 3 { recent } else { next + random.draw() % 2 };
                 ours.insert(id, next);
                 model.insert(id, next);
                 // The first id stays, as a watch does.

@@ -94,7 +94,12 @@ impl Waiting {
 
     /// Whether one more write would be too many.
     pub fn is_full_of_writes(&self) -> bool {
-        self.writes.len() + self.again >= self.max
+        self.writes() >= self.max
+    }
+
+    /// How many writes wait, retries included.
+    pub fn writes(&self) -> usize {
+        self.writes.len() + self.again
     }
 
     /// Whether one more read would be too many. Writes that cannot be committed do not count: reads go on.
@@ -104,7 +109,7 @@ impl Waiting {
 
     /// How many requests wait.
     pub fn count(&self) -> usize {
-        self.writes.len() + self.again + self.reads
+        self.writes() + self.reads
     }
 
     /// A write waits for its entry.

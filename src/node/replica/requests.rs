@@ -106,7 +106,9 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
         };
-        if self.rounds.add(Queued { asker: Asker { client, id }, request: write, arrived: now }, bytes) {
+        let is_full =
+            self.rounds.add(Queued { asker: Asker { client, id }, request: write, arrived: now }, bytes);
+        if is_full || self.waiting.writes() + self.rounds.waiting() > self.config.waiting_max {
             self.begin_round(now, host);
         }
     }

@@ -1,7 +1,7 @@
 //! Batches a leader's writes into replication rounds. A round costs as much as a hundred writes: messages, wake-ups, and a sync on
-//! every member. So writes that arrive during a round wait for its commit, and share the next one.
+//! every member. So under load, writes that arrive during a round wait for its commit, and share the next one.
 //!
-//! A write that finds no round in progress starts one at once. Where all rounds are slow, they overlap instead.
+//! A write that finds few others pending starts a round at once. Where all rounds are slow, they overlap instead.
 
 use std::time::Duration;
 

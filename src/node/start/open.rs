@@ -52,6 +52,8 @@ pub struct Sizes {
     pub uncommitted_bytes: u64,
     /// Maximum of pending writes, and of pending reads.
     pub waiting: usize,
+    /// Pending writes from which on further ones wait for the next replication round.
+    pub round_writes: usize,
     /// Bytes of recent changes that are kept for watches.
     pub history_bytes: usize,
 }
@@ -70,6 +72,7 @@ impl Sizes {
             inflight_bytes: 8 << 20,
             uncommitted_bytes: 64 << 20,
             waiting: 65_536,
+            round_writes: 16,
             history_bytes: 16 << 20,
         }
     }
@@ -253,6 +256,7 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
         log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
         addresses: addresses(options),
         waiting_max: sizes.waiting,
+        round_writes: sizes.round_writes,
         history_bytes: sizes.history_bytes,
     }
 }

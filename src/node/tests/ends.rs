@@ -38,7 +38,7 @@ async fn a_fault_ends_the_task_and_answers_everyone() {
     let fault = ended.expect_err("it cannot go on");
     assert!(fault.to_string().contains("broken"));
     let answer = tray.replies.iter().find(|response| response.id == 77).expect("it is answered");
-    assert_eq!(answer.body, Err(Refusal::Lost));
+    assert_eq!(answer.body, Err(Refusal::Stopping), "it was never proposed");
     assert_eq!(inbox.push(Lane::Own, Input::Tick), Err(Refused::Closed));
 }
 

@@ -43,7 +43,7 @@ fn a_round_that_hangs_does_not_delay_the_next_for_long() {
 #[test]
 fn a_full_round_does_not_wait() {
     let (mut world, leader, session, first) = in_a_round();
-    (2..=1_025).for_each(|sequence| _ = world.ask(leader, append(session, sequence, "b")));
+    world.ask(leader, append(session, 2, "b".repeat(512 << 10).leak()));
     assert!(last(&world, leader) > first);
 }
 

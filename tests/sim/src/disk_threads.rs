@@ -315,12 +315,13 @@ impl World {
 
 /// One frame that says what was synced before it: SYNCED, or OPEN where a segment begins (FORMAT.md).
 fn is_witness(bytes: &[u8]) -> bool {
-    let length = match bytes[0] {
-        1 => frame_len(96),
-        6 => frame_len(0),
-        _ => return false,
-    };
-    bytes.len() as u64 <= length
+    // In a recycled file the zeros up to the end of the page are a change too, and the first bytes may happen to be none.
+    let length = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
+    match bytes[0] {
+        1 => length <= frame_len(96),
+        6 => length <= frame_len(0),
+        _ => length < frame_len(0),
+    }
 }
 
 /// Bytes of the frames above the snapshot, and of one hard state.

@@ -294,6 +294,7 @@ impl Setup {
         let clocks = (0..nodes).map(|_| dice.between(1_000 - drift, 1_000 + drift)).collect();
         let syncs = (0..nodes).map(|_| dice.time(millis(1) / 10, millis(10))).collect();
         let mut sizes = draw_sizes(&mut dice, max_raft_state, &limits, segment_bytes);
+        sizes.round_writes = Dice::new(seed, "rounds").pick(&[1, 3, sizes.round_writes, sizes.round_writes]);
         let mut load = Load::draw(&mut dice);
         load.open = Dice::new(seed, "open loop").below(8) == 0;
         if load.open {
@@ -417,7 +418,7 @@ fn draw_sizes(dice: &mut Dice, max_raft_state: Option<u64>, limits: &Limits, seg
         inflight_bytes: dice.pick(&[20_000, 200_000]),
         uncommitted_bytes: dice.pick(&[20_000, 200_000]),
         waiting: dice.between(1, 64) as usize,
-        history_bytes: usual.history_bytes,
+        ..usual
     }
 }
 
