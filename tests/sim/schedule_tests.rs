@@ -125,12 +125,14 @@ fn clients_leave_a_follower_that_hangs_with_its_disk() {
         step_until(&mut world, |world| {
             world.nodes[follower].life.as_ref().is_some_and(|life| life.waits_for_disk)
         });
-        // New clerks begin anywhere.
         world.setup.load.reads = 1_000;
-        (0..30).for_each(|_| world.restart_client());
-        let late = world.now + Duration::from_secs(3);
-        run(&mut world, late + Duration::from_secs(4));
-        assert!(world.last_done.iter().all(|done| *done > late), "seed {seed}: {:?}", world.last_done);
+        // New clerks begin anywhere. Few may happen to choose that follower, so they begin twice.
+        for _ in 0..2 {
+            (0..30).for_each(|_| world.restart_client());
+            let late = world.now + Duration::from_secs(3);
+            run(&mut world, late + Duration::from_secs(4));
+            assert!(world.last_done.iter().all(|done| *done > late), "seed {seed}: {:?}", world.last_done);
+        }
         assert!(world.trace.marks.contains_key("a clerk left a server that stayed busy"), "seed {seed}");
     }
 }

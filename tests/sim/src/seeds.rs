@@ -29,8 +29,8 @@ pub fn seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) -> Tal
     let (first, end) = match (number("RAFTMAP_SEED"), number("RAFTMAP_SEEDS")) {
         (Some(seed), _) => (seed, seed + 1),
         (None, Some(seeds)) => (0, seeds),
-        // One in ten may show nothing, as in a long run.
-        (None, None) => (0, count * 10 / 9),
+        // One in ten may show nothing, as in a long run. A small sample varies more than that.
+        (None, None) => (0, (count * 10 / 9).max(count + 5)),
     };
     assert!(first < end, "no seed, no test");
     let fixed = number("RAFTMAP_SEED").or(number("RAFTMAP_SEEDS")).is_some();
