@@ -101,9 +101,12 @@ pub(crate) struct Args {
     /// Percentage of operations that are reads instead
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     read_ratio: u8,
-    /// Measure an in-process cluster of three instead of --servers, as seen by an application that embeds the leader
+    /// Measure an in-process cluster instead of --servers, as seen by an application that embeds the leader
     #[arg(long)]
     pub(in crate::cli) embedded: bool,
+    /// Number of nodes in the embedded cluster
+    #[arg(long, default_value_t = 3, requires = "embedded", value_parser = clap::value_parser!(u8).range(1..=7))]
+    nodes: u8,
     /// An empty directory for the embedded cluster's data. Default: a temporary directory, which may be in memory
     #[arg(long, value_name = "DIR", requires = "embedded")]
     dir: Option<PathBuf>,
@@ -111,7 +114,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let target = match args.embedded {
-        true => Target::embedded(args.dir.as_deref()).await?,
+        true => Target::embedded(args.nodes, args.dir.as_deref()).await?,
         false => Target::Outside(args.cluster.clone()),
     };
     let clerks = connect(&args, &target)?;

@@ -10,8 +10,6 @@ use crate::cli::commands::calls::Cluster;
 use crate::cli::exit::{Failure, chain};
 use crate::cli::torture::cluster::place::Place;
 
-/// Members of a cluster in this process.
-const MEMBERS: u64 = 3;
 /// Timeout of a metrics request. Short, so that a node that is down does not delay the benchmark.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -23,14 +21,14 @@ pub(super) enum Target {
 
 impl Target {
     /// Starts a cluster, with its data below `dir` or in a temporary directory.
-    pub(super) async fn embedded(dir: Option<&Path>) -> Result<Self, Failure> {
+    pub(super) async fn embedded(members: u8, dir: Option<&Path>) -> Result<Self, Failure> {
         let place = Place::new(dir, "raftmap-bench-")?;
-        let nodes = local_cluster(MEMBERS, place.path()).await;
+        let nodes = local_cluster(members.into(), place.path()).await;
         let mut nodes = nodes.map_err(|error| Failure::not_done(chain(&error)))?;
         let leader = nodes.first().and_then(Node::leader);
         // Ids begin at 1, in this order.
         let at = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
-        nodes.rotate_left(at.min(MEMBERS as usize - 1));
+        nodes.rotate_left(at.min(usize::from(members) - 1));
         Ok(Self::Inside(nodes, place))
     }
 
