@@ -198,6 +198,8 @@ pub trait Host {
     }
     /// Starts a background job.
     fn start(&mut self, job: Job);
+    /// Lets the snapshot that is being written pause once, in favour of the log.
+    fn pause_snapshot(&mut self) {}
     /// Role, term or leader changed.
     fn changed(&mut self, state: SoftState);
     /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.

@@ -53,6 +53,8 @@ struct Tray {
     written: Option<(Image, Arc<Configuration>)>,
     /// How often it has asked for new handshakes.
     reconnects: u32,
+    /// How often it has let a snapshot pause.
+    pauses: u32,
     memory: Option<u64>,
     /// Notes that have not arrived yet.
     notes: Vec<(NodeId, Note)>,
@@ -73,6 +75,10 @@ impl Host for Tray {
 
     fn start(&mut self, job: Job) {
         self.jobs.push(job);
+    }
+
+    fn pause_snapshot(&mut self) {
+        self.pauses += 1;
     }
 
     fn changed(&mut self, _state: SoftState) {}

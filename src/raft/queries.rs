@@ -110,6 +110,11 @@ impl Raft {
         !configuration.is_joint() && first.any(|voter| voter.id == self.core.id())
     }
 
+    /// The number of members with a lower id than this node's.
+    pub fn rank(&self) -> usize {
+        self.core.configuration().members.range(..self.core.id()).count()
+    }
+
     /// Whether the last entry is known to be committed.
     pub fn is_all_committed(&self) -> bool {
         self.core.committed == self.core.log.last().index

@@ -121,6 +121,10 @@ impl<F: Fs> Host for LiveHost<F> {
         self.jobs.start(job);
     }
 
+    fn pause_snapshot(&mut self) {
+        self.jobs.pause_snapshot();
+    }
+
     fn changed(&mut self, state: SoftState) {
         tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
         self.soft.send_replace(state);

@@ -32,6 +32,9 @@ pub(super) struct SnapshotState {
 /// The cap on a log bound that grows with the map: each entry costs some 20 bytes of memory, and each 16 MiB a file.
 const FOLLOWS_MAX: u64 = 2 << 30;
 
+/// Bytes of log between two snapshots from which on members stagger them. Less log means small snapshots, which delay nothing.
+const STAGGERED_MIN: u64 = 1 << 20;
+
 /// Ticks between a failed snapshot and the next try.
 const SNAPSHOT_PAUSE_TICKS: u32 = 100;
 
@@ -107,6 +110,29 @@ impl Replica {
         }
     }
 
+    /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
+    pub(super) fn pace_snapshot(&self, host: &mut impl Host) {
+        let has_time = || {
+            let is_awaited = !self.snapshot.awaited_by.is_empty() || self.raft.sends_snapshot();
+            let bound = self.log_bound().filter(|_| self.has_room_to_grow()).or(self.config.max_raft_state);
+            !is_awaited
+                && !self.is_disk_full()
+                && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
+        };
+        if self.snapshot.writing && has_time() {
+            host.pause_snapshot();
+        }
+    }
+
+    /// All members have the same log, and would write their snapshots at the same moments. So some take their first one earlier,
+    /// and stay ahead from then on.
+    fn staggered(&self, due: u64) -> u64 {
+        if self.snapshot.latest.is_some() || due < STAGGERED_MIN {
+            return due;
+        }
+        due - due / 3 * (self.raft.rank() as u64 % 3)
+    }
+
     /// The current map, and the configuration at its applied index: a later configuration may still be truncated.
     pub(super) fn image(&self) -> (Image, Arc<Configuration>) {
         (self.map.image(), self.configuration_at(self.map.applied().index))
@@ -123,7 +149,7 @@ impl Replica {
         }
         let Some(least) = self.config.max_raft_state else { return false };
         let bound = self.log_bound().filter(|_| self.has_room_to_grow()).unwrap_or(least);
-        let most = due_at(bound, self.raft.sends_snapshot());
+        let most = self.staggered(due_at(bound, self.raft.sends_snapshot()));
         // On a full disk a snapshot pays as soon as a segment may go.
         let most = if self.raft.no_space() { least / 4 } else { most };
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));

@@ -149,6 +149,7 @@ impl Replica {
         applied?;
         self.raft.applied(last);
         self.accounting.release(last);
+        self.pace_snapshot(host);
         committed.last().into_iter().for_each(|entry| self.membership.applied(entry, self.soft.term));
         Ok(())
     }

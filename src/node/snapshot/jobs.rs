@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use bytes::Bytes;
 use raftmap_net::Peers;
@@ -18,6 +19,7 @@ use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
 use super::backup::Images;
 use super::load::Building;
+use super::pace::{Pace, PauseRequest};
 use crate::kv::{Image, RestoreError, StateMachine};
 use crate::node::io::inbox::{Inbox, Lane};
 use crate::node::io::peers;
@@ -71,6 +73,7 @@ pub struct JobSender {
     /// How many digests wait.
     digests: Arc<AtomicUsize>,
     images: Images,
+    pause: PauseRequest,
 }
 
 impl JobSender {
@@ -96,6 +99,13 @@ impl JobSender {
         let _stopping = self.jobs.send(job);
     }
 
+    /// Lets the snapshot that is being written pause once, unless a digest waits behind it.
+    pub fn pause_snapshot(&self) {
+        if self.digests.load(Ordering::Relaxed) == 0 {
+            self.pause.set();
+        }
+    }
+
     /// Writes a file in the background, replacing earlier content that is still queued.
     pub fn store(&self, file: StateFile) {
         let mut unwritten = lock(&self.unwritten);
@@ -115,14 +125,23 @@ impl<F: Fs> Jobs<F> {
         let (jobs, received) = channel();
         let (shared, digests) = (self.shared.clone(), Arc::<AtomicUsize>::default());
         let images = Images::new(shared.clone(), self.cluster);
-        let sender = JobSender { jobs, read_jobs, unwritten, shared, digests: digests.clone(), images };
+        let pause = PauseRequest::default();
+        let sender = JobSender {
+            jobs,
+            read_jobs,
+            unwritten,
+            shared,
+            digests: digests.clone(),
+            images,
+            pause: pause.clone(),
+        };
         let thread = std::thread::Builder::new().name("raftmap-jobs".into()).spawn(move || {
             let _close = CloseOnDrop(self.shared.clone());
             for job in received {
                 if matches!(job, Job::Digest { .. }) {
                     digests.fetch_sub(1, Ordering::Relaxed);
                 }
-                self.run(job);
+                self.run(job, &pause);
             }
             if let Err(panic) = reader.join() {
                 std::panic::resume_unwind(panic);
@@ -131,11 +150,13 @@ impl<F: Fs> Jobs<F> {
         Ok((sender, thread))
     }
 
-    fn run(&self, job: Job) {
+    fn run(&self, job: Job, pause: &PauseRequest) {
         match job {
             Job::WriteSnapshot { image, configuration } => {
-                let result =
-                    write(&self.fs, &self.dir, self.cluster, &image, &configuration, Some(&self.guard));
+                let mut pace = Pace::new(pause, Instant::now());
+                let wrote = |bytes| std::thread::sleep(pace.wrote(bytes, Instant::now()));
+                let (fs, guard) = (&self.fs, Some(&self.guard));
+                let result = write_paced(fs, &self.dir, self.cluster, &image, &configuration, guard, wrote);
                 let _stopping = self.shared.inbox.push(Lane::Own, written(result));
             }
             Job::SendSnapshot { peer, term, snapshot, configuration } => {
@@ -193,6 +214,19 @@ pub fn write<F: Fs>(
     configuration: &Configuration,
     guard: Option<&DirGuard<F>>,
 ) -> Result<SnapshotId, SnapshotError> {
+    write_paced(fs, dir, cluster, image, configuration, guard, drop)
+}
+
+/// As [`write()`], and calls `wrote` with the length of each chunk.
+fn write_paced<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    cluster: ClusterId,
+    image: &Image,
+    configuration: &Configuration,
+    guard: Option<&DirGuard<F>>,
+    mut wrote: impl FnMut(usize),
+) -> Result<SnapshotId, SnapshotError> {
     let position = image.applied();
     let header = Header { position, cluster, membership: configuration.membership() };
     let bytes = configuration_bytes(configuration).map_err(|_| SnapshotError::Unsupported {
@@ -205,6 +239,7 @@ pub fn write<F: Fs>(
     }
     for chunk in image.chunks() {
         writer.write(&chunk)?;
+        wrote(chunk.len());
     }
     writer.publish()
 }
@@ -331,8 +366,8 @@ mod tests {
     fn only_the_latest_content_of_each_file_waits_for_a_slow_disk() {
         let (shared, (read_jobs, woken)) = (Arc::<Shared>::default(), channel());
         let (jobs, images) = (channel().0, Images::new(shared.clone(), ClusterId([1; 16])));
-        let sender =
-            JobSender { jobs, read_jobs, unwritten: Arc::default(), shared, digests: Arc::default(), images };
+        let (unwritten, digests, pause) = Default::default();
+        let sender = JobSender { jobs, read_jobs, unwritten, shared, digests, images, pause };
         let commit = |checksum| StateFile::Commit {
             mark: CommitMark { position: Position::ZERO, checksum },
             sync: false,

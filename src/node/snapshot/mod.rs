@@ -3,4 +3,5 @@
 pub mod backup;
 pub mod jobs;
 pub(super) mod load;
+mod pace;
 pub mod receive;

@@ -35,6 +35,41 @@ fn a_log_near_its_bound_is_snapshotted_and_at_it_writes_wait() {
     world.call(0, append(session, sequence, "0123456789")).expect("there is room again");
 }
 
+#[test]
+fn a_snapshot_pauses_for_writes_only_while_the_log_is_below_its_bound() {
+    let mut world = World::new(1, Limits::default(), Some(1_000));
+    let (session, mut paused_at) = (world.open(0), Vec::new());
+    for sequence in 1.. {
+        if world.call(0, append(session, sequence, "0123456789")).is_err() {
+            break;
+        }
+        if std::mem::take(&mut world.nodes[0].1.pauses) > 0 {
+            paused_at.push(world.nodes[0].0.raft().raft_state_bytes());
+        }
+    }
+    assert!(
+        paused_at.len() > 1 && paused_at.iter().all(|bytes| (750..1_000).contains(bytes)),
+        "{paused_at:?}"
+    );
+}
+
+#[test]
+fn members_begin_their_first_large_snapshots_a_third_of_a_cycle_apart() {
+    const VALUE_BYTES: usize = 32 << 10;
+    let mut world = World::new(3, Limits::default(), Some(128 * VALUE_BYTES as u64));
+    let leader = world.leader();
+    let (session, mut begun) = (world.open(leader), [None; 3]);
+    for sequence in 1..100 {
+        let command = Command::Put { key: "k".into(), value: vec![0; VALUE_BYTES].into() };
+        let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
+        world.call(leader, Ask::Write(write)).expect("there is room");
+        for ((_, tray), begun) in world.nodes.iter().zip(&mut begun) {
+            *begun = begun.or(tray.jobs.first().map(|_| sequence));
+        }
+    }
+    assert_eq!(begun, [Some(96), Some(64), Some(32)]);
+}
+
 /// Each snapshot writes the whole map: what that costs a disk is how often it is done.
 #[test]
 fn a_large_map_is_written_the_less_often_the_larger_it_is() {
