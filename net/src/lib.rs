@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 
 mod client;
+mod congestion;
 mod endpoint;
 pub mod frame;
 pub mod identity;

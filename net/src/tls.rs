@@ -25,6 +25,7 @@ use rustls::{
 };
 use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::congestion::LossTolerantCubic;
 use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME};
 use crate::limits::Limits;
 
@@ -427,6 +428,7 @@ fn transport(limits: &Limits, keep_alive: Option<Duration>, local: bool) -> Tran
         .max_idle_timeout(limits.idle.try_into().ok())
         .keep_alive_interval(keep_alive)
         .initial_rtt(Duration::from_millis(20))
+        .congestion_controller_factory(Arc::new(LossTolerantCubic))
         .datagram_receive_buffer_size(None)
         .enable_segmentation_offload(limits.segmentation_offload)
         .allow_spin(false)

@@ -1,0 +1,123 @@
+//! Congestion control: CUBIC, except that occasional loss on a long link without queueing does not shrink the window.
+//!
+//! CUBIC takes every lost packet for congestion. That limits a link with 33 ms of round trip and 1 % random loss to less than
+//! 1 MB/s, whatever its bandwidth. Real congestion also shows as a longer round trip or, where buffers are small, as heavy loss.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
+use quinn_proto::RttEstimator;
+
+/// On a shorter round trip CUBIC recovers quickly, and every loss counts.
+const LONG_RTT: Duration = Duration::from_millis(5);
+/// The share of lost bytes above which loss counts as congestion.
+const LOSS_PERCENT_MAX: u64 = 3;
+/// The loss rate is taken over about this many of the latest bytes.
+const SAMPLE_BYTES: u64 = 1 << 20;
+
+#[derive(Debug)]
+pub(crate) struct LossTolerantCubic;
+
+impl ControllerFactory for LossTolerantCubic {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        Box::new(Filtered { cubic: Arc::new(CubicConfig::default()).build(now, mtu), path: Path::default() })
+    }
+}
+
+/// What is known of a path, to tell random loss from congestion.
+#[derive(Clone, Copy, Debug, Default)]
+struct Path {
+    is_long_without_queue: bool,
+    acked: u64,
+    lost: u64,
+}
+
+impl Path {
+    fn on_ack(&mut self, bytes: u64, rtt: Duration, rtt_min: Duration) {
+        self.is_long_without_queue = rtt_min >= LONG_RTT && rtt <= rtt_min + rtt_min / 4;
+        self.acked = self.acked.saturating_add(bytes);
+        if self.acked > SAMPLE_BYTES {
+            (self.acked, self.lost) = (self.acked / 2, self.lost / 2);
+        }
+    }
+
+    /// Returns whether the loss shows congestion. No bytes are lost where a router has signalled it.
+    fn on_loss(&mut self, bytes: u64) -> bool {
+        self.lost = self.lost.saturating_add(bytes);
+        // A new connection's first losses say little about the rate.
+        let is_heavy = self.lost > self.acked.max(SAMPLE_BYTES / 8) * LOSS_PERCENT_MAX / 100;
+        bytes == 0 || is_heavy || !self.is_long_without_queue
+    }
+}
+
+struct Filtered {
+    cubic: Box<dyn Controller>,
+    path: Path,
+}
+
+impl Controller for Filtered {
+    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
+        self.path.on_ack(bytes, rtt.get(), rtt.min());
+        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+    }
+
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
+        if self.path.on_loss(lost_bytes) || is_persistent {
+            self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        }
+    }
+
+    fn on_mtu_update(&mut self, mtu: u16) {
+        self.cubic.on_mtu_update(mtu);
+    }
+
+    fn window(&self) -> u64 {
+        self.cubic.window()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(Self { cubic: self.cubic.clone_box(), path: self.path })
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.cubic.initial_window()
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PACKET: u64 = 1_200;
+
+    /// Whether any loss counts as congestion, if one packet of every `period` is lost.
+    fn is_congested(path: &mut Path, period: u64, rtt_ms: u64, rtt_min_ms: u64) -> bool {
+        let losses = (0..100).filter(|_| {
+            path.on_ack(
+                PACKET * (period - 1),
+                Duration::from_millis(rtt_ms),
+                Duration::from_millis(rtt_min_ms),
+            );
+            path.on_loss(PACKET)
+        });
+        losses.count() > 0
+    }
+
+    #[test]
+    fn only_light_loss_on_a_long_link_without_queueing_is_ignored() {
+        let mut path = Path::default();
+        assert!(!is_congested(&mut path, 100, 36, 33));
+        assert!(path.on_loss(0), "explicit congestion notification");
+        assert!(is_congested(&mut path, 100, 45, 33), "a queue");
+        assert!(is_congested(&mut path, 100, 1, 1), "a local network");
+        assert!(is_congested(&mut path, 20, 33, 33), "heavy loss");
+        is_congested(&mut path, 100, 33, 33);
+        assert!(!is_congested(&mut path, 100, 33, 33), "heavy loss is forgotten");
+    }
+}
