@@ -5,6 +5,7 @@
 mod expiry;
 mod members;
 mod parked;
+mod payloads;
 pub mod pending;
 mod quota;
 mod reads;
@@ -26,6 +27,7 @@ use raftmap_storage::{Counters, SealedSegment};
 
 use self::expiry::Expiry;
 use self::members::MemberRequests;
+use self::payloads::Payloads;
 use self::pending::Waiting;
 use self::quota::Accounting;
 pub use self::quota::automatic_quota;
@@ -71,6 +73,7 @@ pub struct Replica {
     config: ReplicaConfig,
     expiry: Expiry,
     rounds: Rounds,
+    payloads: Payloads,
     waiting: Waiting,
     watches: Watches,
     member_requests: MemberRequests,
@@ -153,6 +156,7 @@ impl Replica {
             accounting: Accounting::default(),
             evicted: Evicted::new(sealed),
             rounds: Rounds::default(),
+            payloads: Payloads::default(),
             waiting: Waiting::new(config.waiting_max),
             config,
             expiry,

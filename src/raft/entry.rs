@@ -19,7 +19,8 @@ pub const VOTERS_MAX: usize = 64;
 pub const LIMITS_BYTES_MAX: usize = 4096;
 
 const NO_OP: u8 = 0;
-const COMMAND: u8 = 1;
+/// The first byte of a command's payload.
+pub(crate) const COMMAND: u8 = 1;
 const BOOTSTRAP: u8 = 2;
 /// The first byte of a configuration entry.
 pub const CONFIGURATION: u8 = 3;

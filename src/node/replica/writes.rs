@@ -13,9 +13,6 @@ use crate::raft::entry::{self, Kind};
 use crate::raft::{ProposeError, RoleKind};
 use crate::wire::client::{Refusal, Response, answer_to};
 
-/// Maximum bytes of a payload besides key and value. A payload's spare capacity stays in memory as long as the entry does.
-const PAYLOAD_ROOM: usize = 64;
-
 impl Replica {
     /// Proposes the writes that have waited for this round, or refuses them.
     pub(super) fn begin_round(&mut self, now: Duration, host: &mut impl Host) {
@@ -85,19 +82,9 @@ impl Replica {
     }
 
     fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
-        let content = match &proposal.request {
-            kv::Request::Write { write, .. } => write.command.key().len() + write.command.value_len(),
-            kv::Request::Open { .. }
-            | kv::Request::Close { .. }
-            | kv::Request::Transact { .. }
-            | kv::Request::Tick => 0,
-        };
-        let mut payload = Vec::with_capacity(PAYLOAD_ROOM + content);
-        payload.extend_from_slice(&entry::command(&[]));
-        proposal
-            .encode_into(&mut payload, self.map.limits())
-            .map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
-        self.raft.propose(payload.into()).map_err(|error| match error {
+        let payload = self.payloads.encode(&proposal, self.map.limits());
+        let payload = payload.map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
+        self.raft.propose(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(),
             ProposeError::LogFull { .. } if self.snapshot.no_space() => {
                 sometimes!("a write was refused for a snapshot that had no room");
