@@ -53,6 +53,8 @@ pub(crate) struct Ledger {
     /// Tokens of calls that were refused, and when: never executed.
     pub(crate) refused: BTreeMap<String, Moment>,
     pub(crate) crashes: u64,
+    /// Segments that members made of purged ones.
+    pub(crate) recycled: u64,
     /// How many recordings came before this one on the same device.
     pub(crate) generation: u64,
     /// Entries of the block log when the load ended.
@@ -73,7 +75,7 @@ impl Ledger {
         self.elected.iter_mut().for_each(|elected| elected.at = 0);
         self.shown.iter_mut().for_each(|shown| shown.at = 0);
         self.refused.values_mut().for_each(|refused| *refused = 0);
-        Self { crashes: 0, end: 0, generation: self.generation + 1, ..self }
+        Self { crashes: 0, recycled: 0, end: 0, generation: self.generation + 1, ..self }
     }
 
     /// When writes were acknowledged in this recording, what it inherited not among them.

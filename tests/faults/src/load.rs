@@ -103,14 +103,20 @@ async fn write(client: u64, clerk: raftmap::Clerk, mut random: Random, book: &Bo
     }
 }
 
-/// Asks every member, again and again, how much of its log is safe.
+/// Asks every member, again and again, how much of its log is safe, and how many segments it has recycled.
 async fn watch(nodes: &Nodes, book: &Book, stop: &AtomicBool) {
+    let mut recycled = BTreeMap::new();
     while !stop.load(Ordering::Relaxed) {
         for (&node, running) in &*nodes.lock().await {
             if let Ok(status) = running.node_status().await {
                 let safe = status.durable.min(status.committed).0;
                 let at = book.now();
                 book.open().shown.push(Shown { at, node, safe, snapshot: status.snapshot.0 });
+            }
+            if let Ok(metrics) = running.metrics().await {
+                let now = metrics.counters.get("log_segments_recycled").copied().unwrap_or(0);
+                // The counter begins anew with each start.
+                book.open().recycled += now.saturating_sub(recycled.insert(node, now).unwrap_or(0));
             }
         }
         tokio::time::sleep(POLL).await;

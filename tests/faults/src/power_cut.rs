@@ -113,6 +113,9 @@ struct Tally {
     elected: u64,
     crashes: u64,
     segments: u64,
+    /// Segments that were made of purged ones. Older tallies have none.
+    #[serde(default)]
+    recycled: u64,
     snapshots: u64,
     block_writes: u64,
     seconds: f64,
@@ -131,6 +134,7 @@ impl Tally {
         self.elected += other.elected;
         self.crashes += other.crashes;
         self.segments += other.segments;
+        self.recycled += other.recycled;
         self.snapshots += other.snapshots;
         self.block_writes += other.block_writes;
         self.seconds += other.seconds;
@@ -153,6 +157,9 @@ pub(crate) fn run(asked: &Asked) -> Result<()> {
             return Err(Stop::Red(format!("{} of {} cuts, seed {seed}", tally.red, tally.cuts)));
         }
         seed += 1;
+    }
+    if sum.cuts > 0 && sum.recycled == 0 {
+        return Err(Stop::Broken("no segment was recycled: ask for more --seconds or --cuts".into()));
     }
     for lie in asked.lies() {
         control(asked, lie)?;
@@ -189,8 +196,9 @@ fn line(tally: &Tally) -> String {
     let Tally { fs, control, seed, cuts, subsets, red, lost, restarts, acked, elected, crashes, .. } = tally;
     format!(
         "{fs} {control} seed {seed}: {red} of {cuts} cuts red, {lost} with a loss ({subsets} subsets, {} second, {restarts} restarts); \
-         {acked} acknowledged, {elected} elections, {crashes} crashes, {} segments, {} snapshots, {} block writes; {:.1} s",
-        tally.second, tally.segments, tally.snapshots, tally.block_writes, tally.seconds
+         {acked} acknowledged, {elected} elections, {crashes} crashes, {} segments, {} recycled, {} snapshots, \
+         {} block writes; {:.1} s",
+        tally.second, tally.segments, tally.recycled, tally.snapshots, tally.block_writes, tally.seconds
     )
 }
 
@@ -254,6 +262,7 @@ fn one_recording(
         acked: ledger.acked_here().len() as u64,
         elected: ledger.elected_here().len() as u64,
         crashes: ledger.crashes,
+        recycled: ledger.recycled,
         segments,
         snapshots,
         block_writes: log.entries.iter().filter(|entry| entry.length > 0).count() as u64,
