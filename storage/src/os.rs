@@ -8,7 +8,7 @@ mod mounts;
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -163,6 +163,10 @@ impl Fs for OsFs {
     fn retire(&self, path: &Path) -> io::Result<OsTemp> {
         let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
         let OsFile(file) = self.open(path, true)?;
+        // Another name belongs to somebody's copy, which must not change.
+        if file.metadata()?.nlink() > 1 {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         // A rename replaces its target, so the old name is part of the new one: no other temporary file has it.
         let renamed =
             tempfile::Builder::new().prefix("tmp-").suffix(name).make_in(dir, |to| fs::rename(path, to))?;
@@ -214,5 +218,21 @@ impl Fs for OsFs {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).map_err(io::Error::other)?;
         Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_a_second_name_is_not_retired() {
+        let dir = tempfile::tempdir().unwrap();
+        let [segment, copy] = ["segment", "copy"].map(|name| dir.path().join(name));
+        fs::write(&segment, "frames").unwrap();
+        fs::hard_link(&segment, &copy).unwrap();
+        assert_eq!(OsFs.retire(&segment).err().map(|error| error.kind()), Some(io::ErrorKind::Unsupported));
+        fs::remove_file(copy).unwrap();
+        assert!(OsFs.retire(&segment).is_ok() && !segment.exists());
     }
 }
