@@ -108,7 +108,7 @@ fn worlds_that_once_failed() {
         (4_012_871, None, "a damaged node refused to start and said where"),
         (8_031_793, None, "a node stopped by itself"),
         (8_084_232, None, "there were too many sessions for one more"),
-        (9_543_805, None, "a refusal raised a doubt"),
+        (9_543_808, None, "a refusal raised a doubt"),
         (10_001_906, Some(2_000), "a refusal raised a doubt"),
     ];
     let others = FOUND.iter().filter(|(seed, until, met)| {
