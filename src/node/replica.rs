@@ -210,7 +210,7 @@ impl Replica {
             }
             Input::Stop => {
                 self.membership.stop(&self.raft, host);
-                for Queued { asker: Asker { client, id }, .. } in self.rounds.begin(now) {
+                for Queued { asker: Asker { client, id }, .. } in self.rounds.take() {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
                 }
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
@@ -229,7 +229,7 @@ impl Replica {
         self.answer_members(host);
         self.start_read_round(host);
         // A node that does not lead has no pending writes, and so refuses new ones at once.
-        if self.rounds.is_due(now, self.raft.is_all_committed())
+        if self.rounds.is_due(now, self.raft.commit_index())
             || self.waiting.writes() < self.config.round_writes
         {
             self.begin_round(now, host);

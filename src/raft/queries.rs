@@ -115,9 +115,14 @@ impl Raft {
         self.core.configuration().members.range(..self.core.id()).count()
     }
 
-    /// Whether the last entry is known to be committed.
-    pub fn is_all_committed(&self) -> bool {
-        self.core.committed == self.core.log.last().index
+    /// The highest index that is known to be committed.
+    pub fn commit_index(&self) -> Index {
+        self.core.committed
+    }
+
+    /// The index of the last entry in the log.
+    pub fn last_index(&self) -> Index {
+        self.core.log.last().index
     }
 
     /// Whether this node leads and is sending a snapshot to a follower.

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use raftmap_storage::types::Index;
+
 use super::Asker;
 use crate::kv::Request;
 
@@ -30,8 +32,8 @@ pub(super) struct Rounds {
     /// In order of arrival.
     next: Vec<Queued>,
     next_bytes: usize,
-    /// When the round in progress began.
-    began: Option<Duration>,
+    /// The start and the last index of the round in progress. Where rounds overlap, only one at a time is timed.
+    current: Option<(Duration, Index)>,
     /// The number of slow rounds since the last quick one.
     slow: u8,
 }
@@ -48,23 +50,44 @@ impl Rounds {
         self.next.len()
     }
 
-    /// Whether the next round may begin, given whether the whole log is committed.
-    pub(super) fn is_due(&mut self, now: Duration, is_committed: bool) -> bool {
-        let Some(took) = self.began.map(|began| now.saturating_sub(began)) else { return true };
-        if is_committed || took > WAIT_MAX {
-            (self.began, self.slow) = (None, if took > SLOW { self.slow.saturating_add(1) } else { 0 });
+    /// Whether the next round may begin, given the commit index.
+    pub(super) fn is_due(&mut self, now: Duration, committed: Index) -> bool {
+        let Some((began, last)) = self.current else { return true };
+        let took = now.saturating_sub(began);
+        if committed >= last || took > WAIT_MAX {
+            (self.current, self.slow) = (None, if took > SLOW { self.slow.saturating_add(1) } else { 0 });
         }
-        self.began.is_none() || self.slow >= SLOW_IN_A_ROW
+        self.current.is_none() || self.slow >= SLOW_IN_A_ROW
+    }
+
+    /// A round has begun, and ends with the entry at `last`.
+    pub(super) fn began(&mut self, now: Duration, last: Index) {
+        self.current.get_or_insert((now, last));
     }
 
     /// Takes the writes of the next round.
-    pub(super) fn begin(&mut self, now: Duration) -> Vec<Queued> {
-        if self.next.is_empty() {
-            return Vec::new();
-        }
-        self.began.get_or_insert(now);
+    pub(super) fn take(&mut self) -> Vec<Queued> {
         self.next_bytes = 0;
         let capacity = self.next.len();
         std::mem::replace(&mut self.next, Vec::with_capacity(capacity))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_quick_round_ends_the_overlap_although_later_ones_are_not_committed() {
+        let (mut rounds, mut now) = (Rounds::default(), Duration::ZERO);
+        let mut overlaps_after = |last, took| {
+            rounds.began(now, Index(last));
+            rounds.began(now, Index(last + 1));
+            now += took;
+            assert!(rounds.is_due(now, Index(last)));
+            rounds.slow >= SLOW_IN_A_ROW
+        };
+        assert_eq!((1..100).find(|last| overlaps_after(*last, SLOW * 2)), Some(16));
+        assert!(!overlaps_after(17, SLOW));
     }
 }

@@ -16,12 +16,16 @@ use crate::wire::client::{Refusal, Response, answer_to};
 impl Replica {
     /// Proposes the writes that have waited for this round, or refuses them.
     pub(super) fn begin_round(&mut self, now: Duration, host: &mut impl Host) {
-        for write in self.rounds.begin(now) {
+        if self.rounds.waiting() == 0 {
+            return;
+        }
+        for write in self.rounds.take() {
             let Asker { client, id } = write.asker;
             if let Err(refusal) = self.propose(now, write) {
                 host.reply(client, Response { id, body: Err(refusal) });
             }
         }
+        self.rounds.began(now, self.raft.last_index());
     }
 
     fn propose(&mut self, now: Duration, Queued { asker, request, arrived }: Queued) -> Result<(), Refusal> {
