@@ -11,7 +11,7 @@ use raftmap_storage::{Chore, Identity, Options, open};
 
 type Failed = Box<dyn std::error::Error>;
 
-/// The log is compacted at this size, by an empty snapshot, and its segments are recycled.
+/// The log is compacted at this size, by an empty snapshot, and its segments are recycled. Counting begins at twice as much.
 const LOG_BYTES_MAX: u64 = 128 << 20;
 
 fn main() -> Result<(), Failed> {
@@ -27,9 +27,10 @@ fn main() -> Result<(), Failed> {
     // As in a node, another thread makes the next files.
     let ((chores, to_do), (done, results)) = (channel::<Chore<OsFs>>(), channel());
     std::thread::spawn(move || to_do.iter().try_for_each(|chore| done.send(chore.run())));
-    let (start, mut micros, mut last) = (Instant::now(), Vec::new(), 0);
+    let (mut start, mut micros, mut last) = (Instant::now(), Vec::new(), 0);
     let mut compacted_at = 0;
-    while start.elapsed() < Duration::from_secs(seconds) {
+    let warm_at = 2 * (LOG_BYTES_MAX / (batch * bytes as u64)).max(1) * batch;
+    while last <= warm_at || start.elapsed() < Duration::from_secs(seconds) {
         let entries: Vec<Entry> =
             (last + 1..=last + batch).map(|at| Entry::new(Position::new(at, 1), value(bytes, at).into())).collect();
         last += batch;
@@ -50,8 +51,11 @@ fn main() -> Result<(), Failed> {
             result.into_iter().try_for_each(|result| wal.chore_done(result?))?;
         }
         micros.push(begun.elapsed().as_micros());
+        if last == warm_at {
+            (start, micros) = (Instant::now(), Vec::new());
+        }
     }
-    let per_s = last as f64 / start.elapsed().as_secs_f64();
+    let per_s = (last - warm_at) as f64 / start.elapsed().as_secs_f64();
     micros.sort_unstable();
     let at = |percent: usize| micros.get(micros.len().saturating_sub(1) * percent / 100).copied().unwrap_or(0);
     println!(
