@@ -4,6 +4,7 @@ import json, os, socket, statistics, subprocess, time
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 DOCS = os.path.join(HERE, "..", "docs")
+PORT = int(os.environ.get("BENCH_PORT", 17800))  # the ports of raftmap and ZooKeeper are among the next 300
 
 
 def lines(*command):
@@ -33,10 +34,10 @@ class Processes:
 
 
 class Cluster(Processes):
-    """Three nodes with default settings. Node N speaks the Redis protocol on port 17900 + N."""
+    """Three nodes with default settings. Node N speaks the Redis protocol on port PORT + 100 + N."""
 
     IDS = (1, 2, 3)
-    SERVERS = ",".join(f"127.0.0.1:{17800 + id}" for id in IDS)
+    SERVERS = ",".join(f"127.0.0.1:{PORT + id}" for id in IDS)
 
     def __init__(self, binary, data):
         self.binary, self.data, self.nodes = binary, data, {}
@@ -49,15 +50,23 @@ class Cluster(Processes):
         return self
 
     def serve(self, id):
-        peers = ",".join(f"{id}=127.0.0.1:{17800 + id}" for id in self.IDS)
+        peers = ",".join(f"{id}=127.0.0.1:{PORT + id}" for id in self.IDS)
         self.nodes[id] = self.start(self.binary, "serve", "--id", id, "--dir", f"{self.data}/{id}", "--peers", peers,
-                                    "--listen", f"127.0.0.1:{17800 + id}", "--redis", f"127.0.0.1:{17900 + id}")
+                                    "--listen", f"127.0.0.1:{PORT + id}", "--redis", f"127.0.0.1:{PORT + 100 + id}")
 
     def command(self, *words):
         return [self.binary, *words, "--json", "--servers", self.SERVERS]
 
     def ask(self, *words):
         return lines(*self.command(*words))[-1]
+
+
+def etcd_member(id, data, clients, peers):
+    """The command of one member, given the URLs of all by id."""
+    cluster = ",".join(f"n{id}={url}" for id, url in peers.items())
+    return ["etcd", "--name", f"n{id}", "--data-dir", f"{data}/{id}", "--initial-cluster", cluster,
+            "--quota-backend-bytes", "8000000000", "--listen-client-urls", clients[id], "--advertise-client-urls", clients[id],
+            "--listen-peer-urls", peers[id], "--initial-advertise-peer-urls", peers[id]]
 
 
 class Redis:
