@@ -82,7 +82,7 @@ fn worlds_in_which_the_membership_once_failed() {
         (2_001_518, "a member that was replaced or removed was told so"),
         (2_001_800, "a node was fenced for its commit mark"),
         (2_000_962, "a second machine was started under a member's id"),
-        (1_000_282, "a node that had bootstrapped again was given a new directory"),
+        (1_000_447, "a node that had bootstrapped again was given a new directory"),
     ];
     for (seed, met) in found {
         let report = World::new(Setup::draw(seed)).to_the_end();
