@@ -27,7 +27,7 @@ struct Witness;
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Witness {
     fn on_event(&self, event: &tracing::Event<'_>, _context: Context<'_, S>) {
-        if event.metadata().target() != "raftmap::node" {
+        if !event.metadata().target().starts_with("raftmap::node") {
             return;
         }
         let mut role = Role::default();
