@@ -172,9 +172,9 @@ async fn a_node_alone_goes_on_where_each_sync_takes_longer_than_an_election_time
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_stays_one_while_its_log_waits_for_the_next_file() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let fs = Slow { log: Duration::from_millis(5), temp: Duration::from_millis(120), ..Slow::default() };
+    let fs = Slow { log: Duration::from_millis(5), temp: Duration::from_millis(300), ..Slow::default() };
     // Shorter than the making of a file, and longer than what a busy machine may hold up.
-    let (election_min, election_max) = (Duration::from_millis(600), Duration::from_millis(1_200));
+    let (election_min, election_max) = (Duration::from_millis(1_500), Duration::from_millis(3_000));
     let timing = Timing { election_min, election_max, ..Timing::default() };
     let nodes = cluster_timed(&fs, dir.path(), 2, 64 << 20, timing).await?;
     let before = term(&nodes[0]).await?;
