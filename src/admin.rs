@@ -30,7 +30,11 @@ const HANDSHAKES_MAX: u32 = 5;
 /// # Errors
 /// [`Error::NoAnswer`] if the node does not respond within `timeout`. Other errors if it refuses, or there is no usable identity.
 pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeStatus> {
-    match ask(server, options, timeout, Ask::Status).await? {
+    as_status(ask(server, options, timeout, Ask::Status).await?)
+}
+
+fn as_status(answer: Answer) -> Result<NodeStatus> {
+    match answer {
         Answer::Status(status) => Ok(*status),
         other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
     }
@@ -84,6 +88,50 @@ pub async fn cluster_info(
     }
 }
 
+/// All that one node reports about itself. A part is `None` if the node's version lacks it, or if it did not arrive in time.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NodeReport {
+    /// See [`status`].
+    pub status: NodeStatus,
+    /// See [`cluster_info`].
+    pub cluster_info: Option<ClusterInfo>,
+    /// See [`metrics`].
+    pub metrics: Option<Metrics>,
+    /// See [`node_info`].
+    pub node_info: Option<NodeInfo>,
+    /// See [`members`].
+    pub members: Option<Members>,
+}
+
+/// All that the node at `server` reports about itself, over one connection and within one `timeout`.
+///
+/// # Errors
+/// As [`status`].
+pub async fn report(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeReport> {
+    let endpoint = options.endpoint(&[server.into()])?;
+    let mut report = None;
+    let asked = within(timeout, async {
+        let mut conversation = Conversation::begin(server, endpoint, timeout).await?;
+        let status = as_status(conversation.ask(Ask::Status).await?)?;
+        let (cluster_info, metrics, node_info, members) = (None, None, None, None);
+        let report = report.insert(NodeReport { status, cluster_info, metrics, node_info, members });
+        // Oldest first: an earlier release may close the connection after a request that it cannot decode.
+        for ask in [Ask::Metrics, Ask::Members, Ask::NodeInfo, Ask::ClusterInfo] {
+            match conversation.ask(ask).await {
+                Ok(Answer::ClusterInfo(info)) => report.cluster_info = Some(info),
+                Ok(Answer::Metrics(metrics)) => report.metrics = Some(metrics),
+                Ok(Answer::NodeInfo(info)) => report.node_info = Some(*info),
+                Ok(Answer::Members(members)) => report.members = Some(*members),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    })
+    .await;
+    report.ok_or_else(|| asked.err().unwrap_or(Error::NoAnswer { deadline: timeout }))
+}
+
 /// The applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The digest is equal on
 /// all nodes that have applied the same entries.
 ///
@@ -102,7 +150,10 @@ pub async fn digest(
 
 async fn ask(server: SocketAddr, options: &ConnectOptions, timeout: Duration, body: Ask) -> Result<Answer> {
     let endpoint = options.endpoint(&[server.into()])?;
-    let conversation = async { Conversation::begin(server, endpoint, timeout).await?.ask(body).await };
+    within(timeout, async { Conversation::begin(server, endpoint, timeout).await?.ask(body).await }).await
+}
+
+async fn within<T>(timeout: Duration, conversation: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         // The handshake times out at the same moment, but with a different error.
         biased;

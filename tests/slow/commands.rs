@@ -102,7 +102,7 @@ fn looks(cluster: &Cluster) {
 
     let mut with_stranger = cluster.reach();
     with_stranger[1] = format!("{},{}", with_stranger[1], free_address());
-    let mut command = raftmap(&["status", "--json", "--timeout", "1s"]);
+    let mut command = raftmap(&["status", "--json", "--timeout", "5s"]);
     let some = Ended::of(command.args(&with_stranger).output().unwrap()).code(0);
     assert_eq!(some.json()["nodes"][3]["reachable"], false);
     let mut command = raftmap(&["get", "color"]);

@@ -83,15 +83,11 @@ impl Row {
     }
 
     async fn ask(server: Address, address: SocketAddr, cluster: Cluster) -> Self {
-        let (options, timeout) = (cluster.options(), cluster.timeout);
-        let (answer, metrics, members, about, info) = tokio::join!(
-            admin::status(address, &options, timeout),
-            admin::metrics(address, &options, timeout),
-            admin::members(address, &options, timeout),
-            admin::node_info(address, &options, timeout),
-            admin::cluster_info(address, &options, timeout),
-        );
-        let info = info.ok();
+        let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
+            Ok(report) => report,
+            Err(error) => return Self { address: address.into(), ..Self::silent(server, why(address, &error)) },
+        };
+        let info = report.cluster_info;
         if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
             && found != pinned
         {
@@ -102,10 +98,10 @@ impl Row {
         Self {
             server,
             address: address.into(),
-            answer: answer.map_err(|error| why(address, &error)),
-            counters: metrics.unwrap_or_default().counters,
-            members: members.unwrap_or_default(),
-            about: about.ok(),
+            answer: Ok(report.status),
+            counters: report.metrics.unwrap_or_default().counters,
+            members: report.members.unwrap_or_default(),
+            about: report.node_info,
             info,
             is_refused: false,
         }
