@@ -52,6 +52,14 @@ fn random_worlds() {
     }
 }
 
+/// Whole packs are lost, late and sent again, beside members and clients that know no packs.
+#[test]
+fn worlds_with_packs() {
+    let tally = seeds("worlds_with_packs", 12, |seed| Setup::draw(8 * seed + 1));
+    tally.print();
+    assert!(tally.worlds < 12 || tally.marks.contains_key("a pack held several requests"));
+}
+
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.
 #[test]
 fn operator_worlds() {

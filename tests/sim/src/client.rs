@@ -7,6 +7,7 @@ use bytes::Bytes;
 use raftmap::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, ServerInfo};
 use raftmap::kv::{Command, Owner, Reply};
 use raftmap::wire::client::{Answer, Ask, Query, Request, Response, decode_request, encode_request};
+use raftmap::wire::pack;
 
 use crate::dice::Dice;
 use crate::history::{Call, End, What};
@@ -34,6 +35,8 @@ pub struct Client {
     links: BTreeMap<ServerId, u64>,
     /// What each server last said about its cluster.
     told: BTreeMap<ServerId, ServerInfo>,
+    /// The pack that is being filled, by connection.
+    packs: BTreeMap<u64, Vec<u8>>,
     /// Calls under way, by their place in the history.
     calls: BTreeMap<CallId, usize>,
     tokens: u64,
@@ -60,6 +63,7 @@ impl Client {
             dice,
             links: BTreeMap::new(),
             told: BTreeMap::new(),
+            packs: BTreeMap::new(),
             calls: BTreeMap::new(),
             tokens: 0,
             recipes: Recipes::default(),
@@ -214,7 +218,38 @@ impl World {
     fn send_request(&mut self, client: usize, server: ServerId, request: &Request) {
         let Some(number) = self.clients[client].links.get(&server).copied() else { return };
         let Some(connection) = self.connections.open.get(&number) else { return };
-        let bytes = encode_request(request).expect("within its limit");
+        let node = connection.node;
+        let takes_packs = self.setup.speaks.of(node) > 1 && !self.nodes[node].says_short_hello;
+        let (wait, mut message) =
+            (self.setup.packs.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
+        let Some(wait) = wait.filter(|_| pack::encode(request, &mut message)) else {
+            self.send_pack(client, number);
+            return self.send_frame(client, number, encode_request(request).expect("within its limit"));
+        };
+        if self.clients[client]
+            .packs
+            .get(&number)
+            .is_some_and(|open| open.len() + message.len() > pack::BYTES_MAX)
+        {
+            self.send_pack(client, number);
+        }
+        let open = self.clients[client].packs.entry(number).or_insert_with(|| pack::START.to_vec());
+        let is_first = open.len() == pack::START.len();
+        open.extend(message);
+        if is_first {
+            self.after(wait, Event::Pack { client, connection: number });
+        }
+    }
+
+    /// The connection's pack leaves, if one is being filled.
+    pub fn send_pack(&mut self, client: usize, number: u64) {
+        if let Some(pack) = self.clients[client].packs.remove(&number) {
+            self.send_frame(client, number, pack.into());
+        }
+    }
+
+    fn send_frame(&mut self, client: usize, number: u64, bytes: Bytes) {
+        let Some(connection) = self.connections.open.get(&number) else { return };
         self.trace.bytes(&bytes);
         match self.links.carry(NetEnd::Client(client), NetEnd::Node(connection.node)) {
             Some(time) if self.links.breaks() => {
@@ -227,7 +262,7 @@ impl World {
     }
 
     /// A request as the node's network hands it in.
-    pub fn requested(&mut self, bytes: &Bytes) -> Request {
+    pub fn requested(&mut self, bytes: &[u8]) -> Request {
         let mut request = decode_request(bytes).expect("it was encoded");
         if self.setup.sabotage == Some(Sabotage::StaleReads)
             && let Ask::Read(query) = request.body

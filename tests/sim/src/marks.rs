@@ -144,6 +144,7 @@ pub const RARE: &[&str] = &[
     "a node was fenced for its commit mark",
     "a node was told that its disk has forgotten something",
     "a node will die in the midst of writing",
+    "a pack held several requests",
     "a pre-vote was refused near a leader or by a stuck disk",
     "a proposal was refused for a full log",
     "a proposal was refused for what is not committed",

@@ -12,6 +12,7 @@ use raftmap::raft::{BatchNumber, Body, Incarnation, Message, Outbound, Regressio
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};
 use raftmap::wire::client::{Answer, Ask, Response, encode_response};
+use raftmap::wire::pack;
 use raftmap::wire::peer;
 
 use crate::client::OWNER;
@@ -388,7 +389,17 @@ impl World {
         }
     }
 
-    pub fn asked(&mut self, connection: u64, at: usize, bytes: &Bytes) {
+    pub fn asked(&mut self, connection: u64, at: usize, frame: &Bytes) {
+        let Some(messages) = pack::messages(frame) else { return self.asked_one(connection, at, frame) };
+        for (place, message) in messages.enumerate() {
+            if place == 1 {
+                self.trace.sometimes("a pack held several requests");
+            }
+            self.asked_one(connection, at, message.expect("it was packed"));
+        }
+    }
+
+    fn asked_one(&mut self, connection: u64, at: usize, bytes: &[u8]) {
         let request = self.requested(bytes);
         self.promises.asked(connection, request.id);
         if matches!(request.body, Ask::Read(_) | Ask::Stale(_)) {

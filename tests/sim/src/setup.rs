@@ -42,6 +42,8 @@ pub struct Setup {
     pub operator: Option<Operator>,
     /// Bits of the places whose nodes say the hello of version 0.2.0, without its extension.
     pub short_hellos: u64,
+    /// How long a connection gathers requests into a pack. Every other client is of an earlier release, and sends none.
+    pub packs: Option<Duration>,
     /// The memory of every node while there are faults. The quota follows from it, unless an operator sets a smaller one.
     pub memory: Option<u64>,
     pub limits: Limits,
@@ -227,7 +229,7 @@ impl Sabotage {
 }
 
 impl Setup {
-    /// Everything by the seed. One seed of four has an operator.
+    /// Everything by the seed. One seed of four has an operator, and one of eight has packs.
     pub fn draw(seed: u64) -> Self {
         if seed.is_multiple_of(4) {
             return Self::with_operator(seed);
@@ -258,7 +260,7 @@ impl Setup {
         if quota.below(4) == 0 && !setup.recipes {
             setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
         }
-        setup
+        if seed % 8 == 1 { setup.with_packs() } else { setup }
     }
 
     /// The same with the first protocol, in which members are who they are.
@@ -342,6 +344,7 @@ impl Setup {
             restores: false,
             operator: None,
             short_hellos: 0,
+            packs: None,
             memory: None,
             timing,
             max_raft_state,
@@ -375,6 +378,16 @@ impl Setup {
         (self.reads, self.chores) = (10, 10);
         // A read of the log brings one append: here, as in production, a good part of what may wait.
         self.sizes.append_bytes = self.sizes.append_bytes.max(self.sizes.uncommitted_bytes as usize / 4);
+        self
+    }
+
+    /// The same with clients that have many calls in flight and pack them, beside members and clients of earlier releases.
+    fn with_packs(mut self) -> Self {
+        let mut dice = Dice::new(self.seed, "packs");
+        self.packs = Some(dice.time(millis(1) / 10, millis(10)));
+        (self.load.pipeline, self.load.open) = (8, false);
+        (self.load.clients, self.load.window) = (self.load.clients.max(2), self.load.window.max(16));
+        self.limits.sessions = self.limits.sessions.max(self.load.clients as u32);
         self
     }
 

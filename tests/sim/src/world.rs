@@ -76,6 +76,11 @@ pub enum Event {
         connection: u64,
         bytes: Bytes,
     },
+    /// A client's pack has waited long enough.
+    Pack {
+        client: usize,
+        connection: u64,
+    },
     Response {
         connection: u64,
         response: Box<Response>,
@@ -131,6 +136,7 @@ impl Event {
             Self::Operator(_) => [47, 0, 0],
             Self::AdminRequest(number) => [44, *number, 0],
             Self::Request { connection, .. } => [21, *connection, 0],
+            Self::Pack { connection, .. } => [60, *connection, 0],
             Self::Response { connection, response, .. } => [22, *connection, response.id],
             Self::Connected { client, node, ok, .. } => pair(23 + u64::from(*ok), *client, *node),
             Self::Disconnect { connection } => [25, *connection, 0],
@@ -535,6 +541,7 @@ impl World {
                     self.in_node(found.node, event, |world| world.asked(connection, found.node, &bytes));
                 }
             }
+            Event::Pack { client, connection } => self.send_pack(client, connection),
             Event::Response { connection, response, info } => {
                 self.note_reading(connection, &response);
                 self.responded(connection, *response, info);
