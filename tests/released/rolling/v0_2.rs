@@ -1,7 +1,7 @@
 //! Rolling upgrades from 0.2.0 and back, under clients that use transactions, TTLs and watches.
 
 use super::client;
-use super::cluster::Program;
+use super::cluster::{PATIENCE, Program};
 use super::fixtures::v0_2::{IDS, cluster, unpack};
 use super::release::Release;
 use super::upgrade::Upgrade;
@@ -35,4 +35,32 @@ async fn members_are_replaced_in_a_mixed_cluster_under_load() {
     upgrade.replace(4, &old).await;
     upgrade.change(4, &old).await;
     upgrade.end().await;
+}
+
+/// Behind the end of such a log lie intact frames of the segment's earlier use.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
+    let folder = unpack();
+    let mut cluster = cluster(folder.path());
+    cluster.start_all(&Program::new());
+    cluster.settle().await;
+    let (clerk, mut round) = (cluster.clerk(), 0_u64);
+    let value = |round: u64| round.to_le_bytes().repeat(400);
+    for address in cluster.addresses() {
+        let recycled = async || {
+            let metrics = raftmap::admin::metrics(address, &cluster.options(), PATIENCE).await.unwrap();
+            metrics.counters["log_segments_recycled"]
+        };
+        while recycled().await < 5 {
+            round += 1;
+            assert!(round < 1_000, "no segment is recycled");
+            clerk.put_many((0..100).map(|key| (format!("recycled/{key}"), value(round)))).await.unwrap();
+        }
+    }
+    IDS.into_iter().for_each(|id| cluster.kill(id));
+    cluster.start_all(&RELEASE.server());
+    cluster.settle().await;
+    let pairs = cluster.clerk().scan(raftmap::Scan::prefix("recycled/")).await.unwrap().pairs;
+    assert!(pairs.len() == 100 && pairs.iter().all(|pair| pair.value == value(round)), "{}", cluster.logs());
+    cluster.wait_equal().await;
 }
