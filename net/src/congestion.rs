@@ -12,6 +12,8 @@ use quinn_proto::RttEstimator;
 
 /// On a shorter round trip CUBIC recovers quickly, and every loss counts.
 const LONG_RTT: Duration = Duration::from_millis(5);
+/// A queue stands once no packet has been quick for this many round trips. Jitter delays only some packets.
+const QUEUE_RTTS: u32 = 4;
 /// The share of lost bytes above which loss counts as congestion.
 const LOSS_PERCENT_MAX: u64 = 3;
 /// The loss rate is taken over about this many of the latest bytes.
@@ -29,14 +31,18 @@ impl ControllerFactory for LossTolerantCubic {
 /// What is known of a path, to tell random loss from congestion.
 #[derive(Clone, Copy, Debug, Default)]
 struct Path {
-    is_long_without_queue: bool,
+    /// On a long link, until when the latest quick packet shows that no queue stands.
+    unqueued_until: Option<Instant>,
     acked: u64,
     lost: u64,
 }
 
 impl Path {
-    fn on_ack(&mut self, bytes: u64, rtt: Duration, rtt_min: Duration) {
-        self.is_long_without_queue = rtt_min >= LONG_RTT && rtt <= rtt_min + rtt_min / 4;
+    /// `rtt` is this packet's own round trip.
+    fn on_ack(&mut self, now: Instant, bytes: u64, rtt: Duration, rtt_min: Duration) {
+        if rtt_min >= LONG_RTT && rtt <= rtt_min + rtt_min / 4 {
+            self.unqueued_until = Some(now + rtt_min * QUEUE_RTTS);
+        }
         self.acked = self.acked.saturating_add(bytes);
         if self.acked > SAMPLE_BYTES {
             (self.acked, self.lost) = (self.acked / 2, self.lost / 2);
@@ -44,11 +50,11 @@ impl Path {
     }
 
     /// Returns whether the loss shows congestion. No bytes are lost where a router has signalled it.
-    fn on_loss(&mut self, bytes: u64) -> bool {
+    fn on_loss(&mut self, now: Instant, bytes: u64) -> bool {
         self.lost = self.lost.saturating_add(bytes);
         // A new connection's first losses say little about the rate.
         let is_heavy = self.lost > self.acked.max(SAMPLE_BYTES / 8) * LOSS_PERCENT_MAX / 100;
-        bytes == 0 || is_heavy || !self.is_long_without_queue
+        bytes == 0 || is_heavy || self.unqueued_until.is_none_or(|until| until < now)
     }
 }
 
@@ -59,12 +65,12 @@ struct Filtered {
 
 impl Controller for Filtered {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.path.on_ack(bytes, rtt.get(), rtt.min());
+        self.path.on_ack(now, bytes, now.saturating_duration_since(sent), rtt.min());
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        if self.path.on_loss(lost_bytes) || is_persistent {
+        if self.path.on_loss(now, lost_bytes) || is_persistent {
             self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
@@ -96,28 +102,36 @@ mod tests {
 
     const PACKET: u64 = 1_200;
 
-    /// Whether any loss counts as congestion, if one packet of every `period` is lost.
-    fn is_congested(path: &mut Path, period: u64, rtt_ms: u64, rtt_min_ms: u64) -> bool {
-        let losses = (0..100).filter(|_| {
+    /// Whether a loss counts as congestion within a second, if one packet of every `period` is lost and the round trips take turns.
+    fn is_congested(
+        (path, now): &mut (Path, Instant),
+        period: u64,
+        rtts_ms: &[u64],
+        rtt_min_ms: u64,
+    ) -> bool {
+        let losses = rtts_ms.iter().cycle().take(100).filter(|rtt_ms| {
+            *now += Duration::from_millis(10);
             path.on_ack(
+                *now,
                 PACKET * (period - 1),
-                Duration::from_millis(rtt_ms),
+                Duration::from_millis(**rtt_ms),
                 Duration::from_millis(rtt_min_ms),
             );
-            path.on_loss(PACKET)
+            path.on_loss(*now, PACKET)
         });
         losses.count() > 0
     }
 
     #[test]
     fn only_light_loss_on_a_long_link_without_queueing_is_ignored() {
-        let mut path = Path::default();
-        assert!(!is_congested(&mut path, 100, 36, 33));
-        assert!(path.on_loss(0), "explicit congestion notification");
-        assert!(is_congested(&mut path, 100, 45, 33), "a queue");
-        assert!(is_congested(&mut path, 100, 1, 1), "a local network");
-        assert!(is_congested(&mut path, 20, 33, 33), "heavy loss");
-        is_congested(&mut path, 100, 33, 33);
-        assert!(!is_congested(&mut path, 100, 33, 33), "heavy loss is forgotten");
+        let mut path = (Path::default(), Instant::now());
+        assert!(!is_congested(&mut path, 100, &[36], 33));
+        assert!(path.0.on_loss(path.1, 0), "explicit congestion notification");
+        assert!(!is_congested(&mut path, 100, &[36, 60, 80, 60], 33), "jitter");
+        assert!(is_congested(&mut path, 100, &[45], 33), "a queue");
+        assert!(is_congested(&mut path, 100, &[1], 1), "a local network");
+        assert!(is_congested(&mut path, 20, &[33], 33), "heavy loss");
+        is_congested(&mut path, 100, &[33], 33);
+        assert!(!is_congested(&mut path, 100, &[33], 33), "heavy loss is forgotten");
     }
 }
