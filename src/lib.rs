@@ -141,6 +141,9 @@ pub mod lines;
 pub mod node;
 #[doc(hidden)]
 pub mod raft;
+#[cfg(feature = "json")]
+#[doc(hidden)]
+pub mod status;
 #[doc(hidden)]
 pub mod wire;
 

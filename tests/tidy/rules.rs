@@ -171,6 +171,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::Versioned",
         ],
     ),
+    ("src/status.rs", &["crate::wire", "raftmap_net"]),
     ("src/compat.rs", &["crate"]),
     ("src/lib.rs", &["crate", "raftmap_net", "raftmap_storage"]),
     ("src/main.rs", &["crate::cli"]),

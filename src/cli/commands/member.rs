@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use raftmap::{Clerk, ClusterUuid, MemberError, MemberRole, MemberStatus, Members};
+use raftmap::status::role;
+use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
 use super::calls::Cluster;
@@ -171,16 +172,6 @@ pub(in crate::cli) fn tolerance(members: &Members) -> String {
     }
 }
 
-pub(in crate::cli) fn role(member: &MemberStatus) -> &'static str {
-    match member.role {
-        MemberRole::Voter => "voter",
-        MemberRole::Learner => "learner",
-        MemberRole::Joining => "joining",
-        MemberRole::Leaving => "leaving",
-        _ => "of a newer kind",
-    }
-}
-
 /// Entries of the leader's log that are not on the member's disk yet, as far as the leader knows.
 fn lag(members: &Members, member: &MemberStatus) -> Option<u64> {
     let leader = members.get(members.leader?)?;
@@ -256,6 +247,8 @@ fn object(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use raftmap::MemberRole;
+
     use super::*;
 
     #[test]

@@ -1,17 +1,12 @@
 //! `raftmap status`: a table of the status that each node reports.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::LazyLock;
 
-use raftmap::net::Fingerprint;
-use raftmap::{
-    Address, BootstrapState, ClusterInfo, ClusterUuid, MemberRole, Members, NodeInfo, NodeStatus, admin,
-};
-use serde_json::{Value, json};
+use raftmap::status::{Row, answered, bootstrap_state, clusters, lag, leader, members, object, seat, usage};
+use raftmap::{Address, Members, NodeStatus, admin};
 
 use super::calls::{Cluster, not_pinned, resolve};
-use super::member::{role, tolerance};
+use super::member::tolerance;
 use super::quota;
 use crate::cli::args::size;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
@@ -34,97 +29,43 @@ pub(crate) struct Args {
     cluster: Cluster,
 }
 
-/// One server's responses, or the error.
-struct Row {
-    /// The address as given.
-    server: Address,
-    /// The resolved address, or the name itself if it does not resolve.
-    address: Address,
-    answer: Result<NodeStatus, String>,
-    /// Empty for a node of version 0.1.0.
-    counters: BTreeMap<String, u64>,
-    /// The membership as this node knows it. Empty for a node of version 0.1.0.
-    members: Members,
-    about: Option<NodeInfo>,
-    /// None from a node of version 0.2.0 or earlier.
-    info: Option<ClusterInfo>,
-    /// The server reported a cluster id other than `--cluster-id`.
-    is_refused: bool,
+/// One row for each address of the name.
+async fn ask_name(server: Address, cluster: Cluster) -> Vec<Row> {
+    let addresses = match resolve(&server).await {
+        Ok(addresses) => addresses,
+        Err(why) => return vec![Row::silent(server, why)],
+    };
+    let mut asking = tokio::task::JoinSet::new();
+    for address in addresses {
+        asking.spawn(ask_address(server.clone(), address, cluster.clone()));
+    }
+    let mut rows = asking.join_all().await;
+    rows.sort_by_key(|row| row.address.socket());
+    rows
 }
 
-impl Row {
-    fn silent(server: Address, why: String) -> Self {
-        let (counters, members, about, info) = Default::default();
-        Self {
-            address: server.clone(),
-            server,
-            answer: Err(why),
-            counters,
-            members,
-            about,
-            info,
-            is_refused: false,
-        }
+async fn ask_address(server: Address, address: SocketAddr, cluster: Cluster) -> Row {
+    let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
+        Ok(report) => report,
+        Err(error) => return Row { address: address.into(), ..Row::silent(server, why(address, &error)) },
+    };
+    let info = report.cluster_info;
+    if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
+        && found != pinned
+    {
+        // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
+        let why = not_pinned(&server, Some(found), pinned);
+        return Row { address: address.into(), info, is_refused: true, ..Row::silent(server, why) };
     }
-
-    /// One row for each address of the name.
-    async fn ask_all(server: Address, cluster: Cluster) -> Vec<Self> {
-        let addresses = match resolve(&server).await {
-            Ok(addresses) => addresses,
-            Err(why) => return vec![Self::silent(server, why)],
-        };
-        let mut asking = tokio::task::JoinSet::new();
-        for address in addresses {
-            asking.spawn(Self::ask(server.clone(), address, cluster.clone()));
-        }
-        let mut rows = asking.join_all().await;
-        rows.sort_by_key(|row| row.address.socket());
-        rows
-    }
-
-    async fn ask(server: Address, address: SocketAddr, cluster: Cluster) -> Self {
-        let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
-            Ok(report) => report,
-            Err(error) => return Self { address: address.into(), ..Self::silent(server, why(address, &error)) },
-        };
-        let info = report.cluster_info;
-        if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
-            && found != pinned
-        {
-            // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
-            let why = not_pinned(&server, Some(found), pinned);
-            return Self { address: address.into(), info, is_refused: true, ..Self::silent(server, why) };
-        }
-        Self {
-            server,
-            address: address.into(),
-            answer: Ok(report.status),
-            counters: report.metrics.unwrap_or_default().counters,
-            members: report.members.unwrap_or_default(),
-            about: report.node_info,
-            info,
-            is_refused: false,
-        }
-    }
-
-    fn cluster_id(&self) -> Option<ClusterUuid> {
-        self.info.as_ref()?.cluster_id
-    }
-
-    /// The id of the member that the configuration lists at this address.
-    fn expected(&self, members: &Members) -> Option<u64> {
-        let is_here = |address: &Address| *address == self.server || *address == self.address;
-        members
-            .members
-            .iter()
-            .find(|member| member.address.as_ref().is_some_and(is_here))
-            .map(|member| member.id)
-    }
-
-    /// The received and total bytes of a snapshot that is being installed.
-    fn filled(&self) -> Option<(u64, u64)> {
-        let count = |name| self.counters.get(name).copied();
-        count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|of| *of > 0))
+    Row {
+        server,
+        address: address.into(),
+        answer: Ok(report.status),
+        counters: report.metrics.unwrap_or_default().counters,
+        members: report.members.unwrap_or_default(),
+        about: report.node_info,
+        info,
+        is_refused: false,
     }
 }
 
@@ -148,7 +89,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
 
 async fn ask(servers: Vec<Address>, cluster: &Cluster) -> Result<Vec<Row>, Failure> {
     let asked =
-        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(Row::ask_all(server, cluster.clone()))));
+        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(ask_name(server, cluster.clone()))));
     let mut rows = Vec::new();
     for row in asked {
         rows.extend(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
@@ -172,36 +113,6 @@ fn exit(rows: &[Row]) -> Exit {
         None => Exit::NotDone,
         Some(_) if clusters(rows).len() > 1 => Exit::No,
         Some(_) => Exit::Done,
-    }
-}
-
-/// The servers, grouped by the cluster id that they report.
-fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
-    let mut clusters = BTreeMap::<_, Vec<_>>::new();
-    for row in rows {
-        if let Some(id) = row.cluster_id() {
-            clusters.entry(id).or_default().push(row.address.as_str());
-        }
-    }
-    clusters
-}
-
-/// The JSON name of a bootstrap state, and its description for the table.
-fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static str>) {
-    match state {
-        BootstrapState::AwaitsInit => ("awaits_init", Some("has no log, and waits for raftmap init")),
-        BootstrapState::AwaitsPeers => {
-            ("awaits_peers", Some("has no log, and waits for its peers to bootstrap a cluster"))
-        }
-        BootstrapState::AwaitsLeader => {
-            ("awaits_leader", Some("has no log, and waits for the leader of an existing cluster"))
-        }
-        BootstrapState::Initializing => (
-            "initializing",
-            Some("was bootstrapped by raftmap init, and waits until all initial members vote"),
-        ),
-        BootstrapState::HasLog => ("has_log", None),
-        _ => ("unknown", None),
     }
 }
 
@@ -239,33 +150,6 @@ fn why(address: SocketAddr, error: &raftmap::Error) -> String {
         other => chain(other),
     };
     if words.contains(&address.to_string()) { words } else { format!("{address}: {words}") }
-}
-
-/// The node that reports itself as leader in the highest term. A deposed leader may not know yet that its term is over.
-pub(crate) fn leader<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Option<&'a NodeStatus> {
-    nodes.into_iter().filter(|node| node.leader == Some(node.id)).max_by_key(|node| node.term)
-}
-
-/// Entries of the leader's log that are not on the node's disk yet.
-fn lag(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
-    leader.map(|leader| leader.last.0.saturating_sub(node.durable.0))
-}
-
-/// The membership according to the leader, or else to the node with the latest configuration. A deposed leader may not know yet
-/// that its term is over, so the highest term decides between two leaders.
-fn members(rows: &[Row]) -> &Members {
-    static EMPTY: LazyLock<Members> = LazyLock::new(Members::default);
-    let rank = |Row { members, answer, .. }: &&Row| {
-        let leads = members.tolerates.is_some();
-        let term = answer.as_ref().ok().filter(|_| leads).map(|node| node.term);
-        (leads, members.era, term, members.index)
-    };
-    let known = rows.iter().filter(|row| !row.members.members.is_empty());
-    known.max_by_key(rank).map_or(&EMPTY, |row| &row.members)
-}
-
-fn answered(rows: &[Row]) -> impl Iterator<Item = &NodeStatus> {
-    rows.iter().filter_map(|row| row.answer.as_ref().ok())
 }
 
 const HEADING: [&str; 13] = [
@@ -319,13 +203,6 @@ fn table(rows: &[Row]) -> String {
     lines.join("\n")
 }
 
-/// The map's size and its quota, from the leader's metrics. Releases before 0.3.0 do not report them.
-fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
-    let leader = leader(answered(rows))?;
-    let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters;
-    Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
-}
-
 fn why_level_1(rows: &[Row]) -> String {
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
@@ -361,106 +238,11 @@ fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Me
     ]
 }
 
-/// A node's role in the configuration. `out`: not a member. `retired`: its id belongs to another incarnation. `None`: unknown.
-fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static str> {
-    // The node has no configuration yet: a member with its id is another incarnation, or is not usable yet.
-    if row.members.level > 0 && row.members.members.is_empty() {
-        return Some(if row.filled().is_some() { "filling" } else { "waiting" });
-    }
-    let is_anothers = |disk| row.about.as_ref().is_some_and(|about| about.disk != disk);
-    (!members.members.is_empty()).then(|| match members.get(node.id.0) {
-        None => "out",
-        Some(member) if member.disk.is_some_and(is_anothers) => "retired",
-        Some(member) => role(member),
-    })
-}
-
-fn object(rows: &[Row]) -> Value {
-    let (leader, members) = (leader(answered(rows)), members(rows));
-    let level = Some(members.level).filter(|level| *level > 0);
-    let nodes: Vec<Value> = rows
-        .iter()
-        .map(|row| match &row.answer {
-            Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
-        })
-        .collect();
-    let ids: Vec<String> = clusters(rows).keys().map(ToString::to_string).collect();
-    json!({
-        "cluster_id": ids.first().filter(|_| ids.len() == 1),
-        "cluster_ids": ids,
-        "leader": leader.map(|node| node.id.0),
-        "nodes": nodes,
-        "level": level,
-        "voters": level.map(|_| members.voters()),
-        "tolerates": members.tolerates,
-        "waits_for": members.waits_for,
-        "change": change(members),
-        "used_bytes": usage(rows).map(|(used, _)| used),
-        "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
-    })
-}
-
-/// The members that are joining or leaving.
-fn change(members: &Members) -> Option<Value> {
-    let waits_for = members.waits_for.as_ref()?;
-    let ids = |role| -> Vec<u64> {
-        members.members.iter().filter(|member| member.role == role).map(|member| member.id).collect()
-    };
-    let (joining, leaving) = (ids(MemberRole::Joining), ids(MemberRole::Leaving));
-    Some(json!({ "joining": joining, "leaving": leaving, "waits_for": waits_for }))
-}
-
-fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
-    let own = Some(&row.members).filter(|own| !own.members.is_empty());
-    let (filled_bytes, fill_bytes) = row.filled().unzip();
-    let about = row.about.as_ref();
-    let revoked =
-        |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
-    json!({
-        "cluster_id": row.cluster_id().map(|id| id.to_string()),
-        "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state(info.state).0),
-        "advises_join": row.info.as_ref().map(|info| info.advises_join),
-        "seat": seat(row, node, members),
-        "disk": about.map(|about| about.disk.to_string()),
-        "boot": row.counters.get("node_boot"),
-        "speaks": row.counters.get("node_speaks"),
-        "level": own.map(|own| own.level),
-        "era": own.map(|own| own.era),
-        "filled_bytes": filled_bytes,
-        "fill_bytes": fill_bytes,
-        "waits_for": about.map(|about| &about.waits_for),
-        "forgot": about.map(|about| &about.forgot),
-        "removed": about.map(|about| &about.removed),
-        "revoked": about.map(revoked),
-        "address": row.address,
-        "reachable": true,
-        "id": node.id.0,
-        "role": node.role,
-        "term": node.term.0,
-        "leader": node.leader.map(|leader| leader.0),
-        "last": node.last.0,
-        "committed": node.committed.0,
-        "applied": node.applied.0,
-        "durable": node.durable.0,
-        "raft_state_bytes": node.raft_state_bytes,
-        "max_raft_state": node.max_raft_state,
-        "disk_bytes": node.disk_bytes,
-        "snapshot": node.snapshot.0,
-        "fsync_p50_us": node.fsync_p50_us,
-        "fsync_p99_us": node.fsync_p99_us,
-        "syncs": node.syncs,
-        "pairs": node.pairs,
-        "sessions": node.sessions,
-        "no_space": node.no_space,
-        "lag": lag(node, leader),
-        "counters": row.counters,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use raftmap::storage::types::{DiskId, Index, NodeId, Term};
+    use raftmap::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo};
+    use serde_json::json;
 
     use super::*;
 

@@ -16,7 +16,6 @@ use raftmap::storage::os::lock_holder;
 use raftmap::{Address, ClusterUuid, ConnectOptions, NodeStatus};
 use tokio::process::{Child, Command};
 
-use crate::cli::commands::status;
 use crate::cli::random::{Random, fresh_seed};
 use crate::cli::terminal::output::LISTENS;
 use crate::cli::terminal::signals::{self, Signal};
@@ -336,7 +335,7 @@ impl Member {
 
 /// The leader, according to the nodes' statuses.
 pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
-    status::leader(statuses.values()).map(|leader| leader.id.0)
+    raftmap::status::leader(statuses.values()).map(|leader| leader.id.0)
 }
 
 /// A free loopback address, and the TCP listener that reserves it against other runs.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Faults, LOOK, Step};
-use crate::cli::commands::status::leader;
 use crate::cli::torture::catalogue::Kind;
 use crate::cli::torture::tally::Problem;
+use raftmap::status::leader;
 
 /// The time allowed for a restarted node to catch up.
 const BACK_MAX: Duration = Duration::from_secs(8);

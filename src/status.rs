@@ -1,0 +1,237 @@
+//! What several servers report, taken together, and its JSON. `raftmap status` prints it.
+
+#![allow(missing_docs, reason = "public only for the command")]
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use raftmap_net::Fingerprint;
+use serde_json::{Value, json};
+
+use crate::wire::client::NodeStatus;
+use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
+use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
+
+/// One server's responses, or the error.
+#[derive(Debug)]
+pub struct Row {
+    /// The address as given.
+    pub server: Address,
+    /// The resolved address, or the name itself if it does not resolve.
+    pub address: Address,
+    pub answer: Result<NodeStatus, String>,
+    /// Empty for a node of version 0.1.0.
+    pub counters: BTreeMap<String, u64>,
+    /// The membership as this node knows it. Empty for a node of version 0.1.0.
+    pub members: Members,
+    pub about: Option<NodeInfo>,
+    /// None from a node of version 0.2.0 or earlier.
+    pub info: Option<ClusterInfo>,
+    /// The server reported a cluster id other than `--cluster-id`.
+    pub is_refused: bool,
+}
+
+impl Row {
+    pub fn silent(server: Address, why: String) -> Self {
+        let (counters, members, about, info) = Default::default();
+        Self {
+            address: server.clone(),
+            server,
+            answer: Err(why),
+            counters,
+            members,
+            about,
+            info,
+            is_refused: false,
+        }
+    }
+
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.info.as_ref()?.cluster_id
+    }
+
+    /// The id of the member that the configuration lists at this address.
+    pub fn expected(&self, members: &Members) -> Option<u64> {
+        let is_here = |address: &Address| *address == self.server || *address == self.address;
+        members
+            .members
+            .iter()
+            .find(|member| member.address.as_ref().is_some_and(is_here))
+            .map(|member| member.id)
+    }
+
+    /// The received and total bytes of a snapshot that is being installed.
+    pub fn filled(&self) -> Option<(u64, u64)> {
+        let count = |name| self.counters.get(name).copied();
+        count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|of| *of > 0))
+    }
+}
+
+pub fn answered(rows: &[Row]) -> impl Iterator<Item = &NodeStatus> {
+    rows.iter().filter_map(|row| row.answer.as_ref().ok())
+}
+
+/// The node that reports itself as leader in the highest term. A deposed leader may not know yet that its term is over.
+pub fn leader<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Option<&'a NodeStatus> {
+    nodes.into_iter().filter(|node| node.leader == Some(node.id)).max_by_key(|node| node.term)
+}
+
+/// Entries of the leader's log that are not on the node's disk yet.
+pub fn lag(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
+    leader.map(|leader| leader.last.0.saturating_sub(node.durable.0))
+}
+
+/// The membership according to the leader, or else to the node with the latest configuration. A deposed leader may not know yet
+/// that its term is over, so the highest term decides between two leaders.
+pub fn members(rows: &[Row]) -> &Members {
+    static EMPTY: LazyLock<Members> = LazyLock::new(Members::default);
+    let rank = |Row { members, answer, .. }: &&Row| {
+        let leads = members.tolerates.is_some();
+        let term = answer.as_ref().ok().filter(|_| leads).map(|node| node.term);
+        (leads, members.era, term, members.index)
+    };
+    let known = rows.iter().filter(|row| !row.members.members.is_empty());
+    known.max_by_key(rank).map_or(&EMPTY, |row| &row.members)
+}
+
+/// The servers, grouped by the cluster id that they report.
+pub fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
+    let mut clusters = BTreeMap::<_, Vec<_>>::new();
+    for row in rows {
+        if let Some(id) = row.cluster_id() {
+            clusters.entry(id).or_default().push(row.address.as_str());
+        }
+    }
+    clusters
+}
+
+/// The map's size and its quota, from the leader's metrics. Releases before 0.3.0 do not report them.
+pub fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
+    let leader = leader(answered(rows))?;
+    let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters;
+    Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
+}
+
+/// The JSON name of a bootstrap state, and its description for the table.
+pub fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static str>) {
+    match state {
+        BootstrapState::AwaitsInit => ("awaits_init", Some("has no log, and waits for raftmap init")),
+        BootstrapState::AwaitsPeers => {
+            ("awaits_peers", Some("has no log, and waits for its peers to bootstrap a cluster"))
+        }
+        BootstrapState::AwaitsLeader => {
+            ("awaits_leader", Some("has no log, and waits for the leader of an existing cluster"))
+        }
+        BootstrapState::Initializing => (
+            "initializing",
+            Some("was bootstrapped by raftmap init, and waits until all initial members vote"),
+        ),
+        BootstrapState::HasLog => ("has_log", None),
+    }
+}
+
+/// A node's role in the configuration. `out`: not a member. `retired`: its id belongs to another incarnation. `None`: unknown.
+pub fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static str> {
+    // The node has no configuration yet: a member with its id is another incarnation, or is not usable yet.
+    if row.members.level > 0 && row.members.members.is_empty() {
+        return Some(if row.filled().is_some() { "filling" } else { "waiting" });
+    }
+    let is_anothers = |disk| row.about.as_ref().is_some_and(|about| about.disk != disk);
+    (!members.members.is_empty()).then(|| match members.get(node.id.0) {
+        None => "out",
+        Some(member) if member.disk.is_some_and(is_anothers) => "retired",
+        Some(member) => role(member),
+    })
+}
+
+pub fn object(rows: &[Row]) -> Value {
+    let (leader, members) = (leader(answered(rows)), members(rows));
+    let level = Some(members.level).filter(|level| *level > 0);
+    let nodes: Vec<Value> = rows
+        .iter()
+        .map(|row| match &row.answer {
+            Ok(node) => node_json(row, node, leader, members),
+            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
+        })
+        .collect();
+    let ids: Vec<String> = clusters(rows).keys().map(ToString::to_string).collect();
+    json!({
+        "cluster_id": ids.first().filter(|_| ids.len() == 1),
+        "cluster_ids": ids,
+        "leader": leader.map(|node| node.id.0),
+        "nodes": nodes,
+        "level": level,
+        "voters": level.map(|_| members.voters()),
+        "tolerates": members.tolerates,
+        "waits_for": members.waits_for,
+        "change": change(members),
+        "used_bytes": usage(rows).map(|(used, _)| used),
+        "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
+    })
+}
+
+/// The members that are joining or leaving.
+fn change(members: &Members) -> Option<Value> {
+    let waits_for = members.waits_for.as_ref()?;
+    let ids = |role| -> Vec<u64> {
+        members.members.iter().filter(|member| member.role == role).map(|member| member.id).collect()
+    };
+    let (joining, leaving) = (ids(MemberRole::Joining), ids(MemberRole::Leaving));
+    Some(json!({ "joining": joining, "leaving": leaving, "waits_for": waits_for }))
+}
+
+pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
+    let own = Some(&row.members).filter(|own| !own.members.is_empty());
+    let (filled_bytes, fill_bytes) = row.filled().unzip();
+    let about = row.about.as_ref();
+    let revoked =
+        |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
+    json!({
+        "cluster_id": row.cluster_id().map(|id| id.to_string()),
+        "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state(info.state).0),
+        "advises_join": row.info.as_ref().map(|info| info.advises_join),
+        "seat": seat(row, node, members),
+        "disk": about.map(|about| about.disk.to_string()),
+        "boot": row.counters.get("node_boot"),
+        "speaks": row.counters.get("node_speaks"),
+        "level": own.map(|own| own.level),
+        "era": own.map(|own| own.era),
+        "filled_bytes": filled_bytes,
+        "fill_bytes": fill_bytes,
+        "waits_for": about.map(|about| &about.waits_for),
+        "forgot": about.map(|about| &about.forgot),
+        "removed": about.map(|about| &about.removed),
+        "revoked": about.map(revoked),
+        "address": row.address,
+        "reachable": true,
+        "id": node.id.0,
+        "role": node.role,
+        "term": node.term.0,
+        "leader": node.leader.map(|leader| leader.0),
+        "last": node.last.0,
+        "committed": node.committed.0,
+        "applied": node.applied.0,
+        "durable": node.durable.0,
+        "raft_state_bytes": node.raft_state_bytes,
+        "max_raft_state": node.max_raft_state,
+        "disk_bytes": node.disk_bytes,
+        "snapshot": node.snapshot.0,
+        "fsync_p50_us": node.fsync_p50_us,
+        "fsync_p99_us": node.fsync_p99_us,
+        "syncs": node.syncs,
+        "pairs": node.pairs,
+        "sessions": node.sessions,
+        "no_space": node.no_space,
+        "lag": lag(node, leader),
+        "counters": row.counters,
+    })
+}
+
+pub fn role(member: &MemberStatus) -> &'static str {
+    match member.role {
+        MemberRole::Voter => "voter",
+        MemberRole::Learner => "learner",
+        MemberRole::Joining => "joining",
+        MemberRole::Leaving => "leaving",
+    }
+}
