@@ -11,16 +11,17 @@ use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
 pub use self::init::{InitError, Initialized, init, init_with_progress};
-use crate::clerk::ConnectOptions;
 use crate::clerk::connection::link::{Connector, Handed, Link, Listener};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::servers::Cause;
+use crate::clerk::{Clerk, ConnectOptions};
 #[doc(hidden)]
 pub use crate::compat::in_admin::*;
 use crate::wire::WireError;
 use crate::wire::client::{Answer, Ask, Metrics, NodeStatus, Request, Response};
 use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Members, NodeInfo};
+use crate::wire::report::{NodeReport, Readiness};
 
 /// Handshake attempts before a refusal counts as final. A busy server also aborts a handshake that takes too long.
 const HANDSHAKES_MAX: u32 = 5;
@@ -88,48 +89,38 @@ pub async fn cluster_info(
     }
 }
 
-/// All that one node reports about itself. A part is `None` if the node's version lacks it, or if it did not arrive in time.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct NodeReport {
-    /// See [`status`].
-    pub status: NodeStatus,
-    /// See [`cluster_info`].
-    pub cluster_info: Option<ClusterInfo>,
-    /// See [`metrics`].
-    pub metrics: Option<Metrics>,
-    /// See [`node_info`].
-    pub node_info: Option<NodeInfo>,
-    /// See [`members`].
-    pub members: Option<Members>,
-}
-
 /// All that the node at `server` reports about itself, over one connection and within one `timeout`.
 ///
 /// # Errors
 /// As [`status`].
 pub async fn report(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeReport> {
-    let endpoint = options.endpoint(&[server.into()])?;
+    report_through(options.endpoint(&[server.into()])?, server, timeout).await
+}
+
+pub(crate) async fn report_through(
+    endpoint: ClientEndpoint,
+    server: SocketAddr,
+    timeout: Duration,
+) -> Result<NodeReport> {
     let mut report = None;
     let asked = within(timeout, async {
         let mut conversation = Conversation::begin(server, endpoint, timeout).await?;
-        let status = as_status(conversation.ask(Ask::Status).await?)?;
-        let (cluster_info, metrics, node_info, members) = (None, None, None, None);
-        let report = report.insert(NodeReport { status, cluster_info, metrics, node_info, members });
-        // Oldest first: an earlier release may close the connection after a request that it cannot decode.
-        for ask in [Ask::Metrics, Ask::Members, Ask::NodeInfo, Ask::ClusterInfo] {
-            match conversation.ask(ask).await {
-                Ok(Answer::ClusterInfo(info)) => report.cluster_info = Some(info),
-                Ok(Answer::Metrics(metrics)) => report.metrics = Some(metrics),
-                Ok(Answer::NodeInfo(info)) => report.node_info = Some(*info),
-                Ok(Answer::Members(members)) => report.members = Some(*members),
-                Ok(_) | Err(_) => {}
-            }
+        let report = report.insert(NodeReport::new(as_status(conversation.ask(Ask::Status).await?)?));
+        for ask in NodeReport::PARTS {
+            report.add(conversation.ask(ask).await?);
         }
         Ok(())
     })
     .await;
     report.ok_or_else(|| asked.err().unwrap_or(Error::NoAnswer { deadline: timeout }))
+}
+
+/// Whether the node at `server` is ready. A quorum has `timeout` to confirm the leader and the node to catch up.
+///
+/// # Errors
+/// As [`status`].
+pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Readiness> {
+    Clerk::connect(&[server], options)?.readiness_of(|| report(server, options, timeout), timeout).await
 }
 
 /// The applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The digest is equal on

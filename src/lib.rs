@@ -104,7 +104,8 @@
 //!
 //! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] bootstraps a cluster, and
 //! queries a single server for its status. [`restore`] creates a new cluster from backups, or from the members' data directories.
-//! Each cluster has an id, [`ClusterUuid`], and a client never silently mixes two clusters.
+//! Each cluster has an id, [`ClusterUuid`], and a client never silently mixes two clusters. A [`Monitor`] gives readiness,
+//! metrics and changes of leader, and `http` (feature `http`) serves them with a status page.
 //!
 //! The manual, in `docs/` of the repository, states every guarantee in full and explains how to operate a cluster.
 
@@ -116,6 +117,8 @@ pub mod admin;
 pub mod backup;
 mod compat;
 mod config;
+#[cfg(feature = "http")]
+pub mod http;
 mod local;
 #[cfg(feature = "mapreduce")]
 pub mod mapreduce;
@@ -166,7 +169,10 @@ pub use crate::kv::{
     Transaction, Versioned, WithTtl,
 };
 pub use crate::local::{free_addresses, local_cluster};
-pub use crate::node::{Fault, Node, NodeOptions, OptionsError, Repair, StartError, StopReason};
+pub use crate::node::{
+    ClusterChanges, ClusterView, Fault, Monitor, Node, NodeOptions, OptionsError, Repair, StartError,
+    StopReason,
+};
 pub use crate::raft::membership::configuration::{Address, AddressError, ClusterUuid, ClusterUuidError};
 #[cfg(feature = "json")]
 pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedMap, TypedMirror};
@@ -174,6 +180,7 @@ pub use crate::wire::client::{Metrics, NodeStatus};
 pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
 pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
 pub use crate::wire::quota::Quota;
+pub use crate::wire::report::{NodeReport, Readiness};
 
 /// The manual's examples, compiled and run.
 #[cfg(doctest)]

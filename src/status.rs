@@ -1,4 +1,4 @@
-//! What several servers report, taken together, and its JSON. `raftmap status` prints it.
+//! What several servers report, taken together, and its JSON. `raftmap status` prints it, and the HTTP listener serves it.
 
 #![allow(missing_docs, reason = "public only for the command")]
 
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::wire::client::NodeStatus;
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
+use crate::wire::report::NodeReport;
 
 /// One server's responses, or the error.
 #[derive(Debug)]
@@ -43,6 +44,28 @@ impl Row {
             about,
             info,
             is_refused: false,
+        }
+    }
+
+    pub fn of(server: Address, address: Address, report: NodeReport) -> Self {
+        Self {
+            server,
+            address,
+            answer: Ok(report.status),
+            counters: report.metrics.unwrap_or_default().counters,
+            members: report.members.unwrap_or_default(),
+            about: report.node_info,
+            info: report.cluster_info,
+            is_refused: false,
+        }
+    }
+
+    /// The node's release. Earlier ones do not report it, and are known by what they do report.
+    fn version(&self) -> String {
+        match self.counters.get("node_release") {
+            Some(number) => format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000),
+            None if self.counters.is_empty() => "0.1".into(),
+            None => "0.2".into(),
         }
     }
 
@@ -192,6 +215,7 @@ pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, memb
         "advises_join": row.info.as_ref().map(|info| info.advises_join),
         "seat": seat(row, node, members),
         "disk": about.map(|about| about.disk.to_string()),
+        "version": row.version(),
         "boot": row.counters.get("node_boot"),
         "speaks": row.counters.get("node_speaks"),
         "level": own.map(|own| own.level),
@@ -234,4 +258,10 @@ pub fn role(member: &MemberStatus) -> &'static str {
         MemberRole::Joining => "joining",
         MemberRole::Leaving => "leaving",
     }
+}
+
+/// Adds a verdict to a JSON object: `None` if it is ready, or else the reason.
+pub fn add_readiness(object: &mut Value, not_ready: Option<String>) {
+    object["ready"] = not_ready.is_none().into();
+    object["not_ready"] = not_ready.into();
 }

@@ -15,6 +15,7 @@ mod pending;
 mod prefix;
 mod put_many;
 mod quota;
+mod readiness;
 mod reads;
 mod transactions;
 mod ttl;

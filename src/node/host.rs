@@ -11,6 +11,7 @@ use raftmap_storage::{Counters, SealedSegment};
 use super::log::evicted::ReadJob;
 use super::membership::files::{NotStored, StateFile};
 use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
+use super::monitor::ClusterView;
 use super::stop::StopReason;
 use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::membership::configuration::Configuration;
@@ -179,6 +180,17 @@ pub enum Job {
     },
 }
 
+/// What a latency was measured of.
+#[derive(Clone, Copy, Debug)]
+pub enum Timed {
+    /// A write or a transaction, from its arrival at the replica until its entry is applied.
+    Write,
+    /// A read other than a watch, from its arrival at the replica until it is answered.
+    Read,
+    /// A sync of the log.
+    Sync,
+}
+
 /// The replica's side effects. No method may block, except [`submit_at_once`](Self::submit_at_once), and [`store`](Self::store)
 /// for the few files that it makes durable.
 pub trait Host {
@@ -204,6 +216,8 @@ pub trait Host {
     fn changed(&mut self, state: SoftState);
     /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.
     fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    /// The leader or the configuration may have changed.
+    fn view(&mut self, _view: ClusterView) {}
     /// Handshakes are answered from this admission from now on, and its addresses are dialled.
     fn admission(&mut self, _admission: &Arc<Admission>) {}
     /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
@@ -245,6 +259,8 @@ pub trait Host {
     fn time(&self) -> Duration {
         Duration::ZERO
     }
+    /// Records a latency, for metrics only.
+    fn timed(&mut self, _what: Timed, _took: Duration) {}
     /// The part of the node info that comes from outside the replica.
     fn node_info(&self) -> NodeInfo {
         NodeInfo::default()

@@ -13,6 +13,7 @@ pub mod host;
 pub mod io;
 pub mod log;
 pub mod membership;
+pub mod monitor;
 mod options;
 pub mod replica;
 pub mod shared;
@@ -38,9 +39,9 @@ use tokio::task::JoinError;
 
 pub use self::error::StartError;
 use self::io::inbox::Lane;
-use self::io::local::LocalClients;
 use self::io::renewal::Renewal;
 use self::io::runtime::{GOODBYE, OwnRuntime};
+pub use self::monitor::{ClusterChanges, ClusterView, Monitor};
 pub use self::options::{NodeOptions, OptionsError, Repair};
 use self::replica::Input;
 use self::shared::{Shared, lock};
@@ -65,7 +66,7 @@ use crate::wire::cluster::BootstrapState;
 #[derive(Debug)]
 pub struct Node {
     clerk: Clerk,
-    clients: LocalClients,
+    monitor: Monitor,
     shared: Arc<Shared>,
     /// `None` once it stops.
     peers: Mutex<Option<Arc<Peers>>>,
@@ -181,10 +182,12 @@ impl Node {
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
     pub async fn node_status(&self) -> Result<NodeStatus> {
-        match self.ask(Ask::Status).await? {
-            Answer::Status(status) => Ok(*status),
-            other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
-        }
+        self.monitor.status().await
+    }
+
+    /// A handle for health checks and metrics: see [`Monitor`].
+    pub fn monitor(&self) -> Monitor {
+        self.monitor.clone()
     }
 
     /// This node's metrics since it started, by name.
@@ -200,7 +203,7 @@ impl Node {
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
     pub async fn metrics(&self) -> Result<Metrics> {
-        match self.ask(Ask::Metrics).await? {
+        match self.monitor.ask(Ask::Metrics).await? {
             Answer::Metrics(metrics) => Ok(metrics),
             other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
         }
@@ -226,7 +229,7 @@ impl Node {
     /// # Errors
     /// The node has stopped, or [`Error::Busy`]: too many requests, or 16 digests, are queued.
     pub async fn digest(&self) -> Result<(u64, [u8; 32])> {
-        match self.ask(Ask::Digest).await? {
+        match self.monitor.ask(Ask::Digest).await? {
             Answer::Digest { applied, digest } => Ok((applied.0, digest)),
             other => Err(Error::Protocol(format!("unexpected response to a digest request: {other:?}"))),
         }
@@ -254,13 +257,6 @@ impl Node {
         match peers {
             Some(peers) => self.renewal.look(&peers).await,
             None => Ok(false),
-        }
-    }
-
-    async fn ask(&self, body: Ask) -> Result<Answer> {
-        tokio::select! {
-            answer = self.clients.ask(body) => answer,
-            _ = self.stopped() => Err(Error::Stopped),
         }
     }
 

@@ -34,8 +34,9 @@ pub use self::quota::automatic_quota;
 use self::rounds::{Queued, Rounds};
 use self::snapshots::SnapshotState;
 use self::stages::Stages;
+use self::status::Counts;
 use self::watches::Watches;
-pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job};
+pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job, Timed};
 use super::log::evicted::{Evicted, Unreadable};
 use super::log::sync_times::SyncTimes;
 use super::membership::{Membership, PeerEvent};
@@ -83,6 +84,7 @@ pub struct Replica {
     arrived: Vec<Arrived>,
     disk: DiskStats,
     stages: Stages,
+    counts: Counts,
     fault: Option<StopReason>,
     soft: SoftState,
     /// The leader's address, for redirects.
@@ -164,6 +166,7 @@ impl Replica {
             arrived: Vec::new(),
             disk: DiskStats { free_bytes: u64::MAX, ..DiskStats::default() },
             stages: Stages::default(),
+            counts: Counts::default(),
             fault: None,
             soft,
             leader_at: None,
@@ -188,10 +191,14 @@ impl Replica {
             Input::Link(event) => self.on_link(event, host),
             Input::Answered(answer) => self.membership.answered(answer, &self.raft, host),
             Input::Client { client, owner, request } => self.ask(now, client, owner, request, host),
-            Input::Durable(durable) => self.on_durable(now, durable),
+            Input::Durable(durable) => {
+                host.timed(Timed::Sync, durable.took);
+                self.on_durable(now, durable);
+            }
             Input::EvictedRead(entries) => self.evicted_read(entries, host),
             Input::SnapshotWritten(result) => {
                 let is_written = result.is_ok();
+                self.counts.snapshots_written += u64::from(is_written);
                 self.snapshot_written(result);
                 self.serve_who_awaits(is_written, host);
             }
@@ -242,13 +249,13 @@ impl Replica {
             if self.raft.has_committed() {
                 // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
                 self.maybe_snapshot(host);
-                self.answer_reads(host);
+                self.answer_reads(now, host);
                 return Ok(Advanced::Partly);
             }
         }
         self.discard_late(host);
         self.maybe_snapshot(host);
-        self.answer_reads(host);
+        self.answer_reads(now, host);
         let has_more = self.waiting.has_readable() || self.watches.has_woken();
         Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
     }
@@ -305,6 +312,7 @@ impl Replica {
         self.check_fault()?;
         if let Some(configuration) = &ready.configuration {
             host.configuration(configuration);
+            host.view(self.view());
             // A leader may have moved since it was elected.
             self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
         }
@@ -414,6 +422,8 @@ impl Replica {
 
     fn role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl Host) {
         let was_leader = self.soft.role == RoleKind::Leader;
+        let is_new = (state.term, state.leader) != (self.soft.term, self.soft.leader);
+        self.counts.leader_changes += u64::from(is_new && state.leader.is_some());
         self.soft = state;
         self.stages.break_off();
         self.accounting.release(Index(u64::MAX));
@@ -428,6 +438,7 @@ impl Replica {
             self.offer_arrived();
         }
         host.changed(state);
+        host.view(self.view());
     }
 
     // ---- Inspection ----

@@ -9,6 +9,7 @@ use raftmap_storage::types::{DiskId, NodeId};
 use super::io::clients::Clients;
 use super::io::inbox::{Bounds, Inbox};
 use super::membership::Admission;
+use super::monitor::timings::Timings;
 use super::stop::StopReason;
 use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
@@ -27,6 +28,8 @@ pub struct Shared {
     pub crashed: AtomicBool,
     /// Why this start quarantined the log.
     pub node_info: Mutex<NodeInfo>,
+    /// The latencies that the replica has recorded.
+    pub timings: Timings,
     fault: Mutex<Option<StopReason>>,
     admission: Mutex<Option<Arc<Admission>>>,
 }

@@ -11,6 +11,7 @@ pub mod members;
 pub mod pack;
 pub mod peer;
 pub mod quota;
+pub mod report;
 
 #[cfg(test)]
 mod golden;

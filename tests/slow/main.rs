@@ -37,6 +37,7 @@ mod lab;
 mod locks;
 mod mapreduce;
 mod members;
+mod monitoring;
 mod offline;
 mod operator;
 mod quota;

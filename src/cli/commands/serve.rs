@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap::net::IdentityError;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::quota::Quota;
-use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, StopReason, redis};
+use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, StopReason, http, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::cli::args::address::parse_address;
@@ -17,7 +17,7 @@ use crate::cli::args::size::{self, Bound};
 use crate::cli::args::{duration, members, standalone};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::LISTENS;
-use crate::cli::terminal::{output, signals};
+use crate::cli::terminal::{output, signals, stderr};
 
 /// Timeout of a graceful shutdown. The help promises two seconds, which also cover stopping the runtime and flushing stderr.
 const STOP_MAX: Duration = Duration::from_millis(1_500);
@@ -126,6 +126,10 @@ pub(crate) struct Args {
     /// cgroup limit and ulimit
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
+    /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
+    /// without authentication
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    http: Option<SocketAddr>,
     /// Serve the Redis protocol (strings only) on this TCP address. Except on loopback, requires --redis-tls and either a
     /// password or client certificates
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
@@ -219,7 +223,7 @@ impl Args {
 pub(crate) async fn run(args: Args) -> Outcome {
     let (exit_with_stdin, disk_quota, alone) = (args.exit_with_stdin, args.disk_quota, args.id.is_none());
     raise_file_limit();
-    let (config, redis) = (args.config()?, args.redis()?);
+    let (config, redis, http) = (args.config()?, args.redis()?, args.http);
     let options = args.options(config.clone())?;
     let (id, listen, first_words) =
         (config.id, config.listen, alone.then(|| standalone::first_words(&config)));
@@ -231,7 +235,9 @@ pub(crate) async fn run(args: Args) -> Outcome {
         standalone::refuse_second(&config).await?;
     }
     let tell = |words: &str| output::note(&format!("raftmap: node {id} {words}"));
+    let http = serve_http(http, tell).await?;
     loop {
+        http.iter().for_each(|http| http.show(None));
         let node = tokio::select! {
             node = start(options.clone(), disk_quota) => node.map_err(refused)?,
             // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
@@ -240,6 +246,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
                 return Ok(Exit::Done);
             }
         };
+        http.iter().for_each(|http| http.show(Some(node.monitor())));
         let _redis = serve_redis(&node, redis.as_ref(), tell).await?;
         tell(&format!("{LISTENS} {listen}"));
         first_words.iter().for_each(|words| output::note(words));
@@ -265,6 +272,23 @@ pub(crate) async fn run(args: Args) -> Outcome {
         tell(&format!("stops at {why}"));
         return stop(node, tell).await;
     }
+}
+
+async fn serve_http(
+    address: Option<SocketAddr>,
+    tell: impl Fn(&str),
+) -> Result<Option<http::Listener>, Failure> {
+    let Some(address) = address else { return Ok(None) };
+    let unbound = |error| {
+        Failure::not_done(format!("cannot listen for HTTP on {address}: {error}; choose another --http"))
+    };
+    let listener = http::listen(address).await.map_err(unbound)?;
+    listener.append_metrics(|| {
+        let (name, dropped) = ("raftmap_log_lines_dropped_total", stderr::dropped());
+        format!("# HELP {name} Log lines that standard error did not take in time.\n# TYPE {name} counter\n{name} {dropped}\n")
+    });
+    tell(&format!("serves its status at http://{}", listener.address()));
+    Ok(Some(listener))
 }
 
 async fn serve_redis(

@@ -2,8 +2,11 @@
 
 use std::net::SocketAddr;
 
-use raftmap::status::{Row, answered, bootstrap_state, clusters, lag, leader, members, object, seat, usage};
+use raftmap::status::{
+    Row, add_readiness, answered, bootstrap_state, clusters, lag, leader, members, object, seat, usage,
+};
 use raftmap::{Address, Members, NodeStatus, admin};
+use serde_json::Value;
 
 use super::calls::{Cluster, not_pinned, resolve};
 use super::member::tolerance;
@@ -20,11 +23,17 @@ stopping writes, and what a membership change is waiting for; `raftmap member li
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
 responded, or none has the id given by --cluster-id.
 
+With --ready, 1 also means that a server is not ready. A ready server is a voter or a learner, has a leader that a quorum has just \
+confirmed, and has applied every acknowledged write. Wait for that after each step of a rolling restart.
+
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
+    /// Exit with 1 unless every server is ready; the same verdict as /readyz
+    #[arg(long)]
+    ready: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -49,7 +58,7 @@ async fn ask_address(server: Address, address: SocketAddr, cluster: Cluster) -> 
         Ok(report) => report,
         Err(error) => return Row { address: address.into(), ..Row::silent(server, why(address, &error)) },
     };
-    let info = report.cluster_info;
+    let info = report.cluster_info.clone();
     if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
         && found != pinned
     {
@@ -57,16 +66,7 @@ async fn ask_address(server: Address, address: SocketAddr, cluster: Cluster) -> 
         let why = not_pinned(&server, Some(found), pinned);
         return Row { address: address.into(), info, is_refused: true, ..Row::silent(server, why) };
     }
-    Row {
-        server,
-        address: address.into(),
-        answer: Ok(report.status),
-        counters: report.metrics.unwrap_or_default().counters,
-        members: report.members.unwrap_or_default(),
-        about: report.node_info,
-        info,
-        is_refused: false,
-    }
+    Row::of(server, address.into(), report)
 }
 
 /// Queries all servers concurrently and prints their status.
@@ -76,7 +76,12 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let mut rows = ask(args.cluster.servers()?, &args.cluster).await?;
     let moved = moved(&rows);
     rows.extend(ask(moved, &args.cluster).await?);
-    style.print(|| table(&rows), || object(&rows))?;
+    let verdicts = if args.ready { verdicts(&rows, &args.cluster).await } else { Vec::new() };
+    let is_ready = verdicts.iter().all(Option::is_none);
+    style.print(|| table(&rows), || with_verdicts(object(&rows), &verdicts))?;
+    for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
+        why.iter().for_each(|why| output::note(&format!("raftmap: {} is not ready: {why}", row.address)));
+    }
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::note(&format!("raftmap: {error}"));
     }
@@ -84,7 +89,40 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         output::note(&format!("raftmap: no server reported cluster id {pinned}"));
         return Ok(Exit::NotDone);
     }
-    Ok(exit(&rows))
+    Ok(match exit(&rows) {
+        Exit::Done if !is_ready => Exit::No,
+        exit => exit,
+    })
+}
+
+/// For each row, why its server is not ready; `None` if it is.
+async fn verdicts(rows: &[Row], cluster: &Cluster) -> Vec<Option<String>> {
+    let check = |row: &Row| {
+        let (options, timeout) = (cluster.options(), cluster.timeout);
+        let (address, failed) = (row.address.socket(), row.answer.clone().err());
+        tokio::spawn(async move {
+            let (Some(address), None) = (address, &failed) else { return failed };
+            match admin::readiness(address, &options, timeout).await {
+                Ok(verdict) => (!verdict.is_ready()).then(|| verdict.to_string()),
+                Err(error) => Some(chain(&error)),
+            }
+        })
+    };
+    let mut verdicts = Vec::new();
+    for checked in Vec::from_iter(rows.iter().map(check)) {
+        verdicts.push(checked.await.unwrap_or_else(|error| Some(error.to_string())));
+    }
+    verdicts
+}
+
+fn with_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
+    for (at, why) in verdicts.iter().enumerate() {
+        add_readiness(&mut object["nodes"][at], why.clone());
+    }
+    if !verdicts.is_empty() {
+        add_readiness(&mut object, verdicts.iter().flatten().next().cloned());
+    }
+    object
 }
 
 async fn ask(servers: Vec<Address>, cluster: &Cluster) -> Result<Vec<Row>, Failure> {

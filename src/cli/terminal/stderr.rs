@@ -35,6 +35,11 @@ pub(crate) fn flush() {
     QUEUE.flush(FLUSH_TIMEOUT);
 }
 
+/// The number of lines that were dropped so far.
+pub(crate) fn dropped() -> usize {
+    QUEUE.lock().dropped
+}
+
 /// Sends panic messages through the queue too: other threads may be waiting for the panicking thread, so it must not block.
 pub(crate) fn take_panics() {
     std::panic::set_hook(Box::new(|panic| {
@@ -115,12 +120,14 @@ struct State {
     waiting: Vec<u8>,
     /// Lines dropped since the last that was written.
     lost: usize,
+    /// Lines dropped since the start, for lack of room.
+    dropped: usize,
     writing: bool,
 }
 
 impl Queue {
     const fn new() -> Self {
-        let state = State { waiting: Vec::new(), lost: 0, writing: false };
+        let state = State { waiting: Vec::new(), lost: 0, dropped: 0, writing: false };
         Self { state: Mutex::new(state), changed: Condvar::new() }
     }
 
@@ -134,6 +141,7 @@ impl Queue {
             state.waiting.extend_from_slice(lines);
         } else {
             state.lost += count(lines);
+            state.dropped += count(lines);
         }
         self.changed.notify_all();
     }
@@ -220,6 +228,7 @@ mod tests {
         }
         assert_eq!(STUCK.lock().waiting.len(), WAITING_MAX);
         assert_eq!(STUCK.lock().lost, 7);
+        assert_eq!(STUCK.lock().dropped, 7);
         STUCK.flush(Duration::from_millis(1));
 
         let all = 1 + WAITING_MAX / line.len() + 1;

@@ -1,12 +1,12 @@
 //! The connected clients, and the destination of each one's responses.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::node::replica::ClientId;
 use crate::node::shared::lock;
-use crate::wire::client::Response;
+use crate::wire::client::{Refusal, Response};
 
 /// The destination of a client's responses. Never blocks.
 pub trait ReplyTo: Send + Sync {
@@ -24,6 +24,24 @@ pub trait ReplyTo: Send + Sync {
 pub struct Clients {
     next: AtomicU64,
     connected: Mutex<HashMap<ClientId, Arc<dyn ReplyTo>>>,
+    /// The refusals so far, by the name of their counter.
+    refused: Mutex<BTreeMap<&'static str, u64>>,
+}
+
+/// The counter of a refusal.
+fn counter(refusal: &Refusal) -> &'static str {
+    match refusal {
+        Refusal::NotLeader { .. } => "node_refused_not_leader",
+        Refusal::Busy => "node_refused_busy",
+        Refusal::NoSpace => "node_refused_no_space",
+        Refusal::QuotaExceeded { .. } => "node_refused_quota",
+        Refusal::NotAllowed => "node_refused_not_allowed",
+        Refusal::TooLarge { .. } | Refusal::BadRequest { .. } => "node_refused_invalid",
+        Refusal::SessionExpired | Refusal::SessionTableFull => "node_refused_session",
+        Refusal::Lost => "node_refused_lost",
+        Refusal::Stopping => "node_refused_stopping",
+        Refusal::AdminRequest(_) => "node_refused_admin",
+    }
 }
 
 impl Clients {
@@ -46,6 +64,7 @@ impl Clients {
 
     /// Responds to a client, if it is still connected.
     pub fn reply(&self, id: ClientId, response: Response) {
+        self.count(&response);
         let found = lock(&self.connected).get(&id).cloned();
         if let Some(reply_to) = found {
             reply_to.reply(response);
@@ -54,7 +73,7 @@ impl Clients {
 
     /// As [`reply`](Self::reply) for each response, with one call for each run of responses to the same client.
     pub fn reply_all(&self, responses: Vec<(ClientId, Response)>) {
-        let mut responses = responses.into_iter().peekable();
+        let mut responses = responses.into_iter().inspect(|(_, response)| self.count(response)).peekable();
         while let Some(&(id, _)) = responses.peek() {
             let mut run =
                 std::iter::from_fn(|| responses.next_if(|(to, _)| *to == id)).map(|(_, response)| response);
@@ -62,6 +81,23 @@ impl Clients {
             found.into_iter().for_each(|reply_to| reply_to.reply_all(&mut run));
             run.for_each(drop);
         }
+    }
+
+    fn count(&self, response: &Response) {
+        if let Err(refusal) = &response.body {
+            *lock(&self.refused).entry(counter(refusal)).or_default() += 1;
+        }
+    }
+
+    /// The number of refusals of each kind. The kinds that alerts look for are listed before they first happen.
+    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+        let usual = [
+            Refusal::Busy,
+            Refusal::NoSpace,
+            Refusal::QuotaExceeded { used: 0, quota: 0 },
+            Refusal::NotAllowed,
+        ];
+        usual.iter().map(|refusal| (counter(refusal), 0)).chain(lock(&self.refused).clone()).collect()
     }
 }
 

@@ -15,7 +15,8 @@ use crate::node::log::threads::WriterHandle;
 use crate::node::membership::files::{NotStored, StateFile};
 use crate::node::membership::revocation;
 use crate::node::membership::{Admission, Question};
-use crate::node::replica::{ClientId, Host, Job};
+use crate::node::monitor::ClusterView;
+use crate::node::replica::{ClientId, Host, Job, Timed};
 use crate::node::shared::{Shared, lock};
 use crate::node::snapshot::jobs::JobSender;
 use crate::node::snapshot::receive::{Gauge, Progress};
@@ -32,6 +33,7 @@ pub(in crate::node) struct LiveHost<F: Fs> {
     pub(in crate::node) shared: Arc<Shared>,
     pub(in crate::node) jobs: JobSender,
     pub(in crate::node) soft: watch::Sender<SoftState>,
+    pub(in crate::node) views: watch::Sender<ClusterView>,
     pub(in crate::node) files: StateFiles<F>,
     /// Requests to the leader: see [`leader_client`](super::leader_client).
     pub(in crate::node) questions: mpsc::Sender<Question>,
@@ -47,6 +49,16 @@ pub(in crate::node) struct LiveHost<F: Fs> {
 impl<F: Fs> Host for LiveHost<F> {
     fn configuration(&mut self, configuration: &Arc<Configuration>) {
         self.peers.peers.revoke(&configuration.revoked);
+    }
+
+    fn view(&mut self, view: ClusterView) {
+        if *self.views.borrow() != view {
+            self.views.send_replace(view);
+        }
+    }
+
+    fn timed(&mut self, what: Timed, took: Duration) {
+        self.shared.timings.of(what).record(took);
     }
 
     fn admission(&mut self, admission: &Arc<Admission>) {
@@ -149,8 +161,10 @@ impl<F: Fs> Host for LiveHost<F> {
     fn counters(&self) -> Vec<(&'static str, u64)> {
         let mut counters = self.peers.peers.counters();
         counters.extend(self.shared.inbox.counters());
+        counters.extend(self.shared.clients.counters());
         let Progress { here, of } = self.progress.read().unwrap_or_default();
         counters.extend([
+            ("node_release", release()),
             ("node_boot", self.hello.boot),
             ("node_speaks", self.hello.protocol_max.0.into()),
             ("node_filled_bytes_now", here),
@@ -158,6 +172,13 @@ impl<F: Fs> Host for LiveHost<F> {
         ]);
         counters
     }
+}
+
+/// This build's version as one number: 0.3.1 is 3001.
+fn release() -> u64 {
+    let parts =
+        [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")];
+    parts.iter().fold(0, |number, part| number * 1_000 + part.parse().unwrap_or(0))
 }
 
 /// Gives the network the members' addresses to dial.

@@ -63,9 +63,8 @@ impl LocalClients {
 
     /// Opens an in-process connection for a client.
     pub(in crate::node) fn link(&self, events: LinkEvents) -> Arc<dyn LocalServer> {
-        let replies = Arc::new(ToClerk { events });
-        let client = self.shared.clients.add(replies.clone());
-        Arc::new(ClerkLink { shared: self.shared.clone(), owner: self.owner, client, replies })
+        let client = self.shared.clients.add(Arc::new(ToClerk { events }));
+        Arc::new(ClerkLink { shared: self.shared.clone(), owner: self.owner, client })
     }
 }
 
@@ -87,7 +86,6 @@ struct ClerkLink {
     shared: Arc<Shared>,
     owner: Owner,
     client: ClientId,
-    replies: Arc<ToClerk>,
 }
 
 impl LocalServer for ClerkLink {
@@ -101,7 +99,7 @@ impl LocalServer for ClerkLink {
             Ok(()) => Handed::Sent,
             Err(Response { body: Err(Refusal::Stopping), .. }) => Handed::Gone,
             Err(response) => {
-                self.replies.reply(response);
+                self.shared.clients.reply(self.client, response);
                 Handed::Sent
             }
         }

@@ -260,13 +260,13 @@ impl Connection {
         let length = message.as_ref().map_or(0, |message| message.len());
         match message.and_then(decode_request) {
             Ok(Request { id, body }) if !may_ask(&self.role, &body) => {
-                self.replies.reply(Response { id, body: Err(Refusal::NotAllowed) });
+                self.shared.clients.reply(self.client, Response { id, body: Err(Refusal::NotAllowed) });
             }
             Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Revoke(key)) }) if key == self.key => {
                 let what =
                     "cannot revoke the key that this request was sent with: use another identity".into();
                 let body = Err(Refusal::AdminRequest(AdminError::Refused(what)));
-                self.replies.reply(Response { id, body });
+                self.shared.clients.reply(self.client, Response { id, body });
             }
             Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) })
                 if self.soft.borrow().role == RoleKind::Leader =>
@@ -277,13 +277,13 @@ impl Connection {
                 // A transaction of many short parts takes more memory than its encoding.
                 let length = length.max(request.approximate_len());
                 if let Err(response) = submit(&self.shared.inbox, self.client, self.owner, request, length) {
-                    self.replies.reply(response);
+                    self.shared.clients.reply(self.client, response);
                 }
             }
             Err(error) => {
                 tracing::debug!(%error, "a request was refused");
                 let body = Err(Refusal::BadRequest { what: error.to_string() });
-                self.replies.reply(Response { id: 0, body });
+                self.shared.clients.reply(self.client, Response { id: 0, body });
             }
         }
     }

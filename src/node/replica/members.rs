@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use raftmap_storage::types::{Index, NodeId};
 
 use super::{Asker, Host, Replica};
+use crate::node::monitor::ClusterView;
 use crate::raft::membership::configuration::{ANY_DISK, Member, Role};
 use crate::raft::{Incarnation, RoleKind, Status, Tolerance, VoterCheck};
 use crate::wire::client::{Answer, Refusal, Response};
@@ -84,6 +85,13 @@ impl Replica {
         for &Asker { client, id } in askers {
             host.reply(client, Response { id, body: Ok(Answer::Members(Box::new(members.clone()))) });
         }
+    }
+
+    /// The leader and the members, without their progress.
+    pub fn view(&self) -> ClusterView {
+        let Members { leader, members, .. } = self.members(None);
+        let members = members.into_iter().map(|member| MemberStatus { heard_ms: None, matched: 0, ..member });
+        ClusterView { leader, members: members.collect() }
     }
 
     /// The members of the newest configuration. Only a leader knows their progress.

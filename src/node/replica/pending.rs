@@ -2,10 +2,11 @@
 //! that must be applied. Each gets exactly one response, also when leadership is lost or the node stops.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use raftmap_storage::types::{Index, Position};
 
-use super::{ClientId, Host};
+use super::{ClientId, Host, Timed};
 use crate::kv::{Fingerprint, Owner, SessionId};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
@@ -22,6 +23,8 @@ pub struct ReadWaiter {
     pub id: u64,
     /// The query.
     pub query: Query,
+    /// When it reached the replica.
+    pub arrived: Duration,
 }
 
 /// Identifies a write: its session, its sequence number, the session's owner, and the command's fingerprint. A cloned process, or
@@ -39,6 +42,8 @@ struct WriteWaiter {
     write: Option<WriteId>,
     /// The first request for this write.
     asker: Asker,
+    /// When that request reached the replica.
+    arrived: Duration,
     /// Retries of the same write.
     again: Vec<Asker>,
 }
@@ -113,11 +118,11 @@ impl Waiting {
     }
 
     /// A write waits for its entry.
-    pub fn write(&mut self, position: Position, write: Option<WriteId>, client: ClientId, id: u64) {
+    pub fn write(&mut self, position: Position, write: Option<WriteId>, asker: Asker, arrived: Duration) {
         if let Some(write) = write {
             self.places.insert(write, position.index);
         }
-        self.writes.push_back(WriteWaiter { position, write, asker: (client, id), again: Vec::new() });
+        self.writes.push_back(WriteWaiter { position, write, asker, arrived, again: Vec::new() });
     }
 
     /// Attaches a retry to the entry of a pending write. `false`: no such write is pending.
@@ -138,6 +143,7 @@ impl Waiting {
     /// their entry is lost.
     pub fn take_write<H: Host>(
         &mut self,
+        now: Duration,
         position: Position,
         host: &mut H,
     ) -> impl Iterator<Item = Asker> + use<H> {
@@ -148,6 +154,9 @@ impl Waiting {
             other => (None, other),
         };
         self.refuse_writes(lost, &Refusal::Lost, host);
+        if let Some(waiter) = here.as_ref().filter(|waiter| waiter.write.is_some()) {
+            host.timed(Timed::Write, now.saturating_sub(waiter.arrived));
+        }
         here.map(|waiter| self.let_go(waiter)).into_iter().flatten()
     }
 
@@ -328,31 +337,35 @@ mod tests {
     #[test]
     fn another_terms_entry_at_the_place_answers_nobody_but_says_lost() {
         let (mut waiting, mut replies) = (Waiting::new(2), Replies::default());
-        waiting.write(Position::new(5, 2), None, ClientId(1), 10);
-        assert_eq!(waiting.take_write(Position::new(5, 3), &mut replies).count(), 0);
+        waiting.write(Position::new(5, 2), None, (ClientId(1), 10), Duration::ZERO);
+        assert_eq!(waiting.take_write(Duration::ZERO, Position::new(5, 3), &mut replies).count(), 0);
         assert_eq!(replies.0, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
-        waiting.write(Position::new(6, 3), None, ClientId(1), 11);
-        assert!(waiting.take_write(Position::new(6, 3), &mut replies).eq([(ClientId(1), 11)]));
+        waiting.write(Position::new(6, 3), None, (ClientId(1), 11), Duration::ZERO);
+        assert!(
+            waiting.take_write(Duration::ZERO, Position::new(6, 3), &mut replies).eq([(ClientId(1), 11)])
+        );
         assert_eq!(replies.0.len(), 1);
     }
 
     #[test]
     fn whoever_waits_below_a_snapshot_or_above_a_cut_has_lost_its_place() {
         let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
-        (1..=6).for_each(|index| waiting.write(Position::new(index, 1), None, ClientId(1), index));
+        (1..=6).for_each(|index| {
+            waiting.write(Position::new(index, 1), None, (ClientId(1), index), Duration::ZERO)
+        });
         waiting.lost_through(Index(2), &mut replies);
         waiting.lost_from(Index(5), &mut replies);
         let lost: Vec<u64> = replies.0.iter().map(|response| response.id).collect();
         assert_eq!(lost, vec![1, 2, 5, 6]);
-        assert!(waiting.take_write(Position::new(3, 1), &mut replies).eq([(ClientId(1), 3)]));
+        assert!(waiting.take_write(Duration::ZERO, Position::new(3, 1), &mut replies).eq([(ClientId(1), 3)]));
     }
 
     #[test]
     fn whoever_asks_again_waits_at_the_same_place_and_gets_the_same_answer() {
         let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
         let write = |sequence| (SessionId(7), sequence, Owner([1; 16]), Fingerprint(5));
-        waiting.write(Position::new(1, 1), Some(write(1)), ClientId(1), 10);
-        waiting.write(Position::new(2, 1), Some(write(2)), ClientId(1), 11);
+        waiting.write(Position::new(1, 1), Some(write(1)), (ClientId(1), 10), Duration::ZERO);
+        waiting.write(Position::new(2, 1), Some(write(2)), (ClientId(1), 11), Duration::ZERO);
         assert!(waiting.write_again(&write(1), ClientId(2), 20));
         assert!(waiting.write_again(&write(2), ClientId(2), 21));
         let other = (SessionId(7), 1, Owner([2; 16]), Fingerprint(5));
@@ -360,7 +373,7 @@ mod tests {
         let other = (SessionId(7), 1, Owner([1; 16]), Fingerprint(6));
         assert!(!waiting.write_again(&other, ClientId(3), 31), "another command");
         assert_eq!(waiting.count(), 4);
-        let askers = waiting.take_write(Position::new(1, 1), &mut replies);
+        let askers = waiting.take_write(Duration::ZERO, Position::new(1, 1), &mut replies);
         assert!(askers.eq([(ClientId(1), 10), (ClientId(2), 20)]));
         assert!(!waiting.write_again(&write(1), ClientId(1), 12), "that one is over");
         waiting.lost_from(Index(2), &mut replies);

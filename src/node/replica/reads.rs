@@ -1,10 +1,12 @@
 //! Reads: confirmed in shared ReadIndex rounds, and answered in bounded batches.
 
+use std::time::Duration;
+
 use raftmap_storage::types::Index;
 
 use super::pending::ReadWaiter;
 use super::watches::Source;
-use super::{Asker, ClientId, Host, Replica};
+use super::{Asker, ClientId, Host, Replica, Timed};
 use crate::kv::{PAGE_BYTES, PREFETCH_KEYS, Through};
 use crate::node::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
@@ -75,7 +77,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn answer_reads(&mut self, host: &mut impl Host) {
+    pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl Host) {
         let applied = self.map.applied().index;
         self.waiting.applied(applied);
         if applied >= self.found {
@@ -89,7 +91,7 @@ impl Replica {
             let Some(read) = (cost < READS_AT_ONCE).then(|| self.waiting.next_readable()).flatten() else {
                 break;
             };
-            cost += self.answer(read, host, &mut responses);
+            cost += self.answer(now, read, host, &mut responses);
         }
         host.reply_all(responses);
         // Watches have their own budget, so that neither they nor reads starve the other.
@@ -105,7 +107,8 @@ impl Replica {
     /// Adds the response to `responses`, unless it is a watch's. Returns its cost.
     fn answer(
         &mut self,
-        ReadWaiter { client, id, query }: ReadWaiter,
+        now: Duration,
+        ReadWaiter { client, id, query, arrived }: ReadWaiter,
         host: &mut impl Host,
         responses: &mut Vec<(ClientId, Response)>,
     ) -> usize {
@@ -131,6 +134,7 @@ impl Replica {
                 Answer::WatchResponse(Box::new(self.map.watch_entry(self.watches.history(), &watch, skip))),
             ),
         };
+        host.timed(Timed::Read, now.saturating_sub(arrived));
         responses.push((client, Response { id, body: Ok(answer) }));
         cost
     }

@@ -20,6 +20,8 @@ impl Replica {
         host: &mut impl Host,
     ) {
         let (id, bytes) = (request.id, request.approximate_len());
+        let read = |query| ReadWaiter { client, id, query, arrived: now };
+        self.counts.asked(&request.body);
         let write = match request.body {
             // Without a cluster this node would report an empty map, and does not know the cluster's limits.
             Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
@@ -48,9 +50,9 @@ impl Replica {
                 let what = format!("{} more than {KEY_BYTES_MAX} bytes", kv::LimitError::KEY_TOO_LONG);
                 return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
             }
-            Ask::Read(query) => return self.queue_read(ReadWaiter { client, id, query }, host),
+            Ask::Read(query) => return self.queue_read(read(query), host),
             Ask::ReadAt { at_least, query } => {
-                return self.read_at(at_least, ReadWaiter { client, id, query }, host);
+                return self.read_at(at_least, read(query), host);
             }
             Ask::Stale(_) if self.waiting.is_full_of_reads() => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });
@@ -59,9 +61,9 @@ impl Replica {
                 return host.reply(client, Response { id, body: Err(self.not_leader()) });
             }
             Ask::Stale(query) if self.map.applied().index < self.found => {
-                return self.waiting.read_what_was_found(ReadWaiter { client, id, query });
+                return self.waiting.read_what_was_found(read(query));
             }
-            Ask::Stale(query) => return self.waiting.read_as_it_is(ReadWaiter { client, id, query }),
+            Ask::Stale(query) => return self.waiting.read_as_it_is(read(query)),
             Ask::Status => {
                 let body = Ok(Answer::Status(Box::new(self.status())));
                 return host.reply(client, Response { id, body });

@@ -2,8 +2,34 @@
 
 use super::{Host, Replica};
 use crate::raft::RoleKind;
-use crate::wire::client::{Metrics, NodeStatus};
+use crate::wire::client::{Ask, Metrics, NodeStatus, Query};
 use crate::wire::members::NodeInfo;
+
+/// What has happened since the start, for metrics only.
+#[derive(Debug, Default)]
+pub(super) struct Counts {
+    pub(super) leader_changes: u64,
+    pub(super) snapshots_written: u64,
+    writes: u64,
+    transactions: u64,
+    reads: u64,
+    watches: u64,
+    others: u64,
+}
+
+impl Counts {
+    pub(super) fn asked(&mut self, ask: &Ask) {
+        *match ask {
+            Ask::Write(_) => &mut self.writes,
+            Ask::Transact(_) => &mut self.transactions,
+            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => match query {
+                Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
+                Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) => &mut self.reads,
+            },
+            _ => &mut self.others,
+        } += 1;
+    }
+}
 
 impl Replica {
     /// This node's status.
@@ -57,6 +83,13 @@ impl Replica {
         let quota = self.quota();
         let own = [
             ("map_used_bytes_now", quota.used),
+            ("raft_leader_changes", self.counts.leader_changes),
+            ("node_snapshots_written", self.counts.snapshots_written),
+            ("node_asked_write", self.counts.writes),
+            ("node_asked_transaction", self.counts.transactions),
+            ("node_asked_read", self.counts.reads),
+            ("node_asked_watch", self.counts.watches),
+            ("node_asked_other", self.counts.others),
             ("raft_regressions", self.regressions.0),
             ("map_followers_now", self.watches.len() as u64),
             ("map_lives_now", self.map.ttls_len() as u64),

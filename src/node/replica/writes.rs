@@ -58,7 +58,7 @@ impl Replica {
         self.check_quota(&request, growth)?;
         let position = self.append(now, request)?;
         self.accounting.reserve(position.index, growth);
-        self.waiting.write(position, write, client, id);
+        self.waiting.write(position, write, (client, id), arrived);
         self.stages.proposed(arrived);
         Ok(())
     }
@@ -172,7 +172,7 @@ impl Replica {
                     self.watches.changed(position.index.0, key, effect)
                 });
                 let body = answer_to(outcome.map_err(|error| undecodable(error.to_string()))?);
-                let askers = self.waiting.take_write(position, host);
+                let askers = self.waiting.take_write(now, position, host);
                 answers.extend(askers.map(|(client, id)| (client, Response { id, body: body.clone() })));
             }
         }

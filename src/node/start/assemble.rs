@@ -15,7 +15,6 @@ use super::open::Opened;
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
-use crate::node::Node;
 use crate::node::error::StartError;
 use crate::node::io::host::{self, LiveHost};
 use crate::node::io::inbox::Bounds;
@@ -34,6 +33,7 @@ use crate::node::shutdown::{Threads, outlive, watch_over};
 use crate::node::snapshot::jobs::Jobs;
 use crate::node::snapshot::receive::Arrivals;
 use crate::node::stop::StopReason;
+use crate::node::{Monitor, Node};
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct Network {
@@ -88,7 +88,7 @@ fn assemble<F: Fs>(
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
     let runtime = OwnRuntime::start().map_err(no_thread)?;
     let (soft_sender, soft) = watch::channel(replica.soft_state());
-    let reachability = Arc::new(Reachability::new(endpoint, Handle::current()));
+    let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current()));
     let service =
         Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
     let peers = start_network(port, &options, identity, input, service, runtime.handle())?;
@@ -110,12 +110,14 @@ fn assemble<F: Fs>(
     host::dial(&peers, &admission);
     peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
     let questions = leader_client::start(clerk.clone(), shared.clone());
+    let (view_sender, views) = watch::channel(replica.view());
     let host = LiveHost {
         peers: peer_output,
         writer,
         shared: shared.clone(),
         jobs,
         soft: soft_sender,
+        views: view_sender,
         files,
         questions,
         started: Instant::now(),
@@ -128,7 +130,17 @@ fn assemble<F: Fs>(
     let ended = watch_over(threads, peers.clone(), shared.clone(), runtime.clone()).map_err(no_thread)?;
     tokio::spawn(outlive(shared.clone(), ended.clone()));
     let (shared, peers) = (shared.clone(), Mutex::new(Some(peers)));
-    Ok(Node { clerk, clients, shared, peers, renewal, ended, soft, _runtime: runtime })
+    let listen = config.listen.into();
+    let monitor = Monitor {
+        clerk: clerk.clone(),
+        clients,
+        shared: shared.clone(),
+        ended: ended.clone(),
+        views,
+        endpoint,
+        listen,
+    };
+    Ok(Node { clerk, monitor, shared, peers, renewal, ended, soft, _runtime: runtime })
 }
 
 /// The node's own client, which tries this node first.

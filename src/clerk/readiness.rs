@@ -1,0 +1,29 @@
+//! The readiness check, the same for the node in this process and for a remote one.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::Clerk;
+use super::error::Result;
+use crate::wire::report::{NodeReport, Readiness};
+
+/// Between two looks at a node that is catching up. A follower learns of a commit a tick or two after the leader.
+const PAUSE: Duration = Duration::from_millis(30);
+
+impl Clerk {
+    /// Has a quorum confirm the commit index, then gives the node that `report` asks the rest of `timeout` to apply it.
+    pub(crate) async fn readiness_of<F>(&self, report: impl Fn() -> F, timeout: Duration) -> Result<Readiness>
+    where
+        F: Future<Output = Result<NodeReport>>,
+    {
+        let begun = Instant::now();
+        let committed = self.with_deadline(timeout).read_index().await.ok();
+        loop {
+            match report().await?.readiness(committed) {
+                Readiness::CatchingUp { .. } if begun.elapsed() < timeout => sleep(PAUSE).await,
+                verdict => return Ok(verdict),
+            }
+        }
+    }
+}

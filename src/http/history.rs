@@ -1,0 +1,67 @@
+//! A node's rates and latencies of the last five minutes, so that the page has plots as soon as it opens.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::Monitor;
+use crate::node::host::Timed;
+
+pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+/// One more than the intervals that are shown.
+const SAMPLES_MAX: usize = 151;
+
+/// A node's counters at one time.
+#[derive(Debug)]
+pub(super) struct Sample {
+    at: Instant,
+    applied: u64,
+    /// The number and the seconds of writes, reads and syncs.
+    timed: [(u64, f64); 3],
+}
+
+impl Sample {
+    pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
+        let applied = monitor.status().await.ok()?.applied.0;
+        let timed = [Timed::Write, Timed::Read, Timed::Sync].map(|timed| {
+            let histogram = monitor.shared.timings.of(timed);
+            (histogram.cumulative().last().map_or(0, |(_, count)| count), histogram.seconds())
+        });
+        Some(Self { at: Instant::now(), applied, timed })
+    }
+
+    /// The interval that ends with this sample. A counter that has started over with its node counts as unchanged.
+    fn since(&self, before: &Self) -> Value {
+        let seconds = (self.at - before.at).as_secs_f64();
+        let count = |of: Timed| self.timed[of as usize].0.saturating_sub(before.timed[of as usize].0);
+        let mean_ms = |of: Timed| {
+            let took = self.timed[of as usize].1 - before.timed[of as usize].1;
+            (count(of) > 0).then(|| 1e3 * took.max(0.0) / count(of) as f64)
+        };
+        json!({
+            "age_s": self.at.elapsed().as_secs_f64(),
+            "writes_per_s": self.applied.saturating_sub(before.applied) as f64 / seconds,
+            "reads_per_s": count(Timed::Read) as f64 / seconds,
+            "write_ms": mean_ms(Timed::Write),
+            "read_ms": mean_ms(Timed::Read),
+            "sync_ms": mean_ms(Timed::Sync),
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct History(VecDeque<Sample>);
+
+impl History {
+    pub(super) fn add(&mut self, sample: Sample) {
+        self.0.push_back(sample);
+        self.0.drain(..self.0.len().saturating_sub(SAMPLES_MAX));
+    }
+
+    /// The intervals, oldest first.
+    pub(super) fn json(&self) -> Value {
+        self.0.iter().skip(1).zip(&self.0).map(|(sample, before)| sample.since(before)).collect()
+    }
+}

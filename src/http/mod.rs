@@ -1,0 +1,75 @@
+//! A read-only HTTP listener for probes, Prometheus and a status page. It shows no keys or values, and has no authentication.
+//!
+//! | path              | response                                                                   |
+//! |-------------------|----------------------------------------------------------------------------|
+//! | `/livez`          | 200 while the node loads or runs, with or without a leader                 |
+//! | `/readyz`         | 200 if the node is [ready](crate::Readiness), or else 503 with the reason  |
+//! | `/metrics`        | [`Monitor::metrics_text`]                                                  |
+//! | `/status`         | this node's object of `raftmap status --ready --json`                      |
+//! | `/status/cluster` | the status of all members, and this node's recent rates and latencies      |
+//! | `/`               | a page that shows `/status/cluster`                                        |
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+//! let listener = raftmap::http::listen("127.0.0.1:0".parse()?).await?; // first, so that probes are answered during the start
+//! let node = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+//! listener.show(Some(node.monitor()));
+//! println!("http://{}", listener.address());
+//! # Ok(()) }
+//! ```
+
+mod connections;
+mod history;
+mod routes;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use self::routes::Site;
+use crate::Monitor;
+
+/// A running listener. Dropping it closes its port and its connections.
+#[derive(Debug)]
+pub struct Listener {
+    address: SocketAddr,
+    site: Arc<Site>,
+    _tasks: JoinSet<()>,
+}
+
+/// Listens on `address`, on the current runtime. Until [`Listener::show`] is called, the node counts as loading.
+///
+/// # Errors
+/// The address cannot be bound.
+pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
+    let socket = TcpListener::bind(address).await?;
+    let (address, site, mut tasks) = (socket.local_addr()?, Arc::new(Site::default()), JoinSet::new());
+    tasks.spawn(connections::accept(socket, site.clone()));
+    tasks.spawn(site.clone().keep_history());
+    Ok(Listener { address, site, _tasks: tasks })
+}
+
+impl Listener {
+    /// The address that was bound.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Reports on this node from now on. `None`: the node is loading, as during a restart within the process.
+    pub fn show(&self, monitor: Option<Monitor>) {
+        *lock(&self.site.monitor) = monitor;
+    }
+
+    /// Appends the application's own metrics, in the Prometheus text format, to `/metrics`. Replaces an earlier function.
+    pub fn append_metrics(&self, text: impl Fn() -> String + Send + Sync + 'static) {
+        *lock(&self.site.more_metrics) = Some(Arc::new(text));
+    }
+}
+
+/// Ignores poisoning: each change under these locks is a single step.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,368 @@
+// The status page: polls `status/cluster`, and shows a verdict, the members and the serving node's recent activity.
+// Text from the server reaches the document only through `setText`.
+"use strict";
+
+const POLL_MS = 2000;
+// An answer takes up to 3 s while members are down.
+const TIMEOUT_MS = 6000;
+// A report can age without a failed request: browsers suspend hidden tabs, and laptops sleep.
+const FRESH_MS = POLL_MS + TIMEOUT_MS + 1000;
+// Members log a warning at the same share of the quota.
+const QUOTA_WARN = 0.8;
+// A write is refused if it would cross the quota, so a full map stays just below it.
+const QUOTA_FULL = 0.99;
+// The `viewBox` of a plot.
+const WIDTH = 600;
+const HEIGHT = 100;
+// Samples are 2 s apart. A line is not drawn across a longer pause.
+const GAP_S = 7;
+const NONE = "–";
+
+// Formatting
+
+const isNumber = Number.isFinite;
+const whole = (value) => Math.round(value).toLocaleString("en-US");
+const rounded = (value) => (value >= 100 ? whole(value) : String(Number(value.toPrecision(value >= 1 ? 3 : 2))));
+const counted = (count, noun) => `${whole(count)} ${noun}${count === 1 ? "" : "s"}`;
+const percent = (share) => (share > 0 && share < 0.01 ? "<1%" : `${Math.floor(share * 100)}%`);
+const perSecond = (value) => `${rounded(value)}/s`;
+const millis = (value) => `${rounded(value)} ms`;
+const nameOf = (id) => (isNumber(id) ? `Node ${id}` : "Unknown node");
+
+function bytes(value) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(Math.floor(Math.log2(Math.max(value, 1)) / 10), units.length - 1);
+  return `${rounded(value / 1024 ** power)} ${units[power]}`;
+}
+
+function duration(seconds) {
+  if (seconds < 60) return `${Math.round(seconds)} s`;
+  return seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
+}
+
+// The verdict
+
+const isVoter = (node) => node.seat === "voter" || node.seat === "leaving";
+const isFilling = (node) => node.fill_bytes > 0;
+const isDown = (node) => !node.reachable;
+const leaderOf = (report) => report.nodes.find((node) => isNumber(node.id) && node.id === report.leader && !node.error);
+const servingNode = (report) => report.nodes.find((node) => node.id === report.node);
+const quotaShare = (report) => (isNumber(report.used_bytes) && report.quota_bytes > 0 ? report.used_bytes / report.quota_bytes : null);
+
+/** What is wrong with a member, as the rest of a sentence that begins with its name; null if nothing is. */
+function trouble(node) {
+  if (isDown(node)) return "is unreachable";
+  if (node.error) return "belongs to another cluster";
+  if (node.no_space) return "has a full disk";
+  if (isFilling(node)) return `is being rebuilt from a snapshot: ${percent(node.filled_bytes / node.fill_bytes)}`;
+  if (node.seat === "waiting") return "has no data yet";
+  if (node.seat === "retired") return "was replaced, and will stop";
+  if (node.seat === "out") return "is not a member";
+  if (node.advises_join) return "could bootstrap a second cluster: start it with --join";
+  return null;
+}
+
+/** Everything that needs attention, one sentence each. */
+function findings(report) {
+  const found = report.nodes.filter(trouble).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${trouble(node)}.`);
+  if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
+  if (report.waits_for) found.push(`A membership change is waiting for ${report.waits_for}.`);
+  if (!report.ready) found.push(`This node is not ready: ${report.not_ready ?? "no reason given"}.`);
+  return found;
+}
+
+/** The tone, headline and detail of the worst thing that is true of the cluster. */
+function judge(report, needsAttention) {
+  const { tolerates, voters } = report;
+  if (report.cluster_ids?.length > 1) {
+    return ["bad", "The members belong to different clusters", "They share no writes. Compare their cluster ids below."];
+  }
+  if (!isNumber(report.leader)) return withoutLeader(report);
+  if (leaderOf(report)?.no_space) {
+    return ["bad", "Writes fail: the leader's disk is full", "Reads continue. Free some space, and writes resume."];
+  }
+  if (quotaShare(report) >= QUOTA_FULL) {
+    return ["bad", "The map is at its quota", "Writes that would exceed it are refused. Delete keys, or raise the quota."];
+  }
+  if (!isNumber(tolerates)) {
+    return ["warn", "Fault tolerance is unknown", "There is a leader, but it did not report how many voters may fail."];
+  }
+  if (voters === 1) {
+    return ["warn", "Serving with a single voter", "Writes are acknowledged once they are on one disk. Three voters survive the loss of one."];
+  }
+  if (tolerates === 0) {
+    return ["warn", "One more failure stops the cluster", "Reads and writes are served, but every working voter is needed for the quorum."];
+  }
+  const detail = `Every acknowledged write is on a quorum of disks. ${whole(tolerates)} ${needsAttention ? "more " : ""}of the ${whole(voters)} voters can fail without stopping the cluster.`;
+  return needsAttention ? ["warn", "The data is safe, but the cluster needs attention", detail] : ["good", "The data is safe", detail];
+}
+
+function withoutLeader(report) {
+  const state = servingNode(report)?.bootstrap_state;
+  if (state === "awaits_init") return ["warn", "No cluster yet", "This node has no data, and waits for raftmap init."];
+  if (state === "awaits_peers") return ["warn", "No cluster yet", "This node has no data, and waits for its peers to bootstrap a cluster."];
+  const reached = report.nodes.filter((node) => !isDown(node) && isVoter(node)).length;
+  if (report.voters > 0 && reached * 2 <= report.voters) {
+    const needed = Math.floor(report.voters / 2) + 1;
+    const detail = `This node reaches ${reached} of ${counted(report.voters, "voter")}, and a quorum is ${needed}.`;
+    return ["bad", "No leader: the quorum is lost", `${detail} Unless the others are only cut off from this node, writes and linearizable reads fail.`];
+  }
+  return ["bad", "No leader", "Writes and linearizable reads wait or fail until a leader is elected."];
+}
+
+// The document
+
+const byId = (id) => document.getElementById(id);
+const fromTemplate = (id) => byId(id).content.firstElementChild.cloneNode(true);
+
+/** Leaves equal text alone, so that a selection survives an update and a screen reader does not repeat it. */
+function setText(element, text) {
+  const wanted = String(text ?? "");
+  if (element.textContent !== wanted) element.textContent = wanted;
+}
+
+/** Gives `parent` one child of `selector` for each item, reusing those that exist. */
+function showEach(parent, selector, items, create, show) {
+  const children = [...parent.querySelectorAll(selector)];
+  items.forEach((item, at) => show(children[at] ?? parent.appendChild(create()), item));
+  children.slice(items.length).forEach((child) => child.remove());
+}
+
+function showVerdict(state, [tone, headline, detail], found = []) {
+  Object.assign(document.body.dataset, { state, tone });
+  setText(byId("headline"), headline);
+  setText(byId("detail"), detail);
+  showEach(byId("findings"), "li", found, () => document.createElement("li"), setText);
+  document.title = `${headline} · raftmap`;
+  const colour = getComputedStyle(document.body).getPropertyValue("--tone");
+  const svg = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 16 16"><circle cx="8" cy="8" r="7" fill="${colour}"/></svg>`;
+  const icon = `data:image/svg+xml,${encodeURIComponent(svg)}`;
+  if (byId("icon").href !== icon) byId("icon").href = icon;
+}
+
+function showSummary(report) {
+  const leader = leaderOf(report);
+  const share = quotaShare(report);
+  const reached = report.nodes.filter((node) => !isDown(node) && isVoter(node)).length;
+  setText(byId("node"), `node ${report.node}`);
+  setText(byId("cluster"), report.cluster_id ? `cluster ${report.cluster_id}` : "");
+
+  setText(byId("tolerates"), report.tolerates ?? NONE);
+  byId("tolerates").dataset.tone = report.tolerates === 0 ? "warn" : "idle";
+  setText(byId("voters"), report.voters > 0 ? `${reached} of ${counted(report.voters, "voter")} up` : "no voters known");
+
+  setText(byId("leader"), leader ? nameOf(leader.id) : "None");
+  byId("leader").dataset.tone = leader ? "idle" : "bad";
+  const term = (leader ?? servingNode(report))?.term;
+  setText(byId("term"), isNumber(term) ? `term ${whole(term)}` : "");
+
+  const isKnown = isNumber(report.used_bytes);
+  setText(byId("used"), isKnown ? bytes(report.used_bytes) : NONE);
+  const withoutQuota = isKnown ? "no quota" : "not reported by a leader";
+  setText(byId("quota"), share === null ? withoutQuota : `of ${bytes(report.quota_bytes)} (${percent(share)})`);
+  setText(byId("pairs"), isNumber(leader?.pairs) ? counted(leader.pairs, "key") : "");
+  byId("usage").hidden = share === null;
+  byId("usage").value = share ?? 0;
+  byId("usage").dataset.tone = share >= QUOTA_FULL ? "bad" : share > QUOTA_WARN ? "warn" : "good";
+}
+
+function roleOf(node, report) {
+  if (isDown(node)) return "unreachable";
+  if (node.error) return "other cluster";
+  if (isFilling(node)) return "rebuilding";
+  // A deposed leader may not know yet that its term is over.
+  const role = node.role === "leader" && node.id !== report.leader ? "former leader" : node.role;
+  if (!node.seat || node.seat === "voter") return role;
+  return role === "follower" ? node.seat : `${role}, ${node.seat}`;
+}
+
+function showMember(row, node, report) {
+  const part = (selector) => row.querySelector(selector);
+  const known = (value, format) => (node.error ? "" : value == null ? NONE : format(value));
+  const isUnsettled = trouble(node) || !isNumber(report.leader);
+  row.dataset.tone = isDown(node) || node.error || node.no_space ? "bad" : isUnsettled ? "warn" : "good";
+  row.dataset.leads = node === leaderOf(report);
+  setText(part(".name"), nameOf(node.id));
+  setText(part(".here"), node.id === report.node ? "this node" : "");
+  setText(part(".role"), roleOf(node, report));
+  setText(part(".address"), node.address);
+  setText(part(".lag"), known(node.lag, whole));
+  setText(part(".disk"), known(node.disk_bytes, bytes));
+  setText(part(".version"), known(node.version, String));
+
+  part(".rebuild").hidden = !isFilling(node);
+  if (isFilling(node)) {
+    const share = node.filled_bytes / node.fill_bytes;
+    part(".rebuild progress").value = share;
+    setText(part(".rebuild span"), `${bytes(node.filled_bytes)} of ${bytes(node.fill_bytes)} (${percent(share)})`);
+  }
+  const notes = [
+    node.error,
+    node.no_space && "its disk is full",
+    node.waits_for,
+    node.forgot && `its data directory was quarantined at its last start: ${node.forgot}`,
+    report.cluster_ids?.length > 1 && node.cluster_id && `cluster ${node.cluster_id}`,
+  ].filter(Boolean);
+  setText(part(".notes"), notes.join("\n"));
+  part(".more").hidden = notes.length === 0 && !isFilling(node);
+}
+
+// The plots
+
+const PLOTS = [
+  { id: "writes", title: "Writes (log entries applied)", format: perSecond, series: [["writes_per_s", ""]] },
+  { id: "reads", title: "Reads answered here", format: perSecond, series: [["reads_per_s", ""]] },
+  {
+    id: "latency",
+    title: "Mean latency",
+    format: millis,
+    series: [["write_ms", "write "], ["read_ms", "read "]],
+    empty: "No requests here. Writes are timed on the leader.",
+  },
+  { id: "sync", title: "Mean sync time", format: millis, series: [["sync_ms", ""]], empty: "No syncs in this period." },
+];
+
+/** The smallest round number that is not below `value`. */
+function ceiling(value) {
+  if (value <= 0) return 1;
+  const power = 10 ** Math.floor(Math.log10(value));
+  return power * ([1, 1.5, 2, 3, 4, 6, 8].find((step) => step * power >= value) ?? 10);
+}
+
+/** The seconds that the plots cover: less than five minutes on a node that has just started. */
+const spanOf = (history) => [60, 120].find((span) => history.every((sample) => sample.age_s <= span)) ?? 300;
+
+/** Splits the samples into runs without a missing value or a pause. */
+function runsOf(history, field) {
+  const runs = [];
+  history.forEach((sample, at) => {
+    if (!isNumber(sample[field])) return;
+    const before = history[at - 1];
+    if (!isNumber(before?.[field]) || before.age_s - sample.age_s > GAP_S) runs.push([]);
+    runs.at(-1).push(sample);
+  });
+  return runs;
+}
+
+function showPlot(plot) {
+  const part = (selector) => plot.figure.querySelector(selector);
+  const span = spanOf(latest.report.history);
+  const history = latest.report.history.filter((sample) => sample.age_s <= span);
+  const values = plot.series.flatMap(([field]) => history.map((sample) => sample[field])).filter(isNumber);
+  const top = ceiling(Math.max(0, ...values));
+  const x = (sample) => (WIDTH * (1 - sample.age_s / span)).toFixed(1);
+  const y = (value) => (HEIGHT * (1 - value / top)).toFixed(1);
+  const distance = (sample) => Math.abs(sample.age_s - span * (1 - plot.pointer));
+  const isPointing = plot.pointer !== null && history.length > 0;
+  const chosen = isPointing ? history.reduce((a, b) => (distance(b) < distance(a) ? b : a)) : history.at(-1);
+
+  plot.series.forEach(([field, label], at) => {
+    const series = at === 0 ? ".first" : ".second";
+    const runs = runsOf(history, field);
+    const points = (run) => run.map((sample) => `${x(sample)} ${y(sample[field])}`).join("L");
+    // With round caps, `h0` shows a run of one sample as a dot.
+    part(`.line${series}`).setAttribute("d", runs.map((run) => `M${points(run)}h0`).join(""));
+    if (plot.series.length === 1) {
+      part(".area").setAttribute("d", runs.map((run) => `M${x(run[0])} ${HEIGHT}L${points(run)}V${HEIGHT}Z`).join(""));
+    }
+    setText(part(`.readout ${series}`), label + (isNumber(chosen?.[field]) ? plot.format(chosen[field]) : NONE));
+  });
+  part(".cursor").setAttribute("d", isPointing ? `M${x(chosen)} 0V${HEIGHT}` : "");
+  setText(part(".top"), values.length > 0 ? plot.format(top) : "");
+  setText(part(".empty"), values.length > 0 ? "" : history.length > 0 ? plot.empty : "No samples yet.");
+  setText(part(".from"), `${duration(span)} earlier`);
+  setText(part(".to"), clock(latest.at - (isPointing ? chosen.age_s * 1000 : 0)));
+}
+
+function addPlot(plot) {
+  plot.figure = byId("plots").appendChild(fromTemplate("plot"));
+  plot.figure.id = plot.id;
+  // The pointer's position as a share of the width, while it is over the plot.
+  plot.pointer = null;
+  setText(plot.figure.querySelector("h3"), plot.title);
+  const canvas = plot.figure.querySelector(".canvas");
+  const point = (pointer) => {
+    plot.pointer = pointer;
+    showPlot(plot);
+  };
+  canvas.addEventListener("pointermove", (event) => point((event.clientX - canvas.getBoundingClientRect().left) / canvas.clientWidth));
+  canvas.addEventListener("pointerleave", () => point(null));
+}
+
+// Polling
+
+/** The last report, and when it arrived. */
+let latest = null;
+
+const clock = (time) => new Date(time).toLocaleTimeString([], { hourCycle: "h23" });
+const thisNode = () => (latest ? nameOf(latest.report.node) : "This node");
+
+function showReport(report) {
+  const found = findings(report);
+  const nodes = [...report.nodes].sort((a, b) => (a.id ?? Number.MAX_VALUE) - (b.id ?? Number.MAX_VALUE));
+  latest = { report, at: Date.now() };
+  showSummary(report);
+  showEach(document.querySelector("table"), ".member", nodes, () => fromTemplate("member"), (row, node) => showMember(row, node, report));
+  setText(byId("activity"), `Activity on node ${report.node}`);
+  PLOTS.forEach(showPlot);
+  byId("report").hidden = false;
+  showVerdict("live", judge(report, found.length > 0), found);
+}
+
+function showGone(why) {
+  const advice = "The rest of the cluster may be fine: open another member's page.";
+  showVerdict("gone", ["bad", `${thisNode()} is gone`, `${why} ${advice}`]);
+}
+
+function showFreshness() {
+  const age = latest ? Date.now() - latest.at : 0;
+  if (document.body.dataset.state === "live" && age > FRESH_MS) {
+    showVerdict("stale", ["idle", "Waiting for a new report", "This page was paused."]);
+  }
+  const isLive = document.body.dataset.state === "live";
+  byId("freshness").dataset.tone = isLive ? "good" : "idle";
+  setText(byId("freshness"), isLive ? `live, updated ${clock(latest.at)}` : "not live, retrying");
+  byId("outdated").hidden = isLive || !latest;
+  if (latest) setText(byId("outdated"), `Out of date: the report below is from ${clock(latest.at)}, ${duration(Math.max(age, 0) / 1000)} ago.`);
+}
+
+async function refresh() {
+  let response, body;
+  try {
+    // Unlike a relative URL, `origin` has no user name and password, which `fetch` refuses.
+    const url = new URL("status/cluster", location.origin + location.pathname);
+    response = await fetch(url, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+    body = await response.text();
+  } catch {
+    return showGone("It does not answer: it has stopped, or this browser cannot reach it.");
+  }
+  // A proxy also answers 503, for a node that is down.
+  if (response.status === 503 && /^[^<]*\bloading\b/.test(body)) {
+    return showVerdict("loading", ["idle", `${thisNode()} is loading`, "It is reading its data directory, and reports on the cluster once that is done."]);
+  }
+  if (!response.ok) {
+    const isText = response.headers.get("content-type")?.startsWith("text/plain");
+    return showGone(`Its address answers with HTTP ${response.status}${isText && body.trim() ? `: ${body.trim().slice(0, 200)}` : ""}.`);
+  }
+  try {
+    showReport(JSON.parse(body));
+  } catch (error) {
+    latest = null;
+    byId("report").hidden = true;
+    showVerdict("unreadable", ["bad", "The answer is not a status report", `Reload this page. (${error.message})`]);
+  }
+}
+
+async function poll() {
+  try {
+    await refresh();
+    showFreshness();
+  } finally {
+    setTimeout(poll, POLL_MS);
+  }
+}
+
+PLOTS.forEach(addPlot);
+setInterval(showFreshness, 1000);
+document.addEventListener("visibilitychange", showFreshness);
+poll();

@@ -1,0 +1,209 @@
+//! What each path responds. However many clients ask, the node is asked a few times a second at most.
+
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{self, HeaderValue};
+use hyper::{Method, Response, StatusCode};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::history::{self, History, Sample};
+use super::lock;
+use crate::status::{self, Row};
+use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain};
+
+/// How long a response is reused.
+const FRESH: Duration = Duration::from_millis(250);
+/// For the node's part of a response.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// For another member's report.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+const TEXT: &str = "text/plain; charset=utf-8";
+const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const JSON: &str = "application/json";
+const POLICY: &str =
+    "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:";
+
+#[derive(Clone, Debug)]
+struct Reply(StatusCode, &'static str, Bytes);
+
+impl Reply {
+    fn ok(kind: &'static str, body: impl Into<Bytes>) -> Self {
+        Self(StatusCode::OK, kind, body.into())
+    }
+
+    fn line(code: StatusCode, text: impl fmt::Display) -> Self {
+        Self(code, TEXT, format!("{text}\n").into())
+    }
+
+    fn unavailable(why: impl fmt::Display) -> Self {
+        Self::line(StatusCode::SERVICE_UNAVAILABLE, why)
+    }
+}
+
+/// The paths whose responses come from the node.
+#[derive(Clone, Copy)]
+enum Query {
+    Readiness,
+    Metrics,
+    Status,
+    Cluster,
+}
+
+type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
+
+#[derive(Default)]
+pub(super) struct Site {
+    /// `None` while the node loads.
+    pub(super) monitor: Mutex<Option<Monitor>>,
+    pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
+    history: Mutex<History>,
+    /// The latest response to each [`Query`]. Requests wait here while one of them asks the node.
+    latest: [tokio::sync::Mutex<Option<(Instant, Reply)>>; 4],
+}
+
+impl Site {
+    pub(super) async fn respond(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+        let Reply(code, kind, body) = match path {
+            _ if method != Method::GET && method != Method::HEAD => {
+                Reply::line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
+            }
+            "/" => Reply::ok("text/html; charset=utf-8", include_str!("page/index.html")),
+            "/page.css" => Reply::ok("text/css; charset=utf-8", include_str!("page/page.css")),
+            "/page.js" => Reply::ok("text/javascript; charset=utf-8", include_str!("page/page.js")),
+            "/livez" if self.monitor().is_some_and(|monitor| monitor.has_stopped()) => {
+                Reply::unavailable(Error::Stopped)
+            }
+            "/livez" => Reply::line(StatusCode::OK, "live"),
+            "/readyz" => self.cached(Query::Readiness).await,
+            "/metrics" => self.cached(Query::Metrics).await,
+            "/status" => self.cached(Query::Status).await,
+            "/status/cluster" => self.cached(Query::Cluster).await,
+            _ => Reply::line(
+                StatusCode::NOT_FOUND,
+                "no such path: try /, /livez, /readyz, /metrics or /status",
+            ),
+        };
+        let mut response = Response::new(Full::new(body));
+        *response.status_mut() = code;
+        let headers = [
+            (header::CONTENT_TYPE, kind),
+            (header::ALLOW, "GET, HEAD"),
+            (header::CACHE_CONTROL, "no-store"),
+            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        ];
+        response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        response
+    }
+
+    fn monitor(&self) -> Option<Monitor> {
+        lock(&self.monitor).clone()
+    }
+
+    async fn cached(&self, query: Query) -> Reply {
+        let Some(monitor) = self.monitor() else {
+            return Reply::unavailable("the node is loading its data directory");
+        };
+        let mut latest = self.latest[query as usize].lock().await;
+        if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+            return reply.clone();
+        }
+        let reply = match timeout(NODE_TIMEOUT, self.ask(query, &monitor)).await {
+            Ok(reply) => reply.unwrap_or_else(|error| Reply::unavailable(chain(&error))),
+            Err(_) => Reply::unavailable("the node does not respond: its disk may hang"),
+        };
+        *latest = Some((Instant::now(), reply.clone()));
+        reply
+    }
+
+    async fn ask(&self, query: Query, monitor: &Monitor) -> Result<Reply> {
+        let (mut object, verdict) = match query {
+            Query::Readiness => {
+                let verdict = monitor.readiness().await?;
+                let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+                return Ok(Reply::line(code, verdict));
+            }
+            Query::Metrics => {
+                let (own, more) = (monitor.metrics_text().await?, lock(&self.more_metrics).clone());
+                return Ok(Reply::ok(METRICS, own + &more.map(|more| more()).unwrap_or_default()));
+            }
+            Query::Status => {
+                let verdict = monitor.readiness().await?;
+                (status::object(&[own_row(monitor).await?])["nodes"][0].take(), verdict)
+            }
+            Query::Cluster => {
+                let (rows, verdict) = tokio::try_join!(all_rows(monitor), monitor.readiness())?;
+                let mut object = status::object(&rows.1);
+                (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).json());
+                (object, verdict)
+            }
+        };
+        status::add_readiness(&mut object, (!verdict.is_ready()).then(|| verdict.to_string()));
+        Ok(Reply::ok(JSON, format!("{object}\n")))
+    }
+
+    pub(super) async fn keep_history(self: Arc<Self>) {
+        loop {
+            sleep(history::INTERVAL).await;
+            if let Some(monitor) = self.monitor()
+                && let Some(sample) = Sample::take(&monitor).await
+            {
+                lock(&self.history).add(sample);
+            }
+        }
+    }
+}
+
+async fn own_row(monitor: &Monitor) -> Result<Row> {
+    let report = monitor.report().await?;
+    let listed = report.members.as_ref().and_then(|members| members.get(members.node)?.address.clone());
+    let address = listed.unwrap_or_else(|| monitor.listen.clone());
+    Ok(Row::of(address.clone(), address, report))
+}
+
+/// This node's id, and a row for it and for each other member that it knows, ordered by id.
+async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
+    let (own, mut others) = (own_row(monitor).await?, JoinSet::new());
+    let node = own.members.node;
+    for member in own.members.members.iter().filter(|member| member.id != node) {
+        let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
+            continue;
+        };
+        others.spawn(async move {
+            let report = timeout(2 * MEMBER_TIMEOUT, report_of(&monitor, &address)).await;
+            match report.unwrap_or_else(|_| Err(format!("{address} does not respond"))) {
+                Ok(report) => (id, Row::of(address.clone(), address, report)),
+                Err(why) => (id, Row::silent(address, why)),
+            }
+        });
+    }
+    let mut rows = others.join_all().await;
+    rows.push((node, own));
+    rows.sort_by_key(|(id, _)| *id);
+    Ok((node, rows.into_iter().map(|(_, row)| row).collect()))
+}
+
+/// The report from the first of a name's addresses that gives one.
+async fn report_of(monitor: &Monitor, name: &Address) -> Result<NodeReport, String> {
+    let mut why = format!("{name} cannot be resolved");
+    for address in tokio::net::lookup_host(name.as_str()).await.into_iter().flatten() {
+        match admin::report_through(monitor.endpoint.clone(), address, MEMBER_TIMEOUT).await {
+            Ok(report) => return Ok(report),
+            Err(Error::NoAnswer { .. }) => why = format!("{name} does not respond"),
+            Err(error) => why = chain(&error),
+        }
+    }
+    Err(why)
+}
+
+impl fmt::Debug for Site {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Site")
+    }
+}

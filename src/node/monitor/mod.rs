@@ -1,0 +1,108 @@
+//! Observing the node in this process: its report, its readiness, its metrics, and changes of the cluster.
+
+mod changes;
+#[cfg(feature = "metrics")]
+mod prometheus_text;
+pub mod timings;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+pub use self::changes::{ClusterChanges, ClusterView};
+use super::io::local::LocalClients;
+use super::shared::Shared;
+use crate::clerk::Clerk;
+use crate::clerk::error::{Error, Result};
+use crate::wire::client::{Answer, Ask, NodeStatus};
+use crate::wire::members::Address;
+use crate::wire::report::{NodeReport, Readiness};
+
+/// The time for a quorum to confirm the leader and for this node to catch up, in one readiness check.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Observes a [`Node`](crate::Node), for an application's own health checks and metrics. It is cheap to clone, and does not keep
+/// the node running.
+///
+/// ```
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+/// # let node = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+/// let monitor = node.monitor();
+/// println!("{}", monitor.readiness().await?);
+/// assert_eq!(monitor.changes().next().await.ok_or("stopped")?.leader, Some(1));
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    pub(super) clerk: Clerk,
+    pub(super) clients: LocalClients,
+    #[cfg_attr(not(feature = "metrics"), expect(dead_code))]
+    pub(crate) shared: Arc<Shared>,
+    pub(super) ended: watch::Receiver<bool>,
+    pub(super) views: watch::Receiver<ClusterView>,
+    /// For asking other members under this node's identity.
+    #[cfg_attr(not(feature = "http"), expect(dead_code))]
+    pub(crate) endpoint: raftmap_net::ClientEndpoint,
+    #[cfg_attr(not(feature = "http"), expect(dead_code))]
+    pub(crate) listen: Address,
+}
+
+impl Monitor {
+    /// All that this node reports about itself.
+    ///
+    /// # Errors
+    /// The node has stopped, or [`Error::Busy`]: too many requests are queued.
+    pub async fn report(&self) -> Result<NodeReport> {
+        let mut report = NodeReport::new(self.status().await?);
+        for ask in NodeReport::PARTS {
+            report.add(self.ask(ask).await?);
+        }
+        Ok(report)
+    }
+
+    /// Whether this node is ready. Costs one linearizable read, and takes about a second if the node is not.
+    ///
+    /// # Errors
+    /// As [`report`](Self::report).
+    pub async fn readiness(&self) -> Result<Readiness> {
+        self.clerk.readiness_of(|| self.report(), READINESS_TIMEOUT).await
+    }
+
+    /// This node's metrics in the Prometheus text format 0.0.4, which can be appended to an application's own. Needs the feature
+    /// `metrics`.
+    ///
+    /// # Errors
+    /// As [`report`](Self::report).
+    #[cfg(feature = "metrics")]
+    pub async fn metrics_text(&self) -> Result<String> {
+        let text = prometheus_text::encode(&self.report().await?, &self.shared);
+        text.map_err(|error| Error::Protocol(format!("the metrics cannot be encoded: {error}")))
+    }
+
+    /// A stream of the leader and the members: as they are now, and after each change.
+    pub fn changes(&self) -> ClusterChanges {
+        ClusterChanges::new(self.views.clone())
+    }
+
+    /// Whether the node has stopped.
+    pub fn has_stopped(&self) -> bool {
+        *self.ended.borrow() || self.ended.has_changed().is_err()
+    }
+
+    pub(crate) async fn status(&self) -> Result<NodeStatus> {
+        match self.ask(Ask::Status).await? {
+            Answer::Status(status) => Ok(*status),
+            other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
+        }
+    }
+
+    pub(super) async fn ask(&self, body: Ask) -> Result<Answer> {
+        let mut ended = self.ended.clone();
+        tokio::select! {
+            answer = self.clients.ask(body) => answer,
+            // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
+            _ = ended.wait_for(|ended| *ended) => Err(Error::Stopped),
+        }
+    }
+}

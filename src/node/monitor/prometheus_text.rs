@@ -1,0 +1,172 @@
+//! A node's metrics in the Prometheus text format. docs/operations/monitoring.md lists them.
+
+use prometheus::TextEncoder;
+use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
+
+use super::timings;
+use crate::node::host::Timed;
+use crate::node::shared::Shared;
+use crate::wire::members::Members;
+use crate::wire::report::NodeReport;
+
+pub(super) fn encode(report: &NodeReport, shared: &Shared) -> prometheus::Result<String> {
+    let (mut all, status) = (Families::default(), &report.status);
+    let (counters, members) =
+        (report.metrics.clone().unwrap_or_default().counters, report.members.clone().unwrap_or_default());
+    let count = |name: &str| counters.get(name).copied();
+    let named = |prefix: &'static str| {
+        counters.iter().filter_map(move |(name, count)| Some((name.strip_prefix(prefix)?, *count)))
+    };
+    let of = |names: &[(&'static str, &str)]| {
+        Vec::from_iter(names.iter().filter_map(|(label, name)| Some((*label, count(name)?))))
+    };
+
+    all.labelled(
+        "build_info",
+        "Always 1; the label has the version.",
+        "version",
+        [(env!("CARGO_PKG_VERSION"), 1)],
+    );
+    all.plain("has_leader", "1 if this node knows a leader.", u64::from(status.leader.is_some()));
+    all.plain("is_leader", "1 if this node is the leader.", u64::from(status.leader == Some(status.id)));
+    all.plain("leader_changes_total", "Leaders that this node has learned of.", count("raft_leader_changes"));
+    all.plain("term", "The current Raft term.", status.term.0);
+    all.plain("voters", "Voters in the newest configuration.", members.voters() as u64);
+    all.plain(
+        "failures_tolerated",
+        "Voters that may still fail; from the leader only.",
+        members.tolerates.map(u64::from),
+    );
+    all.plain("commit_index", "The highest log index known to be committed.", status.committed.0);
+    all.plain("applied_index", "The highest log index applied to the map.", status.applied.0);
+    peers(&mut all, &members, status.last.0, shared);
+
+    all.plain("map_pairs", "Pairs in the map.", status.pairs);
+    all.plain("map_bytes", "The map's size, as its quota counts it.", count("map_used_bytes_now"));
+    all.plain(
+        "map_quota_bytes",
+        "The size at which writes that grow the map are refused.",
+        count("map_quota_bytes_now"),
+    );
+    all.plain("sessions", "Client sessions.", status.sessions);
+    all.plain("watches", "Watch requests that wait for a change.", count("map_followers_now"));
+    all.plain("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
+    all.plain("disk_bytes", "All log segments and snapshots.", status.disk_bytes);
+    all.plain("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
+    let fill = count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|all| *all > 0));
+    let fill = fill.map(|(here, all)| (Vec::new(), here as f64 / all as f64));
+    all.numbers("fill_ratio", "The received share of a snapshot, while one arrives.", fill);
+
+    all.labelled("requests_total", "Requests that reached the replica.", "op", named("node_asked_"));
+    all.labelled(
+        "requests_refused_total",
+        "Requests that were refused or redirected.",
+        "reason",
+        named("node_refused_"),
+    );
+    let snapshots = of(&[
+        ("written", "node_snapshots_written"),
+        ("sent", "net_snapshots_sent"),
+        ("received", "net_snapshots_received"),
+    ]);
+    all.labelled("snapshots_total", "Complete snapshots.", "direction", snapshots);
+    let refused = of(&[
+        ("handshake", "net_refused"),
+        ("too_many_handshakes", "net_handshakes_turned_away"),
+        ("too_many_clients", "net_clients_turned_away"),
+    ]);
+    all.labelled("connections_refused_total", "QUIC connections that were refused.", "reason", refused);
+
+    let timed = |timed, labels| histogram(labels, shared.timings.of(timed));
+    let requests = vec![timed(Timed::Write, label("op", "write")), timed(Timed::Read, label("op", "read"))];
+    let help = "From a request's arrival at the replica to its result; without watches and refusals.";
+    all.add("request_duration_seconds", help, MetricType::HISTOGRAM, requests);
+    let syncs = vec![timed(Timed::Sync, Vec::new())];
+    all.add("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
+    TextEncoder::new().encode_to_string(&all.0)
+}
+
+fn peers(all: &mut Families, members: &Members, last: u64, shared: &Shared) {
+    let peers = || members.members.iter().filter(|member| member.id != members.node);
+    let is_connected = |id| u64::from(shared.connected(raftmap_storage::types::NodeId(id)).is_some());
+    let connected = peers().map(|peer| (peer.id, is_connected(peer.id)));
+    all.labelled("peer_connected", "1 if this node has a connection to the member.", "peer", connected);
+    let led = peers().filter(|_| members.leader == Some(members.node));
+    let lags = led.map(|peer| (peer.id, last.saturating_sub(peer.matched)));
+    all.labelled(
+        "peer_lag_entries",
+        "Entries that are not on the member's disk; from the leader only.",
+        "peer",
+        lags,
+    );
+}
+
+/// A name that ends in `_total` is a counter's, any other a gauge's. A family without a value is left out.
+#[derive(Default)]
+struct Families(Vec<MetricFamily>);
+
+impl Families {
+    fn plain(&mut self, name: &str, help: &str, value: impl Into<Option<u64>>) {
+        self.numbers(name, help, value.into().map(|value| (Vec::new(), value as f64)));
+    }
+
+    fn labelled(
+        &mut self,
+        name: &str,
+        help: &str,
+        by: &str,
+        values: impl IntoIterator<Item = (impl ToString, u64)>,
+    ) {
+        self.numbers(name, help, values.into_iter().map(|(text, value)| (label(by, text), value as f64)));
+    }
+
+    fn numbers(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Vec<LabelPair>, f64)>) {
+        let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
+        // The encoder reads the one that fits the kind.
+        let metric = |(labels, value)| {
+            let (mut metric, mut counter, mut gauge) =
+                (Metric::from_label(labels), Counter::default(), Gauge::default());
+            counter.set_value(value);
+            gauge.set_value(value);
+            metric.set_counter(counter);
+            metric.set_gauge(gauge);
+            metric
+        };
+        self.add(name, help, kind, values.into_iter().map(metric).collect());
+    }
+
+    fn add(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
+        if !metrics.is_empty() {
+            let mut family = MetricFamily::default();
+            family.set_name(format!("raftmap_{name}"));
+            family.set_help(help.into());
+            family.set_field_type(kind);
+            family.set_metric(metrics);
+            self.0.push(family);
+        }
+    }
+}
+
+fn label(name: &str, value: impl ToString) -> Vec<LabelPair> {
+    let mut pair = LabelPair::default();
+    pair.set_name(name.into());
+    pair.set_value(value.to_string());
+    vec![pair]
+}
+
+fn histogram(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metric {
+    let (mut histogram, mut buckets) = (Histogram::default(), Vec::new());
+    for (bound, count) in timed.cumulative() {
+        let mut bucket = Bucket::default();
+        bucket.set_upper_bound(bound);
+        bucket.set_cumulative_count(count);
+        // The encoder writes the infinite one itself, from the count.
+        buckets.extend(bound.is_finite().then_some(bucket));
+        histogram.set_sample_count(count);
+    }
+    histogram.set_sample_sum(timed.seconds());
+    histogram.set_bucket(buckets);
+    let mut metric = Metric::from_label(labels);
+    metric.set_histogram(histogram);
+    metric
+}

@@ -1,0 +1,74 @@
+//! Histograms of a node's latencies. Recording is two additions to memory, so it is always on.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::node::host::Timed;
+
+/// The upper bound of the first bucket. Each further bound is twice the one before, up to 8.4 s.
+const FIRST_MICROS: u64 = 64;
+const BOUNDS: usize = 18;
+
+/// One histogram for each kind of [`Timed`]. Only the replica's task records.
+#[derive(Debug, Default)]
+pub struct Timings([Histogram; 3]);
+
+impl Timings {
+    pub(crate) fn of(&self, timed: Timed) -> &Histogram {
+        &self.0[timed as usize]
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Histogram {
+    /// The last one counts what exceeds every bound.
+    buckets: [AtomicU64; BOUNDS + 1],
+    micros: AtomicU64,
+}
+
+impl Histogram {
+    pub(crate) fn record(&self, took: Duration) {
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        let doublings = u64::BITS - (micros.saturating_sub(1) / FIRST_MICROS).leading_zeros();
+        // With one writer no read-modify-write instruction is needed.
+        let add =
+            |to: &AtomicU64, more| to.store(to.load(Ordering::Relaxed).wrapping_add(more), Ordering::Relaxed);
+        add(&self.buckets[BOUNDS.min(doublings as usize)], 1);
+        add(&self.micros, micros);
+    }
+}
+
+#[cfg(any(feature = "metrics", test))]
+impl Histogram {
+    /// Each bound in seconds, with the number of latencies up to it. The last bound is infinite.
+    pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
+        let bounds = (0..BOUNDS).map(|at| (FIRST_MICROS << at) as f64 / 1e6).chain([f64::INFINITY]);
+        bounds.zip(self.buckets.iter().scan(0, |sum, bucket| {
+            *sum += bucket.load(Ordering::Relaxed);
+            Some(*sum)
+        }))
+    }
+
+    /// The sum of all latencies.
+    pub(crate) fn seconds(&self) -> f64 {
+        self.micros.load(Ordering::Relaxed) as f64 / 1e6
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_latency_counts_from_the_first_bound_that_it_does_not_exceed() {
+        let histogram = Histogram::default();
+        [0, 64, 65, 128, 129, 9_000_000]
+            .map(Duration::from_micros)
+            .into_iter()
+            .for_each(|took| histogram.record(took));
+        let all: Vec<_> = histogram.cumulative().collect();
+        assert_eq!(all[..3], [(0.000_064, 2), (0.000_128, 4), (0.000_256, 5)]);
+        assert_eq!(all[BOUNDS - 1..], [(8.388_608, 5), (f64::INFINITY, 6)]);
+        assert_eq!(histogram.seconds(), 9.000_386);
+    }
+}

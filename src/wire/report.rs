@@ -1,0 +1,168 @@
+//! What one node reports about itself, and whether that makes it ready.
+
+use std::fmt;
+
+use super::client::{Answer, Ask, Metrics, NodeStatus};
+use super::cluster::ClusterInfo;
+use super::members::{MemberRole, Members, NodeInfo};
+
+/// All that one node reports about itself. A part is `None` if the node's version lacks it, or if it did not arrive in time.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NodeReport {
+    /// See [`admin::status`](crate::admin::status).
+    pub status: NodeStatus,
+    /// See [`admin::cluster_info`](crate::admin::cluster_info).
+    pub cluster_info: Option<ClusterInfo>,
+    /// See [`admin::metrics`](crate::admin::metrics).
+    pub metrics: Option<Metrics>,
+    /// See [`admin::node_info`](crate::admin::node_info).
+    pub node_info: Option<NodeInfo>,
+    /// See [`admin::members`](crate::admin::members).
+    pub members: Option<Members>,
+}
+
+/// Whether a node can be relied on now: for requests, and to stand in while another member restarts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Readiness {
+    /// The node is a voter or a learner, a quorum has just confirmed the leader, and the node has applied every write that was
+    /// acknowledged before the check.
+    Ready,
+    /// The node is not a voter or a learner yet, or no longer.
+    #[non_exhaustive]
+    NotAMember {
+        /// What it waits for, if it can tell.
+        waits_for: Option<String>,
+    },
+    /// The node knows no leader, or no quorum confirmed one in time.
+    NoLeader,
+    /// The node lacks acknowledged writes.
+    #[non_exhaustive]
+    CatchingUp {
+        /// The number of log entries that it has yet to apply.
+        behind: u64,
+    },
+}
+
+impl Readiness {
+    /// Whether this is [`Ready`](Self::Ready).
+    pub fn is_ready(&self) -> bool {
+        *self == Self::Ready
+    }
+}
+
+impl fmt::Display for Readiness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ready => f.write_str("ready"),
+            Self::NotAMember { waits_for: Some(what) } => f.write_str(what),
+            Self::NotAMember { waits_for: None } => f.write_str("this node is neither a voter nor a learner"),
+            Self::NoLeader => f.write_str("no leader has a quorum, or this node cannot reach it"),
+            Self::CatchingUp { behind } => {
+                write!(f, "this node is catching up: {behind} entries are not applied yet")
+            }
+        }
+    }
+}
+
+impl NodeReport {
+    /// The requests for the optional parts, oldest first: an earlier release may close the connection after one that it cannot
+    /// decode.
+    pub(crate) const PARTS: [Ask; 4] = [Ask::Metrics, Ask::Members, Ask::NodeInfo, Ask::ClusterInfo];
+
+    pub(crate) fn new(status: NodeStatus) -> Self {
+        Self { status, cluster_info: None, metrics: None, node_info: None, members: None }
+    }
+
+    /// Stores the response to one of [`Self::PARTS`].
+    pub(crate) fn add(&mut self, answer: Answer) {
+        match answer {
+            Answer::Metrics(metrics) => self.metrics = Some(metrics),
+            Answer::Members(members) => self.members = Some(*members),
+            Answer::NodeInfo(info) => self.node_info = Some(*info),
+            Answer::ClusterInfo(info) => self.cluster_info = Some(info),
+            _ => {}
+        }
+    }
+
+    /// The verdict, given the commit index that a quorum confirmed before this report was taken.
+    pub(crate) fn readiness(&self, committed: Option<u64>) -> Readiness {
+        let waits_for = self.node_info.as_ref().and_then(|info| info.waits_for.clone());
+        // Version 0.1.0 lists no members, and has only voters.
+        if waits_for.is_some() || self.members.as_ref().is_some_and(|members| !self.is_seated(members)) {
+            return Readiness::NotAMember { waits_for };
+        }
+        match committed.filter(|_| self.status.leader.is_some()) {
+            None => Readiness::NoLeader,
+            Some(committed) if committed <= self.status.applied.0 => Readiness::Ready,
+            Some(committed) => Readiness::CatchingUp { behind: committed - self.status.applied.0 },
+        }
+    }
+
+    fn is_seated(&self, members: &Members) -> bool {
+        let disk = self.node_info.as_ref().map(|info| info.disk);
+        members.members.iter().any(|member| {
+            let is_this_disk = member.disk.zip(disk).is_none_or(|(listed, own)| listed == own);
+            member.id == self.status.id.0 && is_this_disk && member.role != MemberRole::Joining
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::{DiskId, Index, NodeId, Term};
+
+    use super::*;
+    use crate::wire::members::MemberStatus;
+
+    /// Of a voter that has applied entry 7.
+    fn report() -> NodeReport {
+        let status = NodeStatus {
+            id: NodeId(2),
+            role: "follower".into(),
+            term: Term(1),
+            leader: Some(NodeId(1)),
+            last: Index(7),
+            committed: Index(7),
+            applied: Index(7),
+            durable: Index(7),
+            raft_state_bytes: 0,
+            max_raft_state: None,
+            disk_bytes: 0,
+            snapshot: Index(0),
+            fsync_p50_us: 0,
+            fsync_p99_us: 0,
+            syncs: 0,
+            pairs: 0,
+            sessions: 0,
+            no_space: false,
+        };
+        let own = MemberStatus { id: 2, disk: Some(DiskId::default()), ..MemberStatus::default() };
+        let members = Some(Members { members: vec![own], ..Members::default() });
+        NodeReport { members, node_info: Some(NodeInfo::default()), ..NodeReport::new(status) }
+    }
+
+    #[test]
+    fn a_node_is_ready_only_with_a_seat_a_confirmed_leader_and_all_writes() {
+        let of = |change: fn(&mut NodeReport), committed| {
+            let mut report = report();
+            change(&mut report);
+            report.readiness(committed)
+        };
+        fn own(report: &mut NodeReport) -> &mut MemberStatus {
+            &mut report.members.as_mut().unwrap().members[0]
+        }
+        let stranger = Readiness::NotAMember { waits_for: None };
+        assert_eq!(of(|_| {}, Some(7)), Readiness::Ready);
+        assert_eq!(of(|report| own(report).role = MemberRole::Learner, Some(7)), Readiness::Ready);
+        assert_eq!(of(|_| {}, Some(9)), Readiness::CatchingUp { behind: 2 });
+        assert_eq!(of(|_| {}, None), Readiness::NoLeader);
+        assert_eq!(of(|report| report.status.leader = None, Some(7)), Readiness::NoLeader);
+        assert_eq!(of(|report| own(report).role = MemberRole::Joining, Some(7)), stranger);
+        assert_eq!(of(|report| own(report).disk = Some(DiskId([1; 16])), Some(7)), stranger);
+        assert_eq!(of(|report| own(report).id = 3, Some(7)), stranger);
+        let waits = of(|report| report.node_info.as_mut().unwrap().waits_for = Some("it".into()), Some(7));
+        assert_eq!(waits.to_string(), "it");
+    }
+}
