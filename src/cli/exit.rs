@@ -92,7 +92,7 @@ impl Failure {
         if self.message.is_empty() {
             return self.exit;
         }
-        output::note(&format!("raftmap: {}", self.message));
+        super::terminal::stderr::message(&output::printable(&format!("raftmap: {}", self.message)), true);
         if style == Style::Json {
             let mut object = self.details;
             object.insert("error".into(), self.message.into());

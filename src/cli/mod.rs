@@ -15,8 +15,8 @@ mod torture;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::builder::Resettable;
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::builder::{BoolishValueParser, Resettable};
+use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -32,6 +32,7 @@ use self::commands::import;
 use self::commands::init;
 use self::commands::lock;
 use self::commands::log;
+use self::commands::man;
 use self::commands::mapreduce;
 use self::commands::member;
 use self::commands::quota;
@@ -148,6 +149,8 @@ enum Command {
     Check(check::Args),
     /// Print a shell completion script
     Completions(completions::Args),
+    /// Write the man pages
+    Man(man::Args),
 }
 
 /// Uses half the CPUs (1 to 8 threads) for network I/O. Each node also has a replica thread and a log writer thread, and with
@@ -164,11 +167,18 @@ fn parse() -> Cli {
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// Treats empty environment variables as unset.
+/// Treats empty environment variables as unset, and those of switches also if they say no: a switch that is present requires or
+/// excludes other flags, whatever its value.
 fn without_empty_variables(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
-        let value = arg.get_env().and_then(std::env::var_os);
-        if value.is_some_and(|value| value.is_empty()) { arg.env(Resettable::Reset) } else { arg }
+        let Some(value) = arg.get_env().and_then(std::env::var_os) else { return arg };
+        let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
+        let says_no = ["false", "f", "no", "n", "off", "0"].iter().any(|no| value.eq_ignore_ascii_case(no));
+        match is_switch {
+            _ if value.is_empty() || is_switch && says_no => arg.env(Resettable::Reset),
+            true => arg.value_parser(BoolishValueParser::new()),
+            false => arg,
+        }
     });
     command.mut_subcommands(without_empty_variables)
 }
@@ -223,6 +233,7 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
         Command::Mapreduce(command) => mapreduce::run(command, style).await,
         Command::Check(args) => check::run(&args, style),
         Command::Completions(args) => completions::run(&args, Cli::command(), style),
+        Command::Man(args) => man::run(&args, Cli::command(), style),
     };
     ended.map(Code::from)
 }
@@ -261,7 +272,14 @@ fn start_log(command: &Command) {
     let targets = asked.as_deref().map_or_else(|| Ok(usual.clone()), log_targets);
     let failed = targets.as_ref().err().cloned();
     let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::Lines).with_ansi(false);
-    tracing_subscriber::registry().with(layer).with(targets.unwrap_or(usual)).init();
+    let (registry, targets) = (tracing_subscriber::registry(), targets.unwrap_or(usual));
+    if matches!(command, Command::Serve(args) if args.log_format == serve::LogFormat::Json) {
+        let targets = targets.with_target(stderr::NOTES, LevelFilter::INFO);
+        registry.with(layer.json().flatten_event(true)).with(targets).init();
+        stderr::use_json();
+    } else {
+        registry.with(layer).with(targets).init();
+    }
     if let Some(error) = failed {
         tracing::warn!(%error, asked, "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`");
     }

@@ -22,7 +22,7 @@ pub(crate) const STOP_MAX: Duration = Duration::from_secs(2);
 pub(crate) fn raftmap(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raftmap"));
     command.args(args).env_remove("RAFTMAP_SERVERS").env_remove("RAFTMAP_IDENTITY").env_remove("RAFTMAP_LOG");
-    command.env_remove("RAFTMAP_CLUSTER_ID");
+    command.env_remove("RAFTMAP_CLUSTER_ID").env_remove("NOTIFY_SOCKET");
     command.env("RAFTMAP_DEV_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/development"));
     // Nobody's: neither the user's own node nor its data is ever found.
     command.env("RAFTMAP_ADDRESS", "127.0.0.1:0");

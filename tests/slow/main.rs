@@ -45,6 +45,7 @@ mod readers;
 mod redis;
 mod restarts;
 mod restore;
+mod service;
 mod session_heap;
 mod slow_disks;
 mod told;

@@ -1,5 +1,6 @@
 //! `raftmap serve`: runs a node until a signal or a fatal error stops it.
 
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::cli::args::size::{self, Bound};
 use crate::cli::args::{duration, members, standalone};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::LISTENS;
-use crate::cli::terminal::{output, signals, stderr};
+use crate::cli::terminal::{output, signals, stderr, systemd};
 
 /// Timeout of a graceful shutdown. The help promises two seconds, which also cover stopping the runtime and flushing stderr.
 const STOP_MAX: Duration = Duration::from_millis(1_500);
@@ -31,6 +32,9 @@ const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
 const HELP: &str = "\
 Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending requests are answered unless the disk takes longer), 2 invalid \
 configuration, 4 network error, 5 storage error, or the data directory is in use.
+
+Each flag can be given as its variable instead; an empty variable counts as unset. Under systemd the node reports READY=1 once it \
+listens, and its readiness as STATUS.
 
 The node also stops when its terminal closes, unless it was started with nohup. Without a terminal SIGHUP is ignored; SIGUSR1 \
 and SIGUSR2 always are. Logging never blocks the node: lines that are not read in time are dropped and counted.
@@ -58,91 +62,110 @@ const FILES_WANTED: u64 = 8_192;
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     /// This member's id
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..), requires_all = ["dir", "listen"])]
+    #[arg(long, env = "RAFTMAP_ID", value_parser = clap::value_parser!(u64).range(1..), requires_all = ["dir", "listen"])]
     id: Option<u64>,
     /// Data directory for the write-ahead log and snapshots: on a local disk, one per node; created if missing
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, env = "RAFTMAP_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Listen address (UDP) for members and clients
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
-    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = items(members::parse))]
+    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = items(members::parse))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     peers: Vec<Items<(u64, Address)>>,
     /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
-    #[arg(long, value_name = "HOST:PORT,…", value_parser = items(parse_server))]
+    #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     join: Vec<Items<Address>>,
     /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_server)]
+    #[arg(long, env = "RAFTMAP_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server)]
     advertise: Option<Address>,
     /// Replace the member with this id: that member is removed when this node becomes a voter
-    #[arg(long, alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
+    #[arg(long, env = "RAFTMAP_REPLACE", alias = "instead-of", value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), requires = "join")]
     replace: Option<u64>,
     /// Join as a learner: hold a replica for reads, and never vote
-    #[arg(long, requires = "join", conflicts_with = "replace")]
+    #[arg(long, env = "RAFTMAP_LEARNER", requires = "join", conflicts_with = "replace")]
     learner: bool,
     /// Refuse to start from a damaged data directory, instead of rebuilding it from the other members
-    #[arg(long)]
+    #[arg(long, env = "RAFTMAP_NO_REPAIR")]
     no_repair: bool,
     /// How long the startup check waits for voters that are down: they may know that this data directory is stale. Default and
     /// minimum: twice --election-max
-    #[arg(long, alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive)]
     startup_wait: Option<Duration>,
     /// Highest protocol version to use. While any member is limited to 1, all members can be rolled back to a release that
     /// supports only that version, and membership cannot change
-    #[arg(long, alias = "speak", value_name = "VERSION")]
+    #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", alias = "speak", value_name = "VERSION")]
     max_protocol: Option<u32>,
     /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log.
     /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
-    #[arg(long, value_name = "SIZE", value_parser = size::parse_or_never)]
+    #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_or_never)]
     max_raft_state: Option<Bound>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// The leader's heartbeat interval [default: 50ms]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_positive)]
     heartbeat: Option<Duration>,
     /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_positive)]
     election_min: Option<Duration>,
     /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_positive)]
     election_max: Option<Duration>,
     /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_u32_size)]
+    #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size)]
     limit_key: Option<u32>,
     /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_u32_size)]
+    #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size)]
     limit_value: Option<u32>,
     /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = duration::parse_positive)]
     session_ttl: Option<Duration>,
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse)]
     disk_quota: Option<u64>,
     /// Memory that this node may use on a shared machine; the map's quota is derived from it. Default: the smallest of RAM, the
     /// cgroup limit and ulimit
-    #[arg(long, value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    #[arg(long, env = "RAFTMAP_HTTP", value_name = "IP:PORT", value_parser = parse_address)]
     http: Option<SocketAddr>,
     /// Serve the Redis protocol (strings only) on this TCP address. Except on loopback, requires --redis-tls and either a
     /// password or client certificates
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    #[arg(long, env = "RAFTMAP_REDIS", value_name = "IP:PORT", value_parser = parse_address)]
     redis: Option<SocketAddr>,
     /// Directory with cert.pem and key.pem for the Redis listener; if it also has a ca.pem, clients need certificates
-    #[arg(long, value_name = "DIR", requires = "redis")]
+    #[arg(long, env = "RAFTMAP_REDIS_TLS", value_name = "DIR", requires = "redis")]
     redis_tls: Option<PathBuf>,
     /// File whose first line is the Redis password
-    #[arg(long, value_name = "FILE", requires = "redis")]
+    #[arg(long, env = "RAFTMAP_REDIS_PASSWORD_FILE", value_name = "FILE", requires = "redis")]
     redis_password_file: Option<PathBuf>,
+    /// The format of everything on standard error; `json` is one object per line
+    #[arg(long, env = "RAFTMAP_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    pub(in crate::cli) log_format: LogFormat,
     /// Stop at EOF on standard input, so that the node exits with a parent that holds the pipe, even if the parent is killed
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(in crate::cli) enum LogFormat {
+    Text,
+    Json,
+}
+
+/// The variables that configure `serve`. A command that starts nodes of its own must not pass them on.
+pub(in crate::cli) fn variables() -> Vec<OsString> {
+    let command = <Args as clap::Args>::augment_args(clap::Command::new("serve"));
+    command
+        .get_arguments()
+        .filter_map(|arg| arg.get_env().map(OsString::from))
+        .chain([systemd::SOCKET.into()])
+        .collect()
 }
 
 /// Shells and systemd give a soft limit of 1,024 open files, and leave it to a server to take more.
@@ -267,9 +290,11 @@ pub(crate) async fn run(args: Args) -> Outcome {
             signal = &mut asked => signal,
             () = signals::stdin_ended(), if exit_with_stdin => "the end of its parent",
             never = tell_when_ready(id, ready) => match never {},
+            never = systemd::report(node.monitor()) => match never {},
             never = renew_identity(async || node.reload_identity().await, tell) => match never {},
         };
         tell(&format!("stops at {why}"));
+        systemd::stopping();
         return stop(node, tell).await;
     }
 }
@@ -435,6 +460,16 @@ mod tests {
         assert_eq!(config.timing.election_max, Duration::from_millis(200));
         assert_eq!((config.limits.key_bytes, config.limits.value_bytes), (1_024, 512 << 10));
         assert_eq!(config.limits.session_ttl_ms, 600_000);
+    }
+
+    #[test]
+    fn every_flag_has_its_variable() {
+        for arg in <Line as clap::CommandFactory>::command().get_arguments().filter(|arg| !arg.is_hide_set())
+        {
+            let name =
+                format!("RAFTMAP_{}", arg.get_long().expect("a flag").to_uppercase().replace('-', "_"));
+            assert_eq!(arg.get_env(), Some(name.as_ref()));
+        }
     }
 
     #[test]

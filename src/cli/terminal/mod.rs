@@ -4,3 +4,4 @@ pub(super) mod output;
 pub(super) mod progress;
 pub(super) mod signals;
 pub(super) mod stderr;
+pub(super) mod systemd;

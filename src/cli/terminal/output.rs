@@ -144,7 +144,7 @@ impl List {
 
 /// Prints a line to stderr without blocking.
 pub(crate) fn note(text: &str) {
-    stderr::say(format!("{}\n", printable(text)).as_bytes());
+    stderr::message(&printable(text), false);
 }
 
 /// Escapes control characters, so that user data cannot inject terminal sequences. Uses JSON escapes, so JSON keeps its value.

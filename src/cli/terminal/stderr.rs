@@ -4,6 +4,7 @@
 //! counted. The count is reported once writing resumes.
 
 use std::io::{self, IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -16,7 +17,26 @@ const WAITING_MAX: usize = 1 << 20;
 /// How long to wait for the queue to drain before the process exits or prints its result.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The log target of the command's own messages in JSON. `RAFTMAP_LOG` does not filter it.
+pub(crate) const NOTES: &str = "raftmap::note";
+
 static QUEUE: Queue = Queue::new();
+static IS_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Sends the command's own messages through the log from now on, which must write JSON.
+pub(crate) fn use_json() {
+    IS_JSON.store(true, Ordering::Relaxed);
+}
+
+/// Queues a message of the command itself, as opposed to one of the library's log.
+pub(crate) fn message(text: &str, is_error: bool) {
+    let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
+    match (IS_JSON.load(Ordering::Relaxed), is_error) {
+        (false, _) => say(format!("{text}\n").as_bytes()),
+        (true, false) => tracing::info!(target: NOTES, "{bare}"),
+        (true, true) => tracing::error!(target: NOTES, "{bare}"),
+    }
+}
 
 /// Queues whole lines, each with its newline.
 pub(crate) fn say(lines: &[u8]) {
@@ -50,7 +70,7 @@ pub(crate) fn take_panics() {
         } else {
             String::new()
         };
-        say(format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("?")).as_bytes());
+        message(format!("thread '{}' {panic}\n{trace}", thread.name().unwrap_or("?")).trim_end(), true);
         flush();
     }));
 }
@@ -162,9 +182,15 @@ impl Queue {
                 failed += usize::from(out.write_all(line).is_err());
             }
             if lost > 0 {
-                let words = format!(
-                    "raftmap: {lost} lines were dropped here: standard error was not read fast enough\n"
-                );
+                let words =
+                    format!("{lost} lines were dropped here: standard error was not read fast enough");
+                let words = match IS_JSON.load(Ordering::Relaxed) {
+                    true => format!(
+                        "{}\n",
+                        serde_json::json!({ "level": "WARN", "message": words, "target": NOTES })
+                    ),
+                    false => format!("raftmap: {words}\n"),
+                };
                 failed += if out.write_all(words.as_bytes()).is_err() { lost } else { 0 };
             }
             let mut state = self.lock();

@@ -183,6 +183,10 @@ impl Nodes {
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
         member.said_before = log.metadata()?.len();
         let mut command = Command::new(std::env::current_exe()?);
+        // The caller's variables describe a real node, with its identity and its cluster.
+        for variable in crate::cli::commands::serve::variables() {
+            command.env_remove(variable);
+        }
         command
             .arg("serve")
             .args(["--id", &id.to_string()])
@@ -192,8 +196,6 @@ impl Nodes {
             .args(member.arguments(id))
             .args(&self.settings)
             .arg("--exit-with-stdin")
-            // Loopback: the development identity, whatever the caller uses elsewhere.
-            .env_remove("RAFTMAP_IDENTITY")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)

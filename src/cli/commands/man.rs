@@ -1,0 +1,28 @@
+//! `raftmap man`: writes a man page for the command and for each subcommand.
+
+use std::path::PathBuf;
+
+use serde_json::json;
+
+use crate::cli::exit::{Exit, Failure, Outcome};
+use crate::cli::terminal::output::Style;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: raftmap man --out /usr/local/share/man/man1 && man raftmap-serve")]
+pub(crate) struct Args {
+    /// The directory for the pages; created if missing
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+}
+
+pub(crate) fn run(Args { out }: &Args, command: clap::Command, style: Style) -> Outcome {
+    let written = std::fs::create_dir_all(out).and_then(|()| clap_mangen::generate_to(command, out));
+    written.map_err(|error| {
+        Failure::new(Exit::Storage, format!("cannot write to {}: {error}", out.display()))
+    })?;
+    style.print(
+        || format!("the man pages are in {}", out.display()),
+        || json!({ "dir": out.to_string_lossy() }),
+    )?;
+    Ok(Exit::Done)
+}

@@ -1,0 +1,72 @@
+//! What a service manager needs of `serve`: variables, JSON logs and notifications; and the man pages.
+
+use std::os::unix::net::UnixDatagram;
+use std::process::Stdio;
+
+use serde_json::Value;
+
+use crate::cluster::{Ended, PATIENCE, free_address, raftmap, run};
+
+fn json_lines(text: &str) -> Vec<Value> {
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("not JSON: {line}")))
+        .collect()
+}
+
+#[test]
+fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() {
+    let (dir, listen) = (tempfile::tempdir().unwrap(), free_address().to_string());
+    let manager = UnixDatagram::bind(dir.path().join("notify")).unwrap();
+    manager.set_read_timeout(Some(PATIENCE)).unwrap();
+    let until = |wanted: &str| loop {
+        let mut message = [0; 1_024];
+        let length = manager.recv(&mut message).expect(wanted);
+        if String::from_utf8_lossy(&message[..length]).trim() == wanted {
+            break;
+        }
+    };
+    let serve = || {
+        let mut command = raftmap(&["serve", "--exit-with-stdin"]);
+        command.envs([("RAFTMAP_ID", "7"), ("RAFTMAP_LISTEN", &listen), ("RAFTMAP_LOG_FORMAT", "json")]);
+        command.envs([("RAFTMAP_LEARNER", "false"), ("RAFTMAP_NO_REPAIR", "1"), ("RAFTMAP_JOIN", "")]);
+        command.env("RAFTMAP_DIR", dir.path().join("data"));
+        command
+    };
+    let mut node = serve();
+    node.env("NOTIFY_SOCKET", dir.path().join("notify")).stdin(Stdio::piped()).stderr(Stdio::piped());
+    let mut node = node.spawn().unwrap();
+    until("READY=1");
+    until("STATUS=ready");
+    assert_eq!(
+        run(&["status", "--json", "--servers", &listen, "--timeout", "30s"]).code(0).json()["leader"],
+        7
+    );
+    drop(node.stdin.take());
+    until("STOPPING=1");
+    let lines = json_lines(&Ended::of(node.wait_with_output().unwrap()).code(0).stderr);
+    let says = |line: &Value| {
+        line["message"] == format!("node 7 listens on {listen}") && line["timestamp"].is_string()
+    };
+    assert!(lines.iter().any(says) && lines.iter().any(|line| line["message"] == "role"), "{lines:?}");
+
+    let refused =
+        Ended::of(serve().env("RAFTMAP_MAX_RAFT_STATE", "1").env("RAFTMAP_LOG", "off").output().unwrap());
+    assert_eq!(json_lines(&refused.code(2).stderr)[0]["level"], "ERROR");
+    Ended::of(serve().env("RAFTMAP_NO_REPAIR", "perhaps").output().unwrap()).code(2);
+}
+
+#[test]
+fn the_nodes_of_a_demo_ignore_the_variables_of_a_real_one() {
+    let mut demo = raftmap(&["demo", "--seconds", "8", "--nodes", "1", "--clients", "1"]);
+    Ended::of(demo.envs([("RAFTMAP_LEARNER", "true"), ("RAFTMAP_MEMORY", "nonsense")]).output().unwrap())
+        .code(0);
+}
+
+#[test]
+fn each_subcommand_has_a_man_page() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&["man", "--out", dir.path().join("man1").to_str().unwrap()]).code(0);
+    let page = |name: &str| std::fs::read_to_string(dir.path().join("man1").join(name)).unwrap();
+    assert!(page("raftmap.1").contains("serve") && page("raftmap-cert-client.1").contains("name"));
+    assert!(page("raftmap-serve.1").contains("RAFTMAP_HTTP"));
+}
