@@ -189,6 +189,7 @@ pub(crate) fn main() -> ExitCode {
     stderr::take_panics();
     start_log(&cli.command);
     let style = if cli.json { Style::Json } else { Style::Human };
+    let takes_stdout = matches!(&cli.command, Command::Backup(args) if args.takes_stdout());
     let outcome = match runtime() {
         Ok(runtime) => {
             let outcome = runtime.block_on(dispatch(cli.command, style));
@@ -197,7 +198,8 @@ pub(crate) fn main() -> ExitCode {
         }
         Err(error) => Err(Failure::not_done(format!("cannot start: {error}"))),
     };
-    let exit = outcome.unwrap_or_else(|failure| failure.print(style).into());
+    let exit = outcome
+        .unwrap_or_else(|failure| failure.print(if takes_stdout { Style::Human } else { style }).into());
     stderr::flush();
     exit.into()
 }

@@ -40,6 +40,7 @@ mod members;
 mod monitoring;
 mod offline;
 mod operator;
+mod pipes;
 mod quota;
 mod readers;
 mod redis;

@@ -6,4 +6,5 @@ pub(super) mod duration;
 pub(super) mod files;
 pub(super) mod members;
 pub(super) mod size;
+pub(super) mod spool;
 pub(super) mod standalone;

@@ -8,14 +8,18 @@ use serde_json::json;
 
 use super::calls::Cluster;
 use crate::cli::args::size;
+use crate::cli::args::spool::{Spool, is_pipe};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::Style;
+use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;
 
 const HELP: &str = "\
 The backup is a snapshot at one log index, and holds every write acknowledged before the command started. The file is renamed \
 into place once it is complete and synced, replacing any existing file. The command prints the cluster id, and skips servers \
 that belong to a different cluster than the first one to respond.
+
+With `-` the backup goes to standard output, and the summary to standard error. It first passes through a private file in TMPDIR, \
+where it is verified.
 
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`:
   raftmap cert client --cluster authority --name operator --out operator
@@ -26,24 +30,37 @@ written or read.
 Examples:
   raftmap backup --out map.backup
   raftmap backup --check map.backup
+  raftmap backup --out - | gzip > map.backup.gz
   raftmap export --from map.backup";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 #[command(group = clap::ArgGroup::new("what").required(true))]
 pub(crate) struct Args {
-    /// Write the backup to this file
+    /// Write the backup to this file, or with `-` to standard output
     #[arg(long, value_name = "FILE", group = "what")]
     out: Option<PathBuf>,
-    /// Verify this backup file, without contacting a server
+    /// Verify this backup file, or with `-` standard input, without contacting a server
     #[arg(long, value_name = "FILE", group = "what")]
     check: Option<PathBuf>,
     #[command(flatten)]
     cluster: Cluster,
 }
 
+impl Args {
+    /// Whether standard output carries the backup, and so must carry nothing else.
+    pub(in crate::cli) fn takes_stdout(&self) -> bool {
+        self.out.as_deref().is_some_and(is_pipe)
+    }
+}
+
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
-    let backup = match (args.out, args.check) {
+    let spool = args.out.as_deref().filter(|out| is_pipe(out)).map(|_| Spool::for_output()).transpose()?;
+    let backup = match (spool.as_ref().map(|spool| spool.path.clone()).or(args.out), args.check) {
+        (None, Some(file)) if is_pipe(&file) => {
+            let (_, backup) = Spool::receive(Exit::No).await?;
+            Ok((backup, backup.cluster_id))
+        }
         (Some(out), _) => {
             let (here, cluster) = (AtomicU64::new(0), args.cluster);
             let (servers, options) = (cluster.addresses().await?, cluster.options());
@@ -69,7 +86,18 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let id = id.map(|id| id.to_string());
     let of = id.as_ref().map_or(String::new(), |id| format!("; cluster id {id}"));
     let words = || format!("everything up to entry {index}: {pairs} pairs, {}{of}", size::show(bytes));
-    style.print(words, || json!({ "index": index, "pairs": pairs, "bytes": bytes, "cluster_id": id }))?;
+    let object = || json!({ "index": index, "pairs": pairs, "bytes": bytes, "cluster_id": id });
+    match spool {
+        Some(spool) => {
+            spool.send().await?;
+            output::note(&if style == Style::Json {
+                object().to_string()
+            } else {
+                format!("raftmap: {}", words())
+            });
+        }
+        None => style.print(words, object)?,
+    }
     Ok(Exit::Done)
 }
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::backup;
 use super::calls::{Cluster, cut_short};
 use crate::cli::args::size;
+use crate::cli::args::spool::{Spool, is_pipe};
 use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{List, ListStyle};
 use crate::cli::terminal::progress::{self, Progress};
@@ -94,6 +95,8 @@ pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Res
 pub(crate) async fn run(args: Args) -> Outcome {
     let source = match args.from {
         Some(file) => {
+            let spool = if is_pipe(&file) { Some(Spool::receive(Exit::No).await?.0) } else { None };
+            let file = spool.as_ref().map_or(file, |spool| spool.path.clone());
             let contents = progress::blocking("reading the backup", move || Contents::open(&file)).await;
             Source::Backup(contents.map_err(backup::refused)?)
         }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cli::args::address::parse_address;
 use crate::cli::args::members::parse_server;
+use crate::cli::args::spool::{Spool, is_pipe};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;
@@ -38,7 +39,7 @@ const LOST: &str = "revocations of keys and writes acknowledged later, or only b
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// Backups, and data directories of stopped members, including damaged ones
+    /// Backups, and data directories of stopped members, including damaged ones; `-` is a whole backup on standard input
     #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
     from: Vec<PathBuf>,
     /// The new member's data directory; must be empty or not exist
@@ -59,7 +60,15 @@ pub(crate) struct Args {
 }
 
 /// Inspects the sources, and restores if `--accept-lost-writes` is given.
-pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
+    // A file may be damaged and still help. A cut pipe is a mistake that another attempt mends.
+    let mut spool = None;
+    for source in args.from.iter_mut().filter(|source| is_pipe(source)) {
+        if spool.is_some() {
+            return Err(Failure::usage("--from names `-` twice, and standard input holds one backup"));
+        }
+        *source = spool.insert(Spool::receive(Exit::Storage).await?.0).path.clone();
+    }
     // Reported first, because adding such a folder may also fix a refusal.
     let unlisted = restore::unlisted_damaged(&args.from);
     for folder in &unlisted {

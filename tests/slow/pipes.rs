@@ -1,0 +1,62 @@
+//! Backups through standard input and output.
+
+use std::io::{Read, Write};
+use std::process::Stdio;
+
+use crate::cluster::{Cluster, Ended, PATIENCE, free_address, raftmap};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_passes_through_pipes_whole_or_is_an_error() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.spawn_all().await;
+    cluster.clerk().with_deadline(PATIENCE).put("large", vec![b'x'; 500_000]).await.unwrap();
+    let (dir, spool, server) =
+        (cluster.dir.path(), tempfile::tempdir().unwrap(), cluster.addresses[&1].to_string());
+    let command = |args: &[&str]| {
+        let mut command = raftmap(args);
+        command.current_dir(dir).env("TMPDIR", spool.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    };
+    let backup =
+        |identity| command(&["backup", "--out", "-", "--json", "--servers", &server, "--identity", identity]);
+    let whole = Ended::of(backup("identity-1").args(["--timeout", "30s"]).output().unwrap()).code(0);
+    assert!(whole.stderr.contains(&format!("\"bytes\":{}", whole.stdout.len())), "{}", whole.stderr);
+    let refused = Ended::of(backup("client").output().unwrap()).code(4);
+    assert!(refused.stdout.is_empty(), "{refused:?}");
+
+    let mut cut = backup("identity-1").args(["--timeout", "30s"]).spawn().unwrap();
+    cut.stdout.take().unwrap().read_exact(&mut [0; 100]).unwrap();
+    assert!(Ended::of(cut.wait_with_output().unwrap()).code(5).stderr.contains("incomplete"));
+
+    let fed = |args: &[&str], bytes: &[u8]| {
+        let mut child = command(args).stdin(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(bytes).unwrap();
+        Ended::of(child.wait_with_output().unwrap())
+    };
+    let (bytes, listen) = (&whole.stdout[..], free_address().to_string());
+    std::fs::write(dir.join("sound.backup"), bytes).unwrap();
+    let restore = [
+        "restore",
+        "--dir",
+        "new",
+        "--id",
+        "1",
+        "--listen",
+        &listen,
+        "--accept-lost-writes",
+        "--json",
+        "--from",
+        "-",
+    ];
+    for length in [0, 100, bytes.len() / 2, bytes.len() - 1] {
+        fed(&["backup", "--check", "-"], &bytes[..length]).code(1);
+        assert!(
+            fed(&[&restore[..], &["sound.backup"]].concat(), &bytes[..length]).code(5).stderr.contains("cut")
+        );
+        assert!(!dir.join("new").exists());
+    }
+    fed(&["backup", "--check", "-"], bytes).code(0);
+    assert!(fed(&["export", "--from", "-"], bytes).code(0).text().contains("large"));
+    assert_eq!(fed(&restore, bytes).code(0).json()["pairs"], 1);
+    assert_eq!(std::fs::read_dir(spool.path()).unwrap().count(), 0);
+}
