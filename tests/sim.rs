@@ -52,12 +52,14 @@ fn random_worlds() {
     }
 }
 
-/// Whole packs are lost, late and sent again, beside members and clients that know no packs.
+/// Whole packs are lost, late and sent again, beside members and clients that know no packs. In some of these worlds
+/// there are voters that do not keep leadership.
 #[test]
 fn worlds_with_packs() {
     let tally = seeds("worlds_with_packs", 12, |seed| Setup::draw(8 * seed + 1));
     tally.print();
-    assert!(tally.worlds < 12 || tally.marks.contains_key("a pack held several requests"));
+    let usual = ["a pack held several requests", "a voter that keeps no leadership began a transfer"];
+    assert!(tally.worlds < 12 || tally.missed(usual.into_iter()).next().is_none());
 }
 
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.

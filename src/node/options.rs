@@ -39,6 +39,7 @@ pub struct NodeOptions {
     pub(crate) max_protocol: Version,
     pub(crate) log_follows_map: bool,
     pub(crate) memory: Option<u64>,
+    pub(crate) no_lead: bool,
 }
 
 /// What a member does when its data directory is damaged.
@@ -107,6 +108,7 @@ impl NodeOptions {
             max_protocol: Version::NEWEST,
             log_follows_map: false,
             memory: None,
+            no_lead: false,
         }
     }
 
@@ -145,6 +147,13 @@ impl NodeOptions {
     #[must_use]
     pub fn without_vote(self) -> Self {
         Self { wanted_role: WantedRole::Copy, ..self }
+    }
+
+    /// Makes this voter transfer leadership as soon as another voter can take it: for a small or distant machine that is there to
+    /// complete a quorum. It still holds all data, and leads while no other voter has caught up.
+    #[must_use]
+    pub fn no_lead(self) -> Self {
+        Self { no_lead: true, ..self }
     }
 
     /// If the map is larger than twice [`NodeConfig::max_raft_state`], lets the log grow as large as the map, on a disk with room

@@ -4,6 +4,7 @@
 
 mod expiry;
 mod members;
+mod no_lead;
 mod parked;
 mod payloads;
 pub mod pending;
@@ -27,6 +28,7 @@ use raftmap_storage::{Counters, SealedSegment};
 
 use self::expiry::Expiry;
 use self::members::MemberRequests;
+use self::no_lead::NoLead;
 use self::payloads::Payloads;
 use self::pending::Waiting;
 use self::quota::Accounting;
@@ -63,6 +65,8 @@ pub struct ReplicaConfig {
     pub round_writes: usize,
     /// Bytes of recent changes that are kept for watches. A quarter of that until the first watch request.
     pub history_bytes: usize,
+    /// Whether this node transfers leadership as soon as it can.
+    pub no_lead: bool,
 }
 
 /// The Raft core, the map and the pending requests of one member.
@@ -73,6 +77,7 @@ pub struct Replica {
     evicted: Evicted,
     config: ReplicaConfig,
     expiry: Expiry,
+    no_lead: NoLead,
     rounds: Rounds,
     payloads: Payloads,
     waiting: Waiting,
@@ -157,6 +162,7 @@ impl Replica {
             member_requests: MemberRequests::default(),
             accounting: Accounting::default(),
             evicted: Evicted::new(sealed),
+            no_lead: NoLead::default(),
             rounds: Rounds::default(),
             payloads: Payloads::default(),
             waiting: Waiting::new(config.waiting_max),
@@ -396,6 +402,7 @@ impl Replica {
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.tend_quota();
+        self.give_up_lead(now);
         self.snapshot.tick();
         self.expiry.tick();
         self.leaving = self.leaving.map(|ticks| ticks.saturating_sub(1));

@@ -313,6 +313,7 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
         waiting_max: 8,
         round_writes: 1,
+        no_lead: false,
     }
 }
 

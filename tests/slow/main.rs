@@ -38,6 +38,7 @@ mod locks;
 mod mapreduce;
 mod members;
 mod monitoring;
+mod no_lead;
 mod offline;
 mod operator;
 mod pipes;

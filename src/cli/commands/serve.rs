@@ -87,6 +87,9 @@ pub(crate) struct Args {
     /// Join as a learner: hold a replica for reads, and never vote
     #[arg(long, env = "RAFTMAP_LEARNER", requires = "join", conflicts_with = "replace")]
     learner: bool,
+    /// Vote, but transfer leadership as soon as another voter can take it: for a small third machine beside two large ones
+    #[arg(long, env = "RAFTMAP_NO_LEAD")]
+    no_lead: bool,
     /// Refuse to start from a damaged data directory, instead of rebuilding it from the other members
     #[arg(long, env = "RAFTMAP_NO_REPAIR")]
     no_repair: bool,
@@ -224,6 +227,9 @@ impl Args {
         }
         if self.learner {
             options = options.without_vote();
+        }
+        if self.no_lead {
+            options = options.no_lead();
         }
         if self.no_repair {
             options = options.repair(Repair::Never);

@@ -258,6 +258,7 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
         waiting_max: sizes.waiting,
         round_writes: sizes.round_writes,
         history_bytes: sizes.history_bytes,
+        no_lead: options.no_lead,
     }
 }
 

@@ -180,6 +180,7 @@ pub const RARE: &[&str] = &[
     "a stale directory caught up",
     "a stale directory took part unchecked, which excuses its cluster",
     "a vote was refused for an older log",
+    "a voter that keeps no leadership began a transfer",
     "a whole term was skipped on the way back",
     "a wish about members was granted",
     "a wish about members was refused",

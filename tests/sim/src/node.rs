@@ -111,6 +111,7 @@ pub struct Node {
     pub mishaps: Mishaps,
     /// Its log's bound grows with the map.
     pub log_follows_map: bool,
+    pub no_lead: bool,
     /// Copies of its directory, as they were once.
     pub backups: Vec<ModelFs>,
     /// It dies soon after each of so many starts to come.
@@ -314,6 +315,7 @@ impl Node {
             has_begun_anew: false,
             mishaps: Mishaps::default(),
             log_follows_map: false,
+            no_lead: false,
             backups: Vec::new(),
             relapses: 0,
             ahead: Duration::ZERO,
@@ -389,6 +391,7 @@ impl Node {
             WantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
             WantedRole::Vote { replacing: None } => options,
         };
+        let options = if self.no_lead { options.no_lead() } else { options };
         if self.log_follows_map { options.let_log_follow_map() } else { options }
     }
 

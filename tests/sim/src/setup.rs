@@ -42,6 +42,8 @@ pub struct Setup {
     pub operator: Option<Operator>,
     /// Bits of the places whose nodes say the hello of version 0.2.0, without its extension.
     pub short_hellos: u64,
+    /// Bits of the places whose nodes do not keep leadership.
+    pub no_lead: u64,
     /// How long a connection gathers requests into a pack. Every other client is of an earlier release, and sends none.
     pub packs: Option<Duration>,
     /// The memory of every node while there are faults. The quota follows from it, unless an operator sets a smaller one.
@@ -260,6 +262,9 @@ impl Setup {
         if quota.below(4) == 0 && !setup.recipes {
             setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
         }
+        if seed % 16 == 1 && setup.nodes > 1 && !setup.faults.leap {
+            (setup.no_lead, setup.faults.leave) = (Dice::new(seed, "no lead").number() | 1, true);
+        }
         if seed % 8 == 1 { setup.with_packs() } else { setup }
     }
 
@@ -344,6 +349,7 @@ impl Setup {
             restores: false,
             operator: None,
             short_hellos: 0,
+            no_lead: 0,
             packs: None,
             memory: None,
             timing,

@@ -423,6 +423,7 @@ impl World {
             let mut node = Node::new(setup.node(at), setup.sizes, disk, setup.clocks[at], setup.syncs[at]);
             node.inbox = setup.inbox;
             node.log_follows_map = setup.log_follows_map;
+            node.no_lead = setup.no_lead >> at & 1 == 1;
             node.speaks = setup.speaks.of(at);
             node.says_short_hello = setup.short_hellos >> at & 1 == 1;
             node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));

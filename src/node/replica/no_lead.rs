@@ -1,0 +1,84 @@
+//! A voter that does not keep leadership. It must still be electable, because it may be the only live member with the latest
+//! write. Once elected, it brings another voter up to date and transfers leadership to it.
+
+use std::time::Duration;
+
+use raftmap_storage::types::NodeId;
+
+use super::Replica;
+use crate::raft::membership::request::AdminRequest;
+use crate::raft::{PeerStatus, RoleKind};
+
+/// A successor was heard at most this long ago. Writes are refused during a transfer, so none is tried towards a silent member.
+const HEARD_MS_MAX: u64 = 100;
+/// The shortest and the longest pause between two transfers.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// The latest transfer.
+#[derive(Debug, Default)]
+pub(super) struct NoLead {
+    to: Option<NodeId>,
+    at: Duration,
+    /// The time until the next may begin.
+    pause: Duration,
+}
+
+impl NoLead {
+    fn is_due(&self, now: Duration) -> bool {
+        now >= self.at + self.pause
+    }
+
+    /// The successor, in turn. The pause doubles while transfers fail, or leadership comes back from another such voter.
+    fn begin(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
+        let to = *able.iter().find(|id| Some(**id) > self.to).or(able.first())?;
+        let is_again = now < self.at + 2 * self.pause;
+        *self = Self {
+            to: Some(to),
+            at: now,
+            pause: if is_again { PAUSES.1.min(2 * self.pause) } else { PAUSES.0 },
+        };
+        Some(to)
+    }
+}
+
+impl Replica {
+    pub(super) fn give_up_lead(&mut self, now: Duration) {
+        // The commit index is known only once an entry of this term is applied.
+        let leads = self.soft.role == RoleKind::Leader && self.map.applied().term == self.soft.term;
+        if !self.config.no_lead
+            || !leads
+            || self.raft.is_transferring_leadership()
+            || !self.no_lead.is_due(now)
+        {
+            return;
+        }
+        let (status, configuration) = (self.raft.status(), self.raft.configuration());
+        let is_able = |peer: &&PeerStatus| {
+            let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
+            is_voter && peer.matched >= status.committed && peer.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX)
+        };
+        let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
+        if let Some(to) = self.no_lead.begin(now, &able) {
+            sometimes!("a voter that keeps no leadership began a transfer");
+            self.write_log_time(now);
+            let _under_way = self.membership.admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successors_take_turns_and_repeated_transfers_back_off() {
+        let (mut no_lead, able) = (NoLead::default(), [NodeId(1), NodeId(2)]);
+        let mut due = |second| {
+            let now = Duration::from_secs(second);
+            no_lead.is_due(now).then(|| no_lead.begin(now, &able)).flatten().map(|to| (second, to.0))
+        };
+        let transfers: Vec<_> = (0..200).chain(1_000..1_002).filter_map(&mut due).collect();
+        let doubling = [(0, 1), (1, 2), (3, 1), (7, 2), (15, 1), (31, 2), (63, 1), (123, 2), (183, 1)];
+        assert_eq!(transfers, [&doubling[..], &[(1_000, 2), (1_001, 1)]].concat());
+    }
+}

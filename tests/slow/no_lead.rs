@@ -1,0 +1,30 @@
+//! A voter that does not keep leadership.
+
+use std::time::{Duration, Instant};
+
+use crate::cluster::{Cluster, PATIENCE};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_that_does_not_lead_saves_the_latest_write_and_hands_it_on() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.spawn(1);
+    cluster.spawn(2);
+    cluster.spawn_with(3, &["--no-lead"]);
+    cluster.wait_all_applied().await;
+    let patient = |cluster: &Cluster| cluster.clerk().with_deadline(PATIENCE);
+    patient(&cluster).put("early", "v").await.unwrap();
+    cluster.wait_all_applied().await;
+    cluster.kill(2);
+    patient(&cluster).put("late", "v").await.unwrap();
+    // Only node 3 can be elected now.
+    cluster.kill(1);
+    cluster.spawn(2);
+    let begun = Instant::now();
+    while cluster.status(2).await.is_none_or(|status| status.role != "leader") {
+        assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert!(patient(&cluster).get("late").await.unwrap().is_some());
+    let asked = cluster.call(&["member", "lead", "3", "--timeout", "50s"]).code(1);
+    assert!(asked.stderr.contains("runs with --no-lead"), "{asked:?}");
+}
