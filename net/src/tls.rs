@@ -24,8 +24,10 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme, version,
 };
 use socket2::{Domain, Protocol, Socket, Type};
+use webpki::{EndEntityCert, KeyUsage};
 
 use crate::congestion::LossTolerantCubic;
+use crate::identity::rights::USAGE_DER;
 use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME};
 use crate::limits::Limits;
 
@@ -208,17 +210,13 @@ pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
 /// Whether `identity` trusts a CA of `chain`, which was already verified in its handshake.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((certificate, vouching)) = chain.split_first() else { return false };
-    let verifier = roots(identity)
-        .and_then(|roots| Ok(WebPkiClientVerifier::builder_with_provider(roots, provider()).build()?));
-    verifier.is_ok_and(|verifier| {
-        verifier.verify_client_cert(certificate, vouching, moment_of(certificate)).is_ok()
-    })
+    Clockless::of(identity)
+        .is_ok_and(|verifier| verifier.verify_client_cert(certificate, vouching, MOMENT).is_ok())
 }
 
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
     let provider = provider();
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider.clone()).build()?;
-    let verifier = Arc::new(Clockless(verifier));
+    let verifier = Arc::new(Clockless::of(identity)?);
     let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(Moment))
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
@@ -292,9 +290,37 @@ impl ServerCertVerifier for Naming {
     }
 }
 
-/// The standard client verifier, which checks validity at [`moment_of`] the certificate instead of the current time.
+/// The standard client verifier, which checks validity at [`moment_of`] the certificate instead of the current time. It also
+/// accepts a restricted client's key usage.
 #[derive(Debug)]
-struct Clockless(Arc<dyn ClientCertVerifier>);
+struct Clockless(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
+
+impl Clockless {
+    fn of(identity: &Identity) -> Result<Self, TlsError> {
+        let roots = roots(identity)?;
+        Ok(Self(WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build()?, roots))
+    }
+
+    /// Whether this is a restricted client's certificate, with that key usage and a valid chain to a trusted CA.
+    fn accepts_restricted(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
+        let (algorithms, usage) =
+            (provider().signature_verification_algorithms.all, KeyUsage::required_if_present(USAGE_DER));
+        let is_valid = |parsed: EndEntityCert<'_>| {
+            parsed
+                .verify_for_usage(
+                    algorithms,
+                    &self.1.roots,
+                    intermediates,
+                    moment_of(leaf),
+                    usage,
+                    None,
+                    None,
+                )
+                .is_ok()
+        };
+        Certified::is_restricted(leaf) && EndEntityCert::try_from(leaf).is_ok_and(is_valid)
+    }
+}
 
 impl ClientCertVerifier for Clockless {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -307,6 +333,9 @@ impl ClientCertVerifier for Clockless {
         intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
+        if self.accepts_restricted(end_entity, intermediates) {
+            return Ok(ClientCertVerified::assertion());
+        }
         self.0.verify_client_cert(end_entity, intermediates, moment_of(end_entity))
     }
 

@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::clerk::{ConnectError, Pending};
 use crate::kv::LimitError;
 use crate::wire::client::{Aborted, Refusal};
@@ -130,6 +132,23 @@ pub enum Error {
         /// Its quota in bytes.
         quota: u64,
     },
+    /// Not done, and a retry cannot help: the [rights](crate::net::identity::Rights) in this client's certificate do not cover
+    /// a key of the call.
+    #[error(
+        "permission denied: this client's certificate does not allow {} {}\"{}\"; `raftmap cert show` lists its prefixes",
+        if *is_write { "writing" } else { "reading" },
+        if *is_range { "the whole range that starts at " } else { "the key " },
+        key.escape_ascii()
+    )]
+    #[non_exhaustive]
+    PermissionDenied {
+        /// The key, or where the range starts, with the prefix of [`Clerk::within`](crate::Clerk::within).
+        key: Bytes,
+        /// Whether the call named a range, which must lie within one allowed prefix.
+        is_range: bool,
+        /// Whether the right to write is missing.
+        is_write: bool,
+    },
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -222,6 +241,9 @@ impl From<Refusal> for Error {
             }
             Refusal::AdminRequest(error) => Self::Protocol(error.to_string()),
             Refusal::NotAllowed => Self::NotAllowed,
+            Refusal::PermissionDenied { key, is_range, is_write } => {
+                Self::PermissionDenied { key, is_range, is_write }
+            }
             Refusal::QuotaExceeded { used, quota } => Self::QuotaExceeded { used, quota },
         }
     }

@@ -43,6 +43,19 @@ fn end_of(prefix: &[u8]) -> Option<Bytes> {
     Some([&prefix[..last], &[prefix[last] + 1]].concat().into())
 }
 
+impl Keys {
+    /// Whether every key that can be in this range starts with `prefix`.
+    pub(crate) fn is_within(&self, prefix: &[u8]) -> bool {
+        self.first().starts_with(prefix)
+            && match self {
+                Self::Prefix(_) => true,
+                Self::Range { end, .. } => {
+                    end_of(prefix).is_none_or(|limit| end.as_ref().is_some_and(|end| *end <= limit))
+                }
+            }
+    }
+}
+
 impl Prefixed for Command {
     fn put_behind(&mut self, prefix: &[u8]) {
         let (Self::Put { key, .. }

@@ -166,6 +166,7 @@ fn passes(error: &crate::Error) -> bool {
         | crate::Error::Connect(_)
         | crate::Error::RuntimeEnded
         | crate::Error::Protocol(_)
+        | crate::Error::PermissionDenied { .. }
         | crate::Error::NotAllowed => false,
     }
 }

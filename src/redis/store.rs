@@ -130,6 +130,7 @@ impl From<Error> for Refusal {
             | Error::Protocol(_)
             | Error::NoSpace
             | Error::NotAllowed
+            | Error::PermissionDenied { .. }
             | Error::Connect(_)
             | Error::RuntimeEnded => refusal(error),
             Error::NoAnswer { .. }

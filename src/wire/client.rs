@@ -542,6 +542,16 @@ pub enum Refusal {
         /// Its quota.
         quota: u64,
     },
+    /// The client's certificate does not cover a key of the request. Clients of 0.2.0 and earlier cannot load such a certificate.
+    PermissionDenied {
+        /// The key, or where the range starts.
+        #[serde(with = "octets")]
+        key: Bytes,
+        /// Whether a range was requested.
+        is_range: bool,
+        /// Whether it was to be written.
+        is_write: bool,
+    },
 }
 
 /// The status of a node.

@@ -239,6 +239,8 @@ fn quotas() {
     let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8) };
     check_response(Ok(Answer::Quota(quota)), "050012070108000108");
     check_response(Err(Refusal::QuotaExceeded { used: 7, quota: 8 }), "05010b0708");
+    let key = Bytes::from_static(b"k");
+    check_response(Err(Refusal::PermissionDenied { key, is_range: false, is_write: true }), "05010c016b0001");
 }
 
 #[test]

@@ -47,6 +47,7 @@ mod readers;
 mod redis;
 mod restarts;
 mod restore;
+mod rights;
 mod service;
 mod session_heap;
 mod slow_disks;

@@ -358,7 +358,7 @@ pub(crate) fn denies_the_lists(source: &Source) -> Vec<String> {
 const FENCES: &[(&[&str], &[&str])] = &[
     (&["bincode"], &["src/codec.rs"]),
     (
-        &["quinn", "quinn_proto", "rustls", "tokio_rustls", "rcgen", "x509_parser", "socket2"],
+        &["quinn", "quinn_proto", "rustls", "tokio_rustls", "rcgen", "x509_parser", "socket2", "webpki"],
         &["net", "tests/hostile", "tests/fuzz"],
     ),
     (&["memmap2"], &["storage/src/os/map.rs"]),

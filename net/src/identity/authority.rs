@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::files::{self, PRIVATE, PUBLIC};
 use super::name::{self, ClusterId, Name, Role, Signer};
+use super::rights::{self, Rights};
 use super::{
     CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed, unfit,
 };
@@ -38,6 +39,22 @@ pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), Identit
 /// [`IdentityError::ClientName`] if the name is invalid; otherwise as [`issue_node`].
 pub fn issue_client(cluster_dir: &Path, name: &str, out: &Path) -> Result<(), IdentityError> {
     Authority::load(cluster_dir)?.issue_to(&Role::Client(name.into()), out)
+}
+
+/// As [`issue_client`], for a client that may access only what `rights` allow. Members before version 0.3.0 refuse it.
+///
+/// # Errors
+/// As [`issue_client`].
+pub fn issue_restricted_client(
+    cluster_dir: &Path,
+    name: &str,
+    rights: &Rights,
+    out: &Path,
+) -> Result<(), IdentityError> {
+    if !name::is_client_name(name) {
+        return Err(IdentityError::ClientName { name: name.into() });
+    }
+    issue_client(cluster_dir, &format!("{name}?{rights}"), out)
 }
 
 /// A cluster's certificate authority (CA), with its private key.
@@ -173,7 +190,8 @@ impl Authority {
     fn sign(&self, cluster: ClusterId, role: &Role) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let name = Name { cluster, role: role.clone() };
         let mut params = CertificateParams::default();
-        params.distinguished_name = common_name(&format!("raftmap {role}"));
+        params.distinguished_name =
+            common_name(format!("raftmap {role}").split('?').next().unwrap_or_default());
         params.subject_alt_names = vec![SanType::URI(name.to_string().try_into()?)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -184,6 +202,9 @@ impl Authority {
                 params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             }
             Role::Client(name) if name::is_client_name(name) => {}
+            Role::Client(name) if name::is_client(name) => {
+                params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Other(rights::USAGE.into())];
+            }
             Role::Client(name) => return Err(IdentityError::ClientName { name: name.clone() }),
         }
         let key = KeyPair::generate()?;

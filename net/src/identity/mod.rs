@@ -2,7 +2,8 @@
 //!
 //! A certificate carries exactly one name, as a URI: `raftmap://<cluster>/node/<id>` or `raftmap://<cluster>/client/<name>`,
 //! where `<cluster>` is 32 lower-case hex digits. No later message from a peer can change its identity. A node's certificate is
-//! also valid for the server name [`SERVER_NAME`]; a client's is not, so a client cannot impersonate a server.
+//! also valid for the server name [`SERVER_NAME`]; a client's is not, so a client cannot impersonate a server. A client's name may be
+//! followed by its [`Rights`].
 //!
 //! An identity is a directory with `ca.pem` (up to four trusted CAs, oldest first, because version 0.1.0 reads only the first),
 //! `cert.pem` and `key.pem` (readable by its owner only). A running node reloads these files when they are replaced. `cert.pem`
@@ -18,6 +19,7 @@ mod files;
 mod fingerprint;
 mod name;
 mod renewal;
+pub(crate) mod rights;
 mod shown;
 #[cfg(feature = "tcp")]
 pub mod tcp;
@@ -30,11 +32,12 @@ use std::sync::Arc;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-pub use authority::{Authority, issue_client, issue_node, new_cluster};
+pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
 pub use dev::{dev_identity, dev_identity_beside, is_loopback};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
 pub use name::{ClusterId, Name, Role};
+pub use rights::{Rights, RightsError};
 pub use shown::{Shown, show};
 
 /// The server name that every node's certificate is valid for.
@@ -318,6 +321,11 @@ pub struct Certified {
 }
 
 impl Certified {
+    /// Whether the certificate names a client with [`Rights`].
+    pub(crate) fn is_restricted(certificate: &CertificateDer<'_>) -> bool {
+        Self::read(certificate).is_ok_and(|certified| certified.name.role.rights().is_some())
+    }
+
     /// Reads the name from a certificate whose chain was verified already.
     pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         name::read(certificate).map(|(name, fingerprint)| Certified { name, fingerprint })

@@ -7,6 +7,8 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::Rights;
+
 const SCHEME: &str = "raftmap://";
 const CLIENT_NAME_MAX: usize = 64;
 /// The prefix of the cluster id in a CA's common name.
@@ -39,8 +41,18 @@ impl FromStr for ClusterId {
 pub enum Role {
     /// A member of the cluster, by its id, at least 1. May also act as a client.
     Node(u64),
-    /// A client, by a name of 1 to 64 letters, digits, '.', '_' or '-'.
+    /// A client, by a name of 1 to 64 letters, digits, '.', '_' or '-'. A restricted client's name is followed by '?' and its
+    /// [rights](Self::rights).
     Client(String),
+}
+
+impl Role {
+    /// What a restricted client may access. `None`: the whole map.
+    pub fn rights(&self) -> Option<Rights> {
+        let Role::Client(name) = self else { return None };
+        // A role from a certificate always parses. Any other gets no rights.
+        name.split_once('?').map(|(_, rights)| rights.parse().unwrap_or_default())
+    }
 }
 
 impl fmt::Display for Role {
@@ -58,7 +70,7 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, String> {
         let role = match text.split_once('/') {
             Some(("node", id)) => id.parse().ok().filter(|id| *id > 0).map(Role::Node),
-            Some(("client", name)) if is_client_name(name) => Some(Role::Client(name.into())),
+            Some(("client", name)) if is_client(name) => Some(Role::Client(name.into())),
             _ => None,
         };
         // Only the canonical form is accepted: "007" and "+7" are not node 7.
@@ -91,6 +103,12 @@ impl FromStr for Name {
         let (cluster, role) = rest.split_once('/').ok_or_else(|| format!("{text:?} names no role"))?;
         Ok(Name { cluster: cluster.parse()?, role: role.parse()? })
     }
+}
+
+/// A client's name, with or without rights.
+pub(super) fn is_client(text: &str) -> bool {
+    let is_restricted = |(name, rights): (_, &str)| is_client_name(name) && rights.parse::<Rights>().is_ok();
+    is_client_name(text) || text.split_once('?').is_some_and(is_restricted)
 }
 
 pub(super) fn is_client_name(name: &str) -> bool {
@@ -218,7 +236,9 @@ mod tests {
 
     #[test]
     fn names_are_read_as_they_are_written() {
-        for role in ["node/1", "node/18446744073709551615", "client/alice", "client/a.b_c-9"] {
+        for role in
+            ["node/1", "node/18446744073709551615", "client/alice", "client/a.b_c-9", "client/a?v=1&read=b/c"]
+        {
             let text = format!("raftmap://{CLUSTER}/{role}");
             assert_eq!(text.parse::<Name>().unwrap().to_string(), text);
         }
@@ -237,6 +257,10 @@ mod tests {
             "client/",
             "client/a/b",
             "client/a b",
+            "client/a?",
+            "client/?v=1",
+            "client/a?v=2",
+            "node/1?v=1",
             "Node/1",
             "admin/1",
             "node/1/",

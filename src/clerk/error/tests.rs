@@ -53,6 +53,8 @@ async fn the_messages_are_as_in_their_snapshot() {
         Error::Released,
         Error::Unreachable { server, why: why() },
         Error::NotAllowed,
+        Error::PermissionDenied { key: "k\n".into(), is_range: false, is_write: true },
+        Error::PermissionDenied { key: "k".into(), is_range: true, is_write: false },
         Error::Stopped,
         Error::ClusterChanged,
         Error::QuotaExceeded { used: 9, quota: 8 },

@@ -139,6 +139,7 @@ impl Machine {
             | Refusal::TooLarge { .. }
             | Refusal::BadRequest { .. }
             | Refusal::AdminRequest(_)
+            | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => {
                 self.finish(id, Ending::NotDone(refusal));
             }

@@ -36,6 +36,7 @@ impl Machine {
             | Refusal::Lost
             | Refusal::Stopping
             | Refusal::AdminRequest(_)
+            | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => None,
         };
         // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.

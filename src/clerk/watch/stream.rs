@@ -164,6 +164,7 @@ impl Clerk {
             | Error::Unsupported(_)
             | Error::Undone(_)
             | Error::NotAllowed
+            | Error::PermissionDenied { .. }
             | Error::Connect(_)
             | Error::Released
             | Error::ClusterChanged => true,

@@ -1,9 +1,10 @@
 //! `raftmap cert`: a cluster's certificate authority (CA), and the identities that it signs.
 
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use raftmap::net::identity::{self, ExchangeError, Fingerprint, IdentityError, Shown};
+use raftmap::net::identity::{self, ExchangeError, Fingerprint, IdentityError, Rights, Shown};
 use serde_json::json;
 
 use super::calls::Cluster;
@@ -36,9 +37,7 @@ pub(crate) enum Command {
         out: PathBuf,
     },
     /// Issue a client's identity: its certificate and key
-    #[command(
-        after_help = "Example: raftmap cert client --cluster secrets/cluster --name alice --out secrets/alice"
-    )]
+    #[command(after_help = CLIENT_HELP)]
     Client {
         /// The CA's directory
         #[arg(long, value_name = "DIR")]
@@ -46,6 +45,12 @@ pub(crate) enum Command {
         /// The client's name: letters, digits, `.`, `_`, `-`
         #[arg(long)]
         name: String,
+        /// Restrict the client, and let it read the keys with this prefix; repeatable
+        #[arg(long, value_name = "PREFIX")]
+        read: Vec<OsString>,
+        /// Restrict the client, and let it read and write the keys with this prefix; repeatable
+        #[arg(long, value_name = "PREFIX")]
+        write: Vec<OsString>,
         /// Output directory; created if missing, never overwritten
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
@@ -82,6 +87,14 @@ pub(crate) enum Command {
     },
 }
 
+const CLIENT_HELP: &str = "\
+Without --read and --write the client may access every key. With either it may access only those prefixes, and members before \
+version 0.3.0 refuse it. The prefix '' matches every key.
+
+Examples:
+  raftmap cert client --cluster secrets/cluster --name alice --out secrets/alice
+  raftmap cert client --cluster secrets/cluster --name billing --read users/ --write bills/ --out secrets/billing";
+
 const REVOKE_HELP: &str = "\
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked.
 
@@ -99,8 +112,12 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             identity::issue_node(&cluster, id, &out).map_err(refused)?;
             told(style, &format!("the identity of node {id}"), &out)
         }
-        Command::Client { cluster, name, out } => {
-            identity::issue_client(&cluster, &name, &out).map_err(refused)?;
+        Command::Client { cluster, name, read, write, out } => {
+            let issued = match rights(&name, read, write)? {
+                Some(rights) => identity::issue_restricted_client(&cluster, &name, &rights, &out),
+                None => identity::issue_client(&cluster, &name, &out),
+            };
+            issued.map_err(refused)?;
             told(style, &format!("the identity of client {name}"), &out)
         }
         Command::NewAuthority { cluster: dir } => {
@@ -129,6 +146,20 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             print(style, || in_words(&shown), || in_json(&shown))
         }
     }
+}
+
+/// `None`: the client is not restricted.
+fn rights(name: &str, read: Vec<OsString>, write: Vec<OsString>) -> Result<Option<Rights>, Failure> {
+    if read.is_empty() && write.is_empty() {
+        return Ok(None);
+    }
+    if name == "operator" || name.starts_with("operator-") {
+        return Err(Failure::usage(
+            "an operator can back up every key, so it cannot be restricted: choose another --name",
+        ));
+    }
+    let bytes = |prefixes: Vec<OsString>| prefixes.into_iter().map(OsString::into_encoded_bytes).collect();
+    Rights::new(bytes(read), bytes(write)).map(Some).map_err(Failure::usage)
 }
 
 /// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.

@@ -120,7 +120,7 @@ impl Keys {
         }
     }
 
-    pub(in crate::kv) fn first(&self) -> &[u8] {
+    pub(crate) fn first(&self) -> &[u8] {
         match self {
             Self::Prefix(prefix) => prefix,
             Self::Range { start, .. } => start,

@@ -35,7 +35,7 @@ fn counter(refusal: &Refusal) -> &'static str {
         Refusal::Busy => "node_refused_busy",
         Refusal::NoSpace => "node_refused_no_space",
         Refusal::QuotaExceeded { .. } => "node_refused_quota",
-        Refusal::NotAllowed => "node_refused_not_allowed",
+        Refusal::NotAllowed | Refusal::PermissionDenied { .. } => "node_refused_not_allowed",
         Refusal::TooLarge { .. } | Refusal::BadRequest { .. } => "node_refused_invalid",
         Refusal::SessionExpired | Refusal::SessionTableFull => "node_refused_session",
         Refusal::Lost => "node_refused_lost",

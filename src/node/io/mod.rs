@@ -7,6 +7,7 @@ pub mod inbox;
 pub(super) mod leader_client;
 pub(super) mod local;
 pub mod peers;
+mod permissions;
 pub(super) mod reachability;
 pub(super) mod renewal;
 pub(super) mod runtime;

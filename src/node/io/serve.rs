@@ -4,12 +4,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySender, Role, SendError};
+use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySender, SendError};
 use raftmap_storage::types::NodeId;
 use tokio::sync::watch;
 
 use super::clients::ReplyTo;
 use super::inbox::{Inbox, Lane, Refused};
+use super::permissions::Permissions;
 use super::reachability::Reachability;
 use crate::kv::Owner;
 use crate::node::replica::{ClientId, Input};
@@ -28,45 +29,6 @@ pub fn owner(name: &Name) -> Owner {
     let mut owner = Owner::default();
     owner.0.iter_mut().zip(digest.as_bytes()).for_each(|(to, from)| *to = *from);
     owner
-}
-
-/// Whether this role may send the request. Backups expose data that no other request does, such as session owners, and admin
-/// requests affect every client, so both need an operator. A node may request a join only for itself.
-fn may_ask(role: &Role, ask: &Ask) -> bool {
-    match ask {
-        Ask::Image { .. }
-        | Ask::Part { .. }
-        | Ask::Init(_)
-        | Ask::AdminRequest(
-            AdminRequest::Remove(_)
-            | AdminRequest::Allow(_)
-            | AdminRequest::Lead(_)
-            | AdminRequest::Revoke(_)
-            | AdminRequest::Quota(_),
-        ) => is_operator(role),
-        Ask::AdminRequest(AdminRequest::Join(joiner)) => *role == Role::Node(joiner.incarnation.id.0),
-        Ask::Open
-        | Ask::Close { .. }
-        | Ask::Write(_)
-        | Ask::Transact(_)
-        | Ask::Read(_)
-        | Ask::Stale(_)
-        | Ask::ReadAt { .. }
-        | Ask::Status
-        | Ask::Digest
-        | Ask::Metrics
-        | Ask::NodeInfo
-        | Ask::ClusterInfo
-        | Ask::Quota
-        | Ask::Members => true,
-    }
-}
-
-fn is_operator(role: &Role) -> bool {
-    match role {
-        Role::Node(_) => true,
-        Role::Client(name) => name == "operator" || name.starts_with("operator-"),
-    }
 }
 
 /// Accepts client connections.
@@ -99,7 +61,7 @@ impl ClientService for Service {
         let connection = Connection {
             client: self.shared.clients.add(replies.clone()),
             owner: owner(&client.name),
-            role: client.name.role,
+            permissions: Permissions::of(client.name.role),
             key: client.fingerprint,
             replies,
             shared: self.shared.clone(),
@@ -220,8 +182,7 @@ fn may_be_asked_again(response: &Response) -> bool {
 struct Connection {
     client: ClientId,
     owner: Owner,
-    /// The role in the client's certificate.
-    role: Role,
+    permissions: Permissions,
     /// The fingerprint of the certificate's key.
     key: [u8; 32],
     replies: Arc<Remote>,
@@ -258,10 +219,13 @@ impl Connection {
     /// Decodes one request, and queues or refuses it.
     fn take(&self, message: Result<&[u8], WireError>) {
         let length = message.as_ref().map_or(0, |message| message.len());
-        match message.and_then(decode_request) {
-            Ok(Request { id, body }) if !may_ask(&self.role, &body) => {
-                self.shared.clients.reply(self.client, Response { id, body: Err(Refusal::NotAllowed) });
-            }
+        let request = message.and_then(decode_request);
+        if let Ok(Request { id, body }) = &request
+            && let Err(refusal) = self.permissions.check(body)
+        {
+            return self.shared.clients.reply(self.client, Response { id: *id, body: Err(refusal) });
+        }
+        match request {
             Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Revoke(key)) }) if key == self.key => {
                 let what =
                     "cannot revoke the key that this request was sent with: use another identity".into();
@@ -311,48 +275,4 @@ pub fn submit(
         });
         Response { id, body }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use raftmap_storage::types::DiskId;
-
-    use super::*;
-    use crate::raft::{Incarnation, Version};
-    use crate::wire::members::WantedRole;
-
-    #[test]
-    fn an_ordinary_client_may_change_neither_members_nor_keys_nor_the_quota() {
-        let id = NodeId(2);
-        let admin_requests = [
-            AdminRequest::Remove(id),
-            AdminRequest::Allow(id),
-            AdminRequest::Lead(None),
-            AdminRequest::Revoke([0; 32]),
-            AdminRequest::Quota(None),
-        ];
-        for ask in admin_requests.map(Ask::AdminRequest) {
-            for (name, may) in
-                [("app", false), ("operators", false), ("operator", true), ("operator-2", true)]
-            {
-                assert_eq!(may_ask(&Role::Client(name.into()), &ask), may, "{name}: {ask:?}");
-            }
-            assert!(may_ask(&Role::Node(1), &ask));
-        }
-    }
-
-    #[test]
-    fn a_node_joins_under_its_own_id_alone() {
-        let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
-        let (address, wanted_role) = ("a:1".parse().unwrap(), WantedRole::Copy);
-        let join = Ask::AdminRequest(AdminRequest::Join(Joiner {
-            incarnation,
-            max_protocol: Version::V2,
-            address,
-            wanted_role,
-            origin: None,
-        }));
-        let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
-        assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
-    }
 }

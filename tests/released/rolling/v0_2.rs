@@ -1,7 +1,7 @@
 //! Rolling upgrades from 0.2.0 and back, under clients that use transactions, TTLs and watches.
 
 use super::client;
-use super::cluster::{PATIENCE, Program};
+use super::cluster::{Cluster, Kind, PATIENCE, Program};
 use super::fixtures::v0_2::{IDS, cluster, unpack};
 use super::release::Release;
 use super::upgrade::Upgrade;
@@ -63,4 +63,39 @@ async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
     let pairs = cluster.clerk().scan(raftmap::Scan::prefix("recycled/")).await.unwrap().pairs;
     assert!(pairs.len() == 100 && pairs.iter().all(|pair| pair.value == value(round)), "{}", cluster.logs());
     cluster.wait_equal().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restricted_certificate_gets_nothing_from_the_release() {
+    let (folder, new) = (tempfile::tempdir().unwrap(), Program::new());
+    let path = |name: &str| folder.path().join(name).display().to_string();
+    new.run(["cert", "new-cluster", "--out", &path("ca")], 0);
+    new.run(["cert", "node", "--cluster", &path("ca"), "--id", "1", "--out", &path("secrets/node-1")], 0);
+    new.run(
+        ["cert", "client", "--cluster", &path("ca"), "--name", "app", "--out", &path("secrets/client")],
+        0,
+    );
+    new.run(
+        [
+            "cert",
+            "client",
+            "--cluster",
+            &path("ca"),
+            "--name",
+            "app",
+            "--write",
+            "",
+            "--out",
+            &path("restricted"),
+        ],
+        0,
+    );
+    let mut cluster =
+        Cluster::new(folder.path(), Kind { name: "data", nodes: 1, development: false, settings: &[] });
+    for (program, code) in [(RELEASE.server(), 4), (new.clone(), 0)] {
+        cluster.start_all(&program);
+        cluster.settle().await;
+        new.run(["put", "k", "v", "--servers", &cluster.servers(), "--identity", &path("restricted")], code);
+        cluster.stop_all();
+    }
 }

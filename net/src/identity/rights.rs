@@ -1,0 +1,114 @@
+//! The key prefixes that a restricted client may read and write, as its certificate states them.
+//!
+//! They follow the client's name in the certificate's URI, percent-encoded: `client/billing?v=1&read=users/&write=bills/`.
+//!
+//! Releases before 0.3.0 know no rights, so they must refuse such a certificate. Their QUIC listener cannot parse the name. Their
+//! Redis listener does not look at names, so the certificate also has [`USAGE`] in place of `clientAuth`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+
+/// The extended key usage of a restricted client's certificate, derived from a UUID.
+pub(crate) const USAGE: &[u64] =
+    &[1, 2, 840, 113556, 1, 8000, 2554, 23723, 40471, 4504, 18681, 47908, 2117151, 9567012];
+/// [`USAGE`] in DER, without tag and length.
+pub(crate) const USAGE_DER: &[u8] = &[
+    42, 134, 72, 134, 247, 20, 1, 190, 64, 147, 122, 129, 185, 43, 130, 188, 23, 163, 24, 129, 145, 121, 130,
+    246, 36, 129, 129, 156, 31, 132, 199, 246, 36,
+];
+
+const VERSION: &str = "v=1";
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'-').remove(b'.').remove(b'_');
+/// The certificate travels in every handshake, and the prefixes are searched for every key of a request.
+const PREFIXES_MAX: usize = 32;
+const PREFIX_BYTES_MAX: usize = 256;
+
+/// What a restricted client may access. The default is nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rights {
+    read: Vec<Vec<u8>>,
+    write: Vec<Vec<u8>>,
+}
+
+/// The prefixes do not fit into a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "a certificate holds up to {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes: use fewer or shorter ones"
+)]
+#[non_exhaustive]
+pub struct RightsError;
+
+impl Rights {
+    /// Allows reading the keys that start with a prefix in either list, and writing those with one in `write`. A write's result
+    /// reveals what was stored, so no key can be written but not read. The empty prefix matches every key.
+    ///
+    /// # Errors
+    /// There are more than 32 prefixes, or one has more than 256 bytes.
+    pub fn new(read: Vec<Vec<u8>>, write: Vec<Vec<u8>>) -> Result<Self, RightsError> {
+        let rights = Self { read, write };
+        let fits = rights.readable().count() <= PREFIXES_MAX
+            && rights.readable().all(|prefix| prefix.len() <= PREFIX_BYTES_MAX);
+        if fits { Ok(rights) } else { Err(RightsError) }
+    }
+
+    /// The prefixes of the keys that may be read, including the writable ones.
+    pub fn readable(&self) -> impl Iterator<Item = &[u8]> {
+        self.read.iter().map(Vec::as_slice).chain(self.writable())
+    }
+
+    /// The prefixes of the keys that may be written.
+    pub fn writable(&self) -> impl Iterator<Item = &[u8]> {
+        self.write.iter().map(Vec::as_slice)
+    }
+}
+
+impl fmt::Display for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(VERSION)?;
+        self.read.iter().try_for_each(|prefix| write!(f, "&read={}", percent_encode(prefix, ESCAPED)))?;
+        self.write.iter().try_for_each(|prefix| write!(f, "&write={}", percent_encode(prefix, ESCAPED)))
+    }
+}
+
+/// Accepts only what [`Display`](fmt::Display) writes, so a right of a later version is never ignored.
+impl FromStr for Rights {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let all = |name| {
+            let values = text.split('&').filter_map(|part| part.strip_prefix(name));
+            values.take(PREFIXES_MAX + 1).map(|value| percent_decode_str(value).collect()).collect()
+        };
+        let rights = Self::new(all("read="), all("write=")).ok().filter(|rights| rights.to_string() == text);
+        rights.ok_or_else(|| {
+            format!("rights {text:?} are not {VERSION}, then &read=PREFIX, then &write=PREFIX")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rights_have_their_golden_text_and_no_other() {
+        let rights = Rights::new(vec![b"users/".into(), b"".into()], vec![b"a&write= \xff%".into()]).unwrap();
+        let text = "v=1&read=users/&read=&write=a%26write%3D%20%FF%25";
+        assert_eq!((rights.to_string(), text.parse()), (text.into(), Ok(rights)));
+        for other in [
+            "",
+            "v=2&read=a",
+            "read=a",
+            "v=1&read=a&admin=1",
+            "v=1&write=a&read=b",
+            "v=1&read=%61",
+            "v=1&read=a b",
+        ] {
+            assert!(other.parse::<Rights>().is_err(), "{other}");
+        }
+        assert_eq!(Rights::new(vec![vec![]; 33], vec![]), Err(RightsError));
+        assert_eq!(Rights::new(vec![], vec![vec![0; 257]]), Err(RightsError));
+    }
+}

@@ -1,0 +1,221 @@
+//! What each kind of identity may request. Every request from the network is checked here, before the replica sees it.
+
+use bytes::Bytes;
+use raftmap_net::Role;
+use raftmap_net::identity::Rights;
+
+use crate::kv::{Condition, KEY_BYTES_MAX, Keys, Step, Wanted};
+use crate::raft::membership::request::AdminRequest;
+use crate::wire::client::{Ask, Query, Refusal};
+
+/// What one certificate allows.
+#[derive(Debug)]
+pub(super) struct Permissions {
+    role: Role,
+    /// `None`: the whole map.
+    rights: Option<Rights>,
+}
+
+impl Permissions {
+    pub(super) fn of(role: Role) -> Self {
+        Self { rights: role.rights(), role }
+    }
+
+    /// Backups expose data that no other request does, such as session owners, and admin requests affect every client, so both
+    /// need an operator. A node may request a join only for itself.
+    pub(super) fn check(&self, ask: &Ask) -> Result<(), Refusal> {
+        let only_if = |may| if may { Ok(()) } else { Err(Refusal::NotAllowed) };
+        let limited = self.rights.as_ref().map(Limited);
+        match ask {
+            Ask::Image { .. }
+            | Ask::Part { .. }
+            | Ask::Init(_)
+            | Ask::AdminRequest(
+                AdminRequest::Remove(_)
+                | AdminRequest::Allow(_)
+                | AdminRequest::Lead(_)
+                | AdminRequest::Revoke(_)
+                | AdminRequest::Quota(_),
+            ) => only_if(self.is_operator()),
+            Ask::AdminRequest(AdminRequest::Join(joiner)) => {
+                only_if(self.role == Role::Node(joiner.incarnation.id.0))
+            }
+            Ask::Write(write) => {
+                limited.map_or(Ok(()), |limited| limited.key(write.command.key(), Access::Write))
+            }
+            Ask::Transact(transact) => limited.map_or(Ok(()), |limited| {
+                let (conditions, steps) = transact.transaction.parts();
+                limited
+                    .conditions(conditions)
+                    .and_then(|()| steps.iter().try_for_each(|step| limited.step(step)))
+            }),
+            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => {
+                limited.map_or(Ok(()), |limited| limited.query(query))
+            }
+            // A digest would confirm a guess of the other keys.
+            Ask::Digest => limited.map_or(Ok(()), |limited| limited.range(&Keys::prefix(""), Access::Read)),
+            Ask::Open
+            | Ask::Close { .. }
+            | Ask::Status
+            | Ask::Metrics
+            | Ask::NodeInfo
+            | Ask::ClusterInfo
+            | Ask::Quota
+            | Ask::Members => Ok(()),
+        }
+    }
+
+    fn is_operator(&self) -> bool {
+        match &self.role {
+            Role::Node(_) => true,
+            Role::Client(name) => {
+                self.rights.is_none() && (name == "operator" || name.starts_with("operator-"))
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
+/// Checks the keys of a restricted client's request.
+#[derive(Clone, Copy)]
+struct Limited<'a>(&'a Rights);
+
+impl Limited<'_> {
+    fn query(self, query: &Query) -> Result<(), Refusal> {
+        match query {
+            Query::Get { key } => self.key(key, Access::Read),
+            Query::Scan(scan) => self.range(&scan.keys, Access::Read),
+            // Every client needs it for a read index, and the status has the same number.
+            Query::Len => Ok(()),
+            Query::Select(select) => {
+                self.conditions(&select.conditions).and_then(|()| match &select.wanted {
+                    Wanted::Keys(keys) | Wanted::Ttls(keys) => {
+                        keys.iter().try_for_each(|key| self.key(&key.0, Access::Read))
+                    }
+                    Wanted::Page(scan) => self.range(&scan.keys, Access::Read),
+                })
+            }
+            Query::WatchRequest(watch) | Query::Entry { watch, .. } => self.range(&watch.keys, Access::Read),
+        }
+    }
+
+    fn conditions(self, conditions: &[Condition]) -> Result<(), Refusal> {
+        conditions.iter().try_for_each(|condition| match condition {
+            Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
+                self.key(key, Access::Read)
+            }
+            Condition::Count { keys, .. } => self.range(keys, Access::Read),
+        })
+    }
+
+    fn step(self, step: &Step) -> Result<(), Refusal> {
+        match step {
+            Step::Put { key, .. }
+            | Step::Append { key, .. }
+            | Step::Delete { key }
+            | Step::Add { key, .. }
+            | Step::Touch { key, .. }
+            | Step::Replace { key, .. } => self.key(key, Access::Write),
+            Step::Insert { prefix, .. } => self.range(&Keys::Prefix(prefix.clone()), Access::Write),
+            Step::Clear { keys } => self.range(keys, Access::Write),
+        }
+    }
+
+    fn key(self, key: &[u8], access: Access) -> Result<(), Refusal> {
+        self.any(access, |prefix| key.starts_with(prefix)).ok_or_else(|| denied(key, false, access))
+    }
+
+    /// A range is refused whole, never filtered: a partial result would pass for a complete one.
+    fn range(self, keys: &Keys, access: Access) -> Result<(), Refusal> {
+        self.any(access, |prefix| keys.is_within(prefix)).ok_or_else(|| denied(keys.first(), true, access))
+    }
+
+    fn any(self, access: Access, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
+        match access {
+            Access::Read => self.0.readable().any(covers).then_some(()),
+            Access::Write => self.0.writable().any(covers).then_some(()),
+        }
+    }
+}
+
+fn denied(key: &[u8], is_range: bool, access: Access) -> Refusal {
+    let key = Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX as usize)]);
+    Refusal::PermissionDenied { key, is_range, is_write: access == Access::Write }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::{DiskId, NodeId};
+
+    use super::*;
+    use crate::raft::membership::request::Joiner;
+    use crate::raft::{Incarnation, Version};
+    use crate::wire::members::WantedRole;
+
+    #[test]
+    fn an_ordinary_client_may_change_neither_members_nor_keys_nor_the_quota() {
+        let id = NodeId(2);
+        let admin_requests = [
+            AdminRequest::Remove(id),
+            AdminRequest::Allow(id),
+            AdminRequest::Lead(None),
+            AdminRequest::Revoke([0; 32]),
+            AdminRequest::Quota(None),
+        ];
+        for ask in admin_requests.map(Ask::AdminRequest) {
+            for (name, may) in [
+                ("app", false),
+                ("operators", false),
+                ("operator", true),
+                ("operator-2", true),
+                ("operator-2?v=1", false),
+            ] {
+                assert_eq!(may_ask(&Role::Client(name.into()), &ask), may, "{name}: {ask:?}");
+            }
+            assert!(may_ask(&Role::Node(1), &ask));
+        }
+    }
+
+    #[test]
+    fn a_node_joins_under_its_own_id_alone() {
+        let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
+        let (address, wanted_role) = ("a:1".parse().unwrap(), WantedRole::Copy);
+        let join = Ask::AdminRequest(AdminRequest::Join(Joiner {
+            incarnation,
+            max_protocol: Version::V2,
+            address,
+            wanted_role,
+            origin: None,
+        }));
+        let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
+        assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
+    }
+
+    fn may_ask(role: &Role, ask: &Ask) -> bool {
+        Permissions::of(role.clone()).check(ask).is_ok()
+    }
+
+    #[test]
+    fn a_range_is_allowed_only_if_no_key_outside_a_prefix_can_be_in_it() {
+        let bounds: [&[u8]; 10] =
+            [b"", b"a", b"a/", b"a/\xff", b"a0", b"a0\0", b"b", b"c", b"\xff", b"\xff\xff"];
+        let keys = || {
+            bounds
+                .iter()
+                .flat_map(|key| [key.to_vec(), [key, &b"\0"[..]].concat(), [key, &b"\xff"[..]].concat()])
+                .chain([b"d".to_vec(), b"a1".to_vec(), b"a0\x01".to_vec()])
+        };
+        for (prefix, start) in bounds.iter().flat_map(|prefix| bounds.map(|start| (prefix, start))) {
+            for end in bounds.into_iter().filter(|end| *end > start).map(Some).chain([None]) {
+                let range = Keys::Range { start: start.into(), end: end.map(Bytes::from) };
+                let is_inside = keys().all(|key| !range.contains(&key) || key.starts_with(prefix));
+                assert_eq!(range.is_within(prefix), is_inside, "{range:?} in {prefix:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Every call against every kind of identity.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use raftmap::{
+    Clerk, Condition, ConnectOptions, Error, Keys, MemberError, Reads, Scan, Transaction, admin, backup,
+};
+
+use crate::cluster::{Cluster, Ended, PATIENCE, raftmap, run};
+
+/// What a call needs. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+enum Needs {
+    Nothing,
+    Read,
+    Write,
+    Operator,
+}
+
+type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>>;
+
+/// The identities: their flags of `cert client`, what they may do under `app/`, and what in the whole map.
+const IDENTITIES: [(&str, &[&str], Needs, Needs); 8] = [
+    ("identity-1", &[], Needs::Operator, Needs::Operator),
+    ("operator", &[], Needs::Operator, Needs::Operator),
+    ("plain", &[], Needs::Write, Needs::Write),
+    ("writes-all", &["--write", ""], Needs::Write, Needs::Write),
+    ("reads-all", &["--read", ""], Needs::Read, Needs::Read),
+    ("writes-app", &["--read", "other/", "--write", "app/"], Needs::Write, Needs::Nothing),
+    ("reads-app", &["--read", "app/", "--write", "other/"], Needs::Read, Needs::Nothing),
+    ("neighbour", &["--write", "app/x", "--write", "app0", "--read", "ap/"], Needs::Nothing, Needs::Nothing),
+];
+
+const TTL: Duration = Duration::from_secs(600);
+
+/// A table of calls: the name, what it needs, and the call.
+macro_rules! calls {
+    ($($needs:ident: $call:expr;)*) => {
+        Vec::<(&str, Needs, Running<'_>)>::from([$((stringify!($call), Needs::$needs, Box::pin(async move { $call.await.map(drop) }) as _)),*])
+    };
+}
+
+/// A watch from the start of the log, whose keys were all written.
+async fn first_event(clerk: &Clerk, keys: Keys) -> Result<(), Error> {
+    clerk.watch(keys, Some(0)).await?.next().await.map(drop)
+}
+
+fn calls_under_app(clerk: &Clerk) -> Vec<(&str, Needs, Running<'_>)> {
+    fn range() -> Keys {
+        Keys::Range { start: "app/k".into(), end: Some("app0".into()) }
+    }
+    calls! {
+        Nothing: clerk.len();
+        Nothing: clerk.members();
+        Nothing: clerk.quota();
+        Read: clerk.get("app/k");
+        Read: clerk.get_stale("app/k");
+        Read: clerk.with_reads(Reads::Any).get("app/k");
+        Read: clerk.get_many(["app/k", "app/l"]);
+        Read: clerk.get_with_ttl(["app/k"]);
+        Read: clerk.scan(Scan::prefix("app/"));
+        Read: clerk.scan(Scan { keys: range(), after: Some("a".into()), limit: 9 });
+        Read: clerk.within("app/").len();
+        Read: first_event(clerk, Keys::prefix("app/"));
+        Read: clerk.mirror(Keys::prefix("app/"));
+        Read: clerk.holder("app/lock");
+        Read: clerk.commit(Transaction::new().when(Condition::at("app/k", 1)));
+        Read: clerk.commit(Transaction::new().when(Condition::present("app/k")));
+        Read: clerk.commit(Transaction::new().when(Condition::holds("app/k", "v")));
+        Read: clerk.commit(Transaction::new().when(Condition::Count { keys: range(), pairs: 0..=9, since: 0 }));
+        Read: clerk.transact(|attempt| async move { attempt.get("app/k").await });
+        Write: clerk.put("app/k", "v");
+        Write: clerk.within("app/").put("k", "v");
+        Write: clerk.append("app/k", "v");
+        Write: clerk.compare_and_put("app/k", 1, "v");
+        Write: clerk.delete("app/k");
+        Write: clerk.add("app/n", 1);
+        Write: clerk.put_for("app/k", "v", TTL);
+        Write: clerk.commit(Transaction::new().put("app/k", "v"));
+        Write: clerk.commit(Transaction::new().replace("app/k", "v"));
+        Write: clerk.commit(Transaction::new().append("app/k", "v"));
+        Write: clerk.commit(Transaction::new().touch("app/k", TTL));
+        Write: clerk.commit(Transaction::new().delete("app/k"));
+        Write: clerk.commit(Transaction::new().insert("app/queue/", "v"));
+        Write: clerk.commit(Transaction::new().clear(range()));
+        Write: clerk.delete_all(Keys::prefix("app/first"));
+        Write: async { clerk.lease(TTL).await?.lock("app/lock").await?.release().await };
+        Write: async { clerk.lease(TTL).await?.permit("app/lock", 2).await?.release().await };
+        Write: async { clerk.lease(TTL).await?.campaign("app/lock", "me").await?.release().await };
+    }
+}
+
+/// Calls that begin under `app/` and reach beyond it, and those about the whole cluster.
+fn calls_beyond_app<'a>(
+    clerk: &'a Clerk,
+    cluster: &'a Cluster,
+    options: &'a ConnectOptions,
+) -> Vec<(&'a str, Needs, Running<'a>)> {
+    async fn backup(cluster: &Cluster, options: &ConnectOptions) -> Result<backup::Backup, Error> {
+        let file = cluster.dir.path().join("map.backup");
+        match backup::create(&[cluster.addresses[&1]], options, PATIENCE, &file, drop).await {
+            Err(backup::BackupError::Cluster(error)) => Err(error),
+            other => Ok(other.unwrap()),
+        }
+    }
+    fn admin<T>(result: Result<T, MemberError>) -> Result<(), Error> {
+        if let Err(MemberError::Call(error)) = result { Err(error) } else { Ok(()) }
+    }
+    calls! {
+        Read: clerk.get_many(["app/k", "z"]);
+        Read: clerk.scan(Scan::prefix("app"));
+        Read: clerk.scan(Scan { keys: Keys::Range { start: "app/".into(), end: None }, after: None, limit: 9 });
+        Read: first_event(clerk, Keys::Range { start: "app/".into(), end: Some("app00".into()) });
+        Read: clerk.commit(Transaction::new().when(Condition::absent("app/k")).when(Condition::absent("z")));
+        Read: admin::digest(cluster.addresses[&1], options, PATIENCE);
+        Write: clerk.commit(Transaction::new().put("app/k", "v").put("z", "v"));
+        Write: clerk.commit(Transaction::new().insert("app", "v"));
+        Write: clerk.commit(Transaction::new().clear(Keys::prefix("")));
+        Operator: backup(cluster, options);
+        Operator: async { admin(clerk.allow_member(9).await) };
+        Operator: async { admin(clerk.remove_member(9).await) };
+        Operator: async { admin(clerk.transfer_leadership(Some(1)).await) };
+        Operator: async { admin(clerk.revoke_key([7; 32]).await) };
+        Operator: async { admin(clerk.set_quota(None).await) };
+    }
+}
+
+async fn cluster() -> Cluster {
+    let mut cluster = Cluster::prepare(1, &[]);
+    for (name, flags, ..) in &IDENTITIES[1..] {
+        let mut issue = raftmap(&["cert", "client", "--cluster", "authority", "--name", name, "--out", name]);
+        Ended::of(issue.args(*flags).current_dir(cluster.dir.path()).output().unwrap()).code(0);
+    }
+    cluster.spawn_all().await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_call_is_allowed_or_refused_as_the_identity_says() {
+    let cluster = cluster().await;
+    for (identity, _, under_app, beyond) in IDENTITIES {
+        cluster.clerk().with_deadline(PATIENCE).put("app/first", "v").await.unwrap();
+        let options = ConnectOptions { identity: Some(cluster.dir.path().join(identity)) };
+        let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(10 * PATIENCE);
+        for (may, calls) in
+            [(under_app, calls_under_app(&clerk)), (beyond, calls_beyond_app(&clerk, &cluster, &options))]
+        {
+            for (call, needs, running) in calls {
+                // Far below the deadline: a refusal is not retried.
+                match tokio::time::timeout(PATIENCE, running)
+                    .await
+                    .unwrap_or_else(|_| panic!("{identity}: {call} hangs"))
+                {
+                    Ok(()) if needs <= may => {}
+                    Err(Error::NotAllowed) if needs > may && needs == Needs::Operator => {}
+                    Err(Error::PermissionDenied { .. }) if needs > may => {}
+                    other => panic!("{identity} may {may:?}, and {call} needs {needs:?}: {other:?}"),
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_name_the_key_that_was_refused_and_change_nothing() {
+    let cluster = cluster().await;
+    let dir = cluster.dir.path();
+    std::fs::write(dir.join("pairs.env"), "z=1\n").unwrap();
+    let as_client = |identity: &str, line: &str| {
+        let mut command = raftmap(&line.split(' ').collect::<Vec<_>>());
+        command.current_dir(dir).env("RAFTMAP_SERVERS", cluster.addresses[&1].to_string());
+        Ended::of(command.env("RAFTMAP_IDENTITY", identity).output().unwrap())
+    };
+    let mapreduce = "mapreduce run --map cat --reduce cat --out out --servers SERVERS pairs.env";
+    for (line, named) in [
+        ("put z v", "writing the key \"z\""),
+        ("put other/k v", "writing the key \"other/k\""),
+        ("get z", "reading the key \"z\""),
+        ("export", "reading the whole range that starts at \"\""),
+        ("import pairs.env", "\"z\""),
+        ("watch z", "\"z\""),
+        ("lock z -- true", "\"z/"),
+        (&mapreduce.replace("SERVERS", &cluster.addresses[&1].to_string()), "\"mapreduce/"),
+    ] {
+        let refused = as_client("writes-app", line);
+        let is_named = refused.stderr.contains("permission denied") && refused.stderr.contains(named);
+        assert!(is_named && refused.code != Some(0), "{line}: {refused:?}");
+    }
+    assert_eq!(cluster.clerk().with_deadline(PATIENCE).len().await.unwrap(), 0);
+    as_client("writes-app", "lock app/job --timeout 30s -- true").code(0);
+    as_client("reads-all", "export --timeout 30s").code(0);
+    as_client("reads-app", "status --timeout 30s").code(0);
+    assert!(as_client("", "cert show writes-app").code(0).text().contains("read=other/&write=app/"));
+    let out = dir.join("never").display().to_string();
+    run(&["cert", "client", "--cluster", "authority", "--name", "operator-2", "--read", "a", "--out", &out])
+        .code(2);
+}
