@@ -46,6 +46,7 @@ const isVoter = (node) => node.seat === "voter" || node.seat === "leaving";
 const isFilling = (node) => node.fill_bytes > 0;
 const isDown = (node) => !node.reachable;
 const leaderOf = (report) => report.nodes.find((node) => isNumber(node.id) && node.id === report.leader && !node.error);
+const votersUp = (report) => report.nodes.filter((node) => !isDown(node) && isVoter(node)).length;
 const servingNode = (report) => report.nodes.find((node) => node.id === report.node);
 const quotaShare = (report) => (isNumber(report.used_bytes) && report.quota_bytes > 0 ? report.used_bytes / report.quota_bytes : null);
 
@@ -98,10 +99,14 @@ function judge(report, needsAttention) {
 }
 
 function withoutLeader(report) {
-  const state = servingNode(report)?.bootstrap_state;
+  const { bootstrap_state: state, seat } = servingNode(report) ?? {};
   if (state === "awaits_init") return ["warn", "No cluster yet", "This node has no data, and waits for raftmap init."];
   if (state === "awaits_peers") return ["warn", "No cluster yet", "This node has no data, and waits for its peers to bootstrap a cluster."];
-  const reached = report.nodes.filter((node) => !isDown(node) && isVoter(node)).length;
+  if (seat === "waiting" || seat === "filling") {
+    const headline = seat === "filling" ? "This node is being rebuilt" : "This node is waiting for its data";
+    return ["warn", headline, "It does not know the members yet. For the state of the cluster, open another member's page."];
+  }
+  const reached = votersUp(report);
   if (report.voters > 0 && reached * 2 <= report.voters) {
     const needed = Math.floor(report.voters / 2) + 1;
     const detail = `This node reaches ${reached} of ${counted(report.voters, "voter")}, and a quorum is ${needed}.`;
@@ -143,16 +148,15 @@ function showVerdict(state, [tone, headline, detail], found = []) {
 function showSummary(report) {
   const leader = leaderOf(report);
   const share = quotaShare(report);
-  const reached = report.nodes.filter((node) => !isDown(node) && isVoter(node)).length;
   setText(byId("node"), `node ${report.node}`);
   setText(byId("cluster"), report.cluster_id ? `cluster ${report.cluster_id}` : "");
 
   setText(byId("tolerates"), report.tolerates ?? NONE);
   byId("tolerates").dataset.tone = report.tolerates === 0 ? "warn" : "idle";
-  setText(byId("voters"), report.voters > 0 ? `${reached} of ${counted(report.voters, "voter")} up` : "no voters known");
+  setText(byId("voters"), report.voters > 0 ? `${votersUp(report)} of ${counted(report.voters, "voter")} up` : "no voters known");
 
-  setText(byId("leader"), leader ? nameOf(leader.id) : "None");
-  byId("leader").dataset.tone = leader ? "idle" : "bad";
+  setText(byId("leader"), leader ? nameOf(leader.id) : report.voters > 0 ? "None" : NONE);
+  byId("leader").dataset.tone = !leader && report.voters > 0 ? "bad" : "idle";
   const term = (leader ?? servingNode(report))?.term;
   setText(byId("term"), isNumber(term) ? `term ${whole(term)}` : "");
 
