@@ -1,0 +1,154 @@
+# Three members. docs/operations/kubernetes.md creates their Secrets, and bootstraps them with init.yaml.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftmap
+  labels:
+    app.kubernetes.io/name: raftmap
+spec:
+  clusterIP: None
+  # A member becomes ready only after it has found the others by name.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: raftmap
+  ports:
+    - { name: quic, port: 7001, protocol: UDP }
+    - { name: http, port: 7080, protocol: TCP }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raftmap
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: raftmap
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: raftmap
+spec:
+  serviceName: raftmap
+  replicas: 3
+  # A pod's index is its node id, and ids start at 1.
+  ordinals:
+    start: 1
+  # No member is ready without a quorum, so none may wait for another to start. Updates still go one pod at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: raftmap
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: raftmap
+    spec:
+      automountServiceAccountToken: false
+      # Variables for Services named raftmap-… would look like configuration.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: raftmap
+      initContainers:
+        # Pods of a StatefulSet all mount the same Secret. Only this container sees it, and passes on the pod's own identity.
+        - name: identity
+          image: registry.example.com/raftmap:0.3.0
+          command:
+            - sh
+            - -ec
+            - for file in ca.pem cert.pem key.pem; do install -m 600 "/secret/$RAFTMAP_ID-$file" "/identity/$file"; done
+          env:
+            - name: RAFTMAP_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: all-identities, mountPath: /secret, readOnly: true }
+            - { name: identity, mountPath: /identity }
+      containers:
+        - name: raftmap
+          image: registry.example.com/raftmap:0.3.0
+          args: [serve]
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            - name: RAFTMAP_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+            - { name: DOMAIN, value: "raftmap.$(NAMESPACE).svc" }
+            - { name: RAFTMAP_ADVERTISE, value: "$(POD).$(DOMAIN):7001" }
+            - { name: RAFTMAP_JOIN, value: "raftmap-1.$(DOMAIN):7001,raftmap-2.$(DOMAIN):7001,raftmap-3.$(DOMAIN):7001" }
+            - { name: RAFTMAP_LISTEN, value: "0.0.0.0:7001" }
+            - { name: RAFTMAP_HTTP, value: "0.0.0.0:7080" }
+            - { name: RAFTMAP_DIR, value: /var/lib/raftmap/data }
+            - { name: RAFTMAP_IDENTITY, value: /etc/raftmap/identity }
+            - { name: RAFTMAP_LOG_FORMAT, value: json }
+            # For commands run with kubectl exec.
+            - { name: RAFTMAP_SERVERS, value: "$(RAFTMAP_JOIN)" }
+          ports:
+            - { name: quic, containerPort: 7001, protocol: UDP }
+            - { name: http, containerPort: 7080, protocol: TCP }
+          # Also succeeds while the map is loading and without a quorum, which no restart would cure.
+          livenessProbe:
+            httpGet: { path: /livez, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # The answer can take longer than the default timeout of one second.
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 3
+            timeoutSeconds: 3
+            failureThreshold: 2
+          # The map's quota is derived from the memory limit. There is no CPU limit, because throttling delays heartbeats.
+          resources:
+            requests: { cpu: 500m, memory: 2Gi }
+            limits: { memory: 2Gi }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/raftmap }
+            - { name: identity, mountPath: /etc/raftmap/identity, readOnly: true }
+            - { name: scratch, mountPath: /tmp }
+      volumes:
+        - name: all-identities
+          secret: { secretName: raftmap-nodes, defaultMode: 0440 }
+        - name: identity
+          emptyDir: { medium: Memory, sizeLimit: 1Mi }
+        # For `backup --out -`.
+        - name: scratch
+          emptyDir: {}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        # The storage class must give a block device with ext4 or xfs, not a network file system.
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: { storage: 10Gi }
