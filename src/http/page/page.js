@@ -68,7 +68,7 @@ function findings(report) {
   const found = report.nodes.filter(trouble).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${trouble(node)}.`);
   if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
   if (report.waits_for) found.push(`A membership change is waiting for ${report.waits_for}.`);
-  if (!report.ready) found.push(`This node is not ready: ${report.not_ready ?? "no reason given"}.`);
+  if (!report.ready) found.push(`Not ready: ${report.not_ready ?? "no reason given"}.`);
   return found;
 }
 
@@ -110,7 +110,7 @@ function withoutLeader(report) {
   if (report.voters > 0 && reached * 2 <= report.voters) {
     const needed = Math.floor(report.voters / 2) + 1;
     const detail = `This node reaches ${reached} of ${counted(report.voters, "voter")}, and a quorum is ${needed}.`;
-    return ["bad", "No leader: the quorum is lost", `${detail} Unless the others are only cut off from this node, writes and linearizable reads fail.`];
+    return ["bad", "No leader, and no quorum in reach", `${detail} Unless the others are only cut off from this node, writes and linearizable reads fail.`];
   }
   return ["bad", "No leader", "Writes and linearizable reads wait or fail until a leader is elected."];
 }
@@ -162,7 +162,7 @@ function showSummary(report) {
 
   const isKnown = isNumber(report.used_bytes);
   setText(byId("used"), isKnown ? bytes(report.used_bytes) : NONE);
-  const withoutQuota = isKnown ? "no quota" : "not reported by a leader";
+  const withoutQuota = isKnown ? "no quota" : "";
   setText(byId("quota"), share === null ? withoutQuota : `of ${bytes(report.quota_bytes)} (${percent(share)})`);
   setText(byId("pairs"), isNumber(leader?.pairs) ? counted(leader.pairs, "key") : "");
   byId("usage").hidden = share === null;
@@ -201,7 +201,8 @@ function showMember(row, node, report) {
     setText(part(".rebuild span"), `${bytes(node.filled_bytes)} of ${bytes(node.fill_bytes)} (${percent(share)})`);
   }
   const notes = [
-    node.error,
+    // The row already says so.
+    node.error !== `${node.address} does not respond` && node.error,
     node.no_space && "its disk is full",
     node.waits_for,
     node.forgot && `its data directory was quarantined at its last start: ${node.forgot}`,
@@ -264,8 +265,10 @@ function showPlot(plot) {
     const series = at === 0 ? ".first" : ".second";
     const runs = runsOf(history, field);
     const points = (run) => run.map((sample) => `${x(sample)} ${y(sample[field])}`).join("L");
-    // With round caps, `h0` shows a run of one sample as a dot.
-    part(`.line${series}`).setAttribute("d", runs.map((run) => `M${points(run)}h0`).join(""));
+    part(`.line${series}`).setAttribute("d", runs.map((run) => `M${points(run)}`).join(""));
+    // A run of one sample has no line. With round caps, `h0` draws a dot.
+    const dots = runs.filter((run) => run.length === 1);
+    part(`.dots${series}`).setAttribute("d", dots.map((run) => `M${points(run)}h0`).join(""));
     if (plot.series.length === 1) {
       part(".area").setAttribute("d", runs.map((run) => `M${x(run[0])} ${HEIGHT}L${points(run)}V${HEIGHT}Z`).join(""));
     }
@@ -274,8 +277,8 @@ function showPlot(plot) {
   part(".cursor").setAttribute("d", isPointing ? `M${x(chosen)} 0V${HEIGHT}` : "");
   setText(part(".top"), values.length > 0 ? plot.format(top) : "");
   setText(part(".empty"), values.length > 0 ? "" : history.length > 0 ? plot.empty : "No samples yet.");
-  setText(part(".from"), `${duration(span)} earlier`);
-  setText(part(".to"), clock(latest.at - (isPointing ? chosen.age_s * 1000 : 0)));
+  setText(part(".from"), isPointing ? "" : `${duration(span)} earlier`);
+  setText(part(".to"), isPointing ? `at ${clock(latest.at - chosen.age_s * 1000)}` : clock(latest.at));
 }
 
 function addPlot(plot) {
