@@ -175,5 +175,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: raftmap, cluster: a, instance: n1 }
             exp_annotations:
-              summary: "More than 1% of the syncs on n1 take over 100 ms"
+              summary: "The 99th percentile of sync times on n1 is above 100 ms"
               description: "Every write waits for a quorum of disks. Check this disk, and what else uses it."

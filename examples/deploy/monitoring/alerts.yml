@@ -74,5 +74,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "More than 1% of the syncs on {{ $labels.instance }} take over 100 ms"
+          summary: "The 99th percentile of sync times on {{ $labels.instance }} is above 100 ms"
           description: "Every write waits for a quorum of disks. Check this disk, and what else uses it."
