@@ -55,6 +55,7 @@ enum Query {
     Cluster,
 }
 
+type Latest = tokio::sync::Mutex<Option<(Instant, Reply)>>;
 type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 #[derive(Default)]
@@ -64,11 +65,11 @@ pub(super) struct Site {
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
     history: Mutex<History>,
     /// The latest response to each [`Query`]. Requests wait here while one of them asks the node.
-    latest: [tokio::sync::Mutex<Option<(Instant, Reply)>>; 4],
+    latest: [Arc<Latest>; 4],
 }
 
 impl Site {
-    pub(super) async fn respond(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let Reply(code, kind, body) = match path {
             _ if method != Method::GET && method != Method::HEAD => {
                 Reply::line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
@@ -106,20 +107,25 @@ impl Site {
         lock(&self.monitor).clone()
     }
 
-    async fn cached(&self, query: Query) -> Reply {
+    async fn cached(self: &Arc<Self>, query: Query) -> Reply {
         let Some(monitor) = self.monitor() else {
             return Reply::unavailable("the node is loading its data directory");
         };
-        let mut latest = self.latest[query as usize].lock().await;
+        let mut latest = self.latest[query as usize].clone().lock_owned().await;
         if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
             return reply.clone();
         }
-        let reply = match timeout(NODE_TIMEOUT, self.ask(query, &monitor)).await {
-            Ok(reply) => reply.unwrap_or_else(|error| Reply::unavailable(chain(&error))),
-            Err(_) => Reply::unavailable("the node does not respond: its disk may hang"),
-        };
-        *latest = Some((Instant::now(), reply.clone()));
-        reply
+        // In a task of its own: if it ended with this connection, the next request would start over.
+        let site = self.clone();
+        let refreshed = tokio::spawn(async move {
+            let reply = match timeout(NODE_TIMEOUT, site.ask(query, &monitor)).await {
+                Ok(reply) => reply.unwrap_or_else(|error| Reply::unavailable(chain(&error))),
+                Err(_) => Reply::unavailable("the node does not respond: its disk may hang"),
+            };
+            *latest = Some((Instant::now(), reply.clone()));
+            reply
+        });
+        refreshed.await.unwrap_or_else(Reply::unavailable)
     }
 
     async fn ask(&self, query: Query, monitor: &Monitor) -> Result<Reply> {

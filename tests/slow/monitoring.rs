@@ -90,7 +90,7 @@ async fn a_node_is_live_without_a_quorum_and_ready_only_with_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_clients_neither_lock_out_a_probe_nor_use_up_descriptors() {
+async fn many_clients_neither_lock_out_a_probe_nor_load_the_node() {
     let mut cluster = Cluster::prepare(1, &[]);
     let address = spawn(&mut cluster, 1);
     once(address, "/readyz", 200);
@@ -101,6 +101,19 @@ async fn idle_clients_neither_lock_out_a_probe_nor_use_up_descriptors() {
     assert!(descriptors() < before + 150, "{} after {before}", descriptors());
     cluster.call(&["put", "k", "v", "--timeout", "30s"]).code(0);
     drop(idle);
+
+    // However many ask, and hang up without the response, the node is asked a few times a second.
+    let asked = || metric(&once(address, "/metrics", 200), r#"raftmap_requests_total{op="other"}"#).unwrap();
+    let (begun, before) = (Instant::now(), asked());
+    let impatient = Vec::from_iter((0..400).map(|_| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.write_all(b"GET /status HTTP/1.1\r\n\r\n").map(|()| stream).ok()
+    }));
+    drop(impatient);
+    once(address, "/status", 200);
+    std::thread::sleep(Duration::from_millis(300));
+    let growth = asked() - before;
+    assert!(growth < 60.0 * (1.0 + begun.elapsed().as_secs_f64()), "{growth} in {:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
