@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, PATIENCE, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_voter_that_does_not_lead_saves_the_latest_write_and_hands_it_on() {
@@ -25,6 +25,10 @@ async fn a_voter_that_does_not_lead_saves_the_latest_write_and_hands_it_on() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(patient(&cluster).get("late").await.unwrap().is_some());
-    let asked = cluster.call(&["member", "lead", "3", "--timeout", "50s"]).code(1);
+    let (server, operator) =
+        (cluster.addresses[&2].to_string(), cluster.dir.path().join("identity-2").display().to_string());
+    let asked =
+        run(&["member", "lead", "3", "--timeout", "50s", "--servers", &server, "--identity", &operator])
+            .code(1);
     assert!(asked.stderr.contains("runs with --no-lead"), "{asked:?}");
 }

@@ -11,6 +11,8 @@ use crate::raft::{PeerStatus, RoleKind};
 
 /// A successor was heard at most this long ago. Writes are refused during a transfer, so none is tried towards a silent member.
 const HEARD_MS_MAX: u64 = 100;
+/// A new leader waits this long, so that a client that asked for it hears why it will not stay.
+const HOLD: Duration = Duration::from_millis(250);
 /// The shortest and the longest pause between two transfers.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
@@ -21,28 +23,30 @@ pub(super) struct NoLead {
     at: Duration,
     /// The time until the next may begin.
     pause: Duration,
+    /// The latest tick at which this node did not lead.
+    followed_at: Duration,
 }
 
 impl NoLead {
     fn is_due(&self, now: Duration) -> bool {
-        now >= self.at + self.pause
+        now >= self.at + self.pause && now >= self.followed_at + HOLD
     }
 
     /// The successor, in turn. The pause doubles while transfers fail, or leadership comes back from another such voter.
     fn begin(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
         let to = *able.iter().find(|id| Some(**id) > self.to).or(able.first())?;
         let is_again = now < self.at + 2 * self.pause;
-        *self = Self {
-            to: Some(to),
-            at: now,
-            pause: if is_again { PAUSES.1.min(2 * self.pause) } else { PAUSES.0 },
-        };
+        self.pause = if is_again { PAUSES.1.min(2 * self.pause) } else { PAUSES.0 };
+        (self.to, self.at) = (Some(to), now);
         Some(to)
     }
 }
 
 impl Replica {
     pub(super) fn give_up_lead(&mut self, now: Duration) {
+        if self.soft.role != RoleKind::Leader {
+            self.no_lead.followed_at = now;
+        }
         // The commit index is known only once an entry of this term is applied.
         let leads = self.soft.role == RoleKind::Leader && self.map.applied().term == self.soft.term;
         if !self.config.no_lead
@@ -74,7 +78,7 @@ mod tests {
     fn successors_take_turns_and_repeated_transfers_back_off() {
         let (mut no_lead, able) = (NoLead::default(), [NodeId(1), NodeId(2)]);
         let mut due = |second| {
-            let now = Duration::from_secs(second);
+            let now = HOLD + Duration::from_secs(second);
             no_lead.is_due(now).then(|| no_lead.begin(now, &able)).flatten().map(|to| (second, to.0))
         };
         let transfers: Vec<_> = (0..200).chain(1_000..1_002).filter_map(&mut due).collect();

@@ -116,6 +116,14 @@ impl Replica {
     }
 
     fn admin_request(&mut self, admin_request: &AdminRequest, host: &impl Host) -> Result<Answer, Refusal> {
+        if let AdminRequest::Lead(Some(to)) = admin_request
+            && self.config.no_lead
+            && *to == self.raft.status().id
+        {
+            let why =
+                format!("node {to} runs with --no-lead, and transfers leadership again: name another node");
+            return Err(Refusal::AdminRequest(AdminError::Refused(why)));
+        }
         if let AdminRequest::Revoke(key) = admin_request
             && self.soft.role == RoleKind::Leader
         {
