@@ -28,7 +28,7 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::congestion::LossTolerantCubic;
 use crate::identity::rights::USAGE_DER;
-use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME};
+use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME, is_restricted};
 use crate::limits::Limits;
 
 /// The application protocol of a connection, negotiated by ALPN.
@@ -318,7 +318,7 @@ impl Clockless {
                 )
                 .is_ok()
         };
-        Certified::is_restricted(leaf) && EndEntityCert::try_from(leaf).is_ok_and(is_valid)
+        is_restricted(leaf) && EndEntityCert::try_from(leaf).is_ok_and(is_valid)
     }
 }
 
@@ -523,4 +523,24 @@ pub(crate) fn bind(addr: SocketAddr, wanted: usize) -> std::io::Result<(UdpSocke
     socket.bind(&addr.into())?;
     let got = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);
     Ok((socket.into(), (got < wanted).then_some(got)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The standard verifier is that of every Redis listener, and of the QUIC port of earlier releases.
+    #[test]
+    fn only_this_release_s_verifier_accepts_a_restricted_client_and_only_of_its_own_ca() {
+        let (ours, theirs) = (crate::Authority::new().unwrap(), crate::Authority::new().unwrap());
+        let verifier = Clockless::of(&ours.issue(&Role::Node(1)).unwrap()).unwrap();
+        let verdicts = |authority: &crate::Authority, name: &str| {
+            let client = authority.issue_for(ours.cluster(), &Role::Client(name.into())).unwrap();
+            let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.0];
+            verifiers.map(|verifier| verifier.verify_client_cert(client.certificate(), &[], MOMENT).is_ok())
+        };
+        assert_eq!(verdicts(&ours, "app"), [true, true]);
+        assert_eq!(verdicts(&ours, "app?v=1&read="), [true, false]);
+        assert_eq!(verdicts(&theirs, "app?v=1&read="), [false, false]);
+    }
 }

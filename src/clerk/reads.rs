@@ -154,8 +154,11 @@ impl Clerk {
         }
     }
 
-    /// The read index: a commit index that covers every write acknowledged before this call.
-    pub(crate) async fn read_index(&self) -> Result<u64> {
+    /// A log index that covers every write acknowledged before this call, as a quorum confirms. Reads no key.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn read_index(&self) -> Result<u64> {
         self.index(Reads::Newest).await
     }
 

@@ -52,6 +52,7 @@ fn calls_under_app(clerk: &Clerk) -> Vec<(&str, Needs, Running<'_>)> {
     }
     calls! {
         Nothing: clerk.len();
+        Nothing: clerk.read_index();
         Nothing: clerk.members();
         Nothing: clerk.quota();
         Read: clerk.get("app/k");
@@ -72,6 +73,8 @@ fn calls_under_app(clerk: &Clerk) -> Vec<(&str, Needs, Running<'_>)> {
         Read: clerk.transact(|attempt| async move { attempt.get("app/k").await });
         Write: clerk.put("app/k", "v");
         Write: clerk.within("app/").put("k", "v");
+        Write: async { clerk.put_many([("app/k", "v")]).await.map_err(|mut failed| failed.results.remove(0).unwrap_err()) };
+        Write: clerk.register("app/service", "v", TTL);
         Write: clerk.append("app/k", "v");
         Write: clerk.compare_and_put("app/k", 1, "v");
         Write: clerk.delete("app/k");
@@ -189,6 +192,14 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
     }
     assert_eq!(cluster.clerk().with_deadline(PATIENCE).len().await.unwrap(), 0);
     as_client("writes-app", "lock app/job --timeout 30s -- true").code(0);
+    as_client("reads-app", "export --prefix app/ --timeout 30s").code(0);
+    as_client("", "cert client --cluster authority --name jobs --write mapreduce/ --out jobs").code(0);
+    as_client(
+        "jobs",
+        &mapreduce.replace("SERVERS", &cluster.addresses[&1].to_string()).replace("--out out", "--out done"),
+    )
+    .code(0);
+    as_client("", "cert client --cluster authority --name jobs?v=1 --out never").code(2);
     as_client("reads-all", "export --timeout 30s").code(0);
     as_client("reads-app", "status --timeout 30s").code(0);
     assert!(as_client("", "cert show writes-app").code(0).text().contains("read=other/&write=app/"));

@@ -38,7 +38,12 @@ pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), Identit
 /// # Errors
 /// [`IdentityError::ClientName`] if the name is invalid; otherwise as [`issue_node`].
 pub fn issue_client(cluster_dir: &Path, name: &str, out: &Path) -> Result<(), IdentityError> {
-    Authority::load(cluster_dir)?.issue_to(&Role::Client(name.into()), out)
+    Authority::load(cluster_dir)?.issue_to(&Role::Client(plain(name)?.into()), out)
+}
+
+/// Checks a client's name, which must not bring rights of its own.
+fn plain(name: &str) -> Result<&str, IdentityError> {
+    if name::is_client_name(name) { Ok(name) } else { Err(IdentityError::ClientName { name: name.into() }) }
 }
 
 /// As [`issue_client`], for a client that may access only what `rights` allow. Members before version 0.3.0 refuse it.
@@ -51,10 +56,7 @@ pub fn issue_restricted_client(
     rights: &Rights,
     out: &Path,
 ) -> Result<(), IdentityError> {
-    if !name::is_client_name(name) {
-        return Err(IdentityError::ClientName { name: name.into() });
-    }
-    issue_client(cluster_dir, &format!("{name}?{rights}"), out)
+    Authority::load(cluster_dir)?.issue_to(&Role::Client(format!("{}?{rights}", plain(name)?)), out)
 }
 
 /// A cluster's certificate authority (CA), with its private key.

@@ -36,6 +36,7 @@ pub use authority::{Authority, issue_client, issue_node, issue_restricted_client
 pub use dev::{dev_identity, dev_identity_beside, is_loopback};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
+pub(crate) use name::is_restricted;
 pub use name::{ClusterId, Name, Role};
 pub use rights::{Rights, RightsError};
 pub use shown::{Shown, show};
@@ -321,11 +322,6 @@ pub struct Certified {
 }
 
 impl Certified {
-    /// Whether the certificate names a client with [`Rights`].
-    pub(crate) fn is_restricted(certificate: &CertificateDer<'_>) -> bool {
-        Self::read(certificate).is_ok_and(|certified| certified.name.role.rights().is_some())
-    }
-
     /// Reads the name from a certificate whose chain was verified already.
     pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         name::read(certificate).map(|(name, fingerprint)| Certified { name, fingerprint })

@@ -126,6 +126,17 @@ pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<(Name, [u8; 32]),
     Ok((name, *blake3::hash(parsed.public_key().raw).as_bytes()))
 }
 
+/// Whether any of a certificate's names claims rights, even malformed ones or those of a later version.
+pub(crate) fn is_restricted(certificate: &CertificateDer<'_>) -> bool {
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
+    let claims = |name: &GeneralName<'_>| matches!(name, GeneralName::URI(uri) if uri.starts_with(SCHEME) && uri.contains('?'));
+    parsed
+        .subject_alternative_name()
+        .ok()
+        .flatten()
+        .is_some_and(|names| names.value.general_names.iter().any(claims))
+}
+
 /// A certificate's `notBefore`, in seconds since the Unix epoch. 0 if it is earlier or cannot be parsed.
 pub(super) fn begins(certificate: &CertificateDer<'_>) -> u64 {
     let parsed = X509Certificate::from_der(certificate);
@@ -217,6 +228,14 @@ mod tests {
         assert!(read(&certificate(&[&one, &two])).unwrap_err().contains("more than one"));
         assert!(read(&certificate(&[])).is_err());
         assert!(read(&certificate(&["https://example.org/node/1"])).is_err());
+    }
+
+    #[test]
+    fn rights_that_cannot_be_read_still_restrict() {
+        let (plain, later) =
+            (format!("raftmap://{CLUSTER}/client/a"), format!("raftmap://{CLUSTER}/client/a?v=2"));
+        assert!(is_restricted(&certificate(&[&plain, &later])));
+        assert!(!is_restricted(&certificate(&[&plain, "https://example.org/?a"])));
     }
 
     #[test]

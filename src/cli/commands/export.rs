@@ -36,6 +36,9 @@ pub(crate) struct Args {
     /// Export this backup file instead, without contacting a server
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
+    /// Export only the keys with this prefix
+    #[arg(long)]
+    prefix: Option<std::ffi::OsString>,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -50,7 +53,7 @@ impl Source {
     async fn index(&self) -> raftmap::Result<u64> {
         match self {
             // Any key will do, even an absent one: only the index matters.
-            Self::Cluster(clerk) => Ok(clerk.get_with_index("index").await?.0),
+            Self::Cluster(clerk) => Ok(clerk.read_index().await?),
             Self::Backup(contents) => Ok(contents.backup().index),
         }
     }
@@ -103,7 +106,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
         None => Source::Cluster(args.cluster.connect()?),
     };
     let mut list = List::new(ListStyle::JsonLines, "pairs");
-    let mut scan = Scan::prefix("");
+    let mut scan = Scan::prefix(args.prefix.unwrap_or_default().as_encoded_bytes());
     let index = source.index().await?;
     let mut progress = Progress::new(Live::unless_printing());
     let (mut count, mut bytes) = (0, 0);

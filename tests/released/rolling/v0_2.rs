@@ -66,7 +66,7 @@ async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restricted_certificate_gets_nothing_from_the_release() {
+async fn a_restricted_certificate_gets_nothing_from_either_release() {
     let (folder, new) = (tempfile::tempdir().unwrap(), Program::new());
     let path = |name: &str| folder.path().join(name).display().to_string();
     new.run(["cert", "new-cluster", "--out", &path("ca")], 0);
@@ -92,7 +92,11 @@ async fn a_restricted_certificate_gets_nothing_from_the_release() {
     );
     let mut cluster =
         Cluster::new(folder.path(), Kind { name: "data", nodes: 1, development: false, settings: &[] });
-    for (program, code) in [(RELEASE.server(), 4), (new.clone(), 0)] {
+    for (program, code) in [
+        (Release { version: "0.1", has_member_command: false }.server(), 4),
+        (RELEASE.server(), 4),
+        (new.clone(), 0),
+    ] {
         cluster.start_all(&program);
         cluster.settle().await;
         new.run(["put", "k", "v", "--servers", &cluster.servers(), "--identity", &path("restricted")], code);

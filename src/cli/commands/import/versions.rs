@@ -37,7 +37,7 @@ impl<'a> Versions<'a> {
         let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
             return Ok(());
         };
-        self.reached = self.clerk.get_with_index("i").await?.0;
+        self.reached = self.clerk.read_index().await?;
         match version.saturating_sub(self.reached) {
             entries if entries <= self.allowance => Ok(()),
             entries => Err(Failure::not_done(format!(
@@ -54,8 +54,7 @@ impl<'a> Versions<'a> {
         if !self.is_behind() || versions.is_empty() {
             return Ok(());
         }
-        // Any key will do, even an absent one: only the index matters.
-        self.reached = self.clerk.get_with_index("i").await?.0;
+        self.reached = self.clerk.read_index().await?;
         let limit = self.reached.saturating_add(self.allowance);
         let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
         while self.reached < target {
