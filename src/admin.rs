@@ -102,6 +102,16 @@ pub(crate) async fn report_through(
     server: SocketAddr,
     timeout: Duration,
 ) -> Result<NodeReport> {
+    let (report, asked) = ask_parts(endpoint, server, timeout).await;
+    report.ok_or_else(|| asked.err().unwrap_or(Error::NoAnswer { deadline: timeout }))
+}
+
+/// The parts of a report that arrived, and why the others did not.
+async fn ask_parts(
+    endpoint: ClientEndpoint,
+    server: SocketAddr,
+    timeout: Duration,
+) -> (Option<NodeReport>, Result<()>) {
     let mut report = None;
     let asked = within(timeout, async {
         let mut conversation = Conversation::begin(server, endpoint, timeout).await?;
@@ -112,15 +122,23 @@ pub(crate) async fn report_through(
         Ok(())
     })
     .await;
-    report.ok_or_else(|| asked.err().unwrap_or(Error::NoAnswer { deadline: timeout }))
+    (report, asked)
 }
 
-/// Whether the node at `server` is ready. A quorum has `timeout` to confirm the leader and the node to catch up.
+/// Whether the node at `server` is ready. A quorum has `timeout` to confirm the leader and the node to catch up. The caller
+/// must be able to reach the leader too.
 ///
 /// # Errors
 /// As [`status`].
 pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Readiness> {
-    Clerk::connect(&[server], options)?.readiness_of(|| report(server, options, timeout), timeout).await
+    // A part that was lost must not pass for one that an earlier release lacks.
+    let whole_report = || async move {
+        match ask_parts(options.endpoint(&[server.into()])?, server, timeout).await {
+            (Some(report), Ok(()) | Err(Error::Unsupported(_))) => Ok(report),
+            (_, asked) => Err(asked.err().unwrap_or(Error::NoAnswer { deadline: timeout })),
+        }
+    };
+    Clerk::connect(&[server], options)?.readiness_of(whole_report, timeout).await
 }
 
 /// The applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The digest is equal on

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::Clerk;
-use super::error::Result;
+use super::error::{Error, Result};
 use crate::wire::report::{NodeReport, Readiness};
 
 /// Between two looks at a node that is catching up. A follower learns of a commit a tick or two after the leader.
@@ -18,7 +18,10 @@ impl Clerk {
         F: Future<Output = Result<NodeReport>>,
     {
         let begun = Instant::now();
-        let committed = self.with_deadline(timeout).read_index().await.ok();
+        let committed = match self.with_deadline(timeout).read_index().await {
+            Err(busy @ Error::Busy(_)) => return Err(busy),
+            committed => committed.ok(),
+        };
         loop {
             match report().await?.readiness(committed) {
                 Readiness::CatchingUp { .. } if begun.elapsed() < timeout => sleep(PAUSE).await,

@@ -90,7 +90,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a node
-    Serve(serve::Args),
+    Serve(Box<serve::Args>),
     /// Bootstrap a cluster on nodes that were started with --join
     Init(init::Args),
     /// Store a value under a key
@@ -207,7 +207,7 @@ pub(crate) fn main() -> ExitCode {
 async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
     signals::fail_large_writes().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
     let ended = match command {
-        Command::Serve(args) => serve::run(args).await,
+        Command::Serve(args) => serve::run(*args).await,
         Command::Init(args) => init::run(args, style).await,
         Command::Put(args) => args.run(style).await,
         Command::Append(args) => args.run(style).await,

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::client::{Answer, Ask, Metrics, NodeStatus};
-use super::cluster::ClusterInfo;
+use super::cluster::{BootstrapState, ClusterInfo};
 use super::members::{MemberRole, Members, NodeInfo};
 
 /// All that one node reports about itself. A part is `None` if the node's version lacks it, or if it did not arrive in time.
@@ -91,12 +91,26 @@ impl NodeReport {
         let waits_for = self.node_info.as_ref().and_then(|info| info.waits_for.clone());
         // Version 0.1.0 lists no members, and has only voters.
         if waits_for.is_some() || self.members.as_ref().is_some_and(|members| !self.is_seated(members)) {
-            return Readiness::NotAMember { waits_for };
+            return Readiness::NotAMember {
+                waits_for: waits_for.or_else(|| self.without_log().map(str::to_owned)),
+            };
         }
         match committed.filter(|_| self.status.leader.is_some()) {
             None => Readiness::NoLeader,
             Some(committed) if committed <= self.status.applied.0 => Readiness::Ready,
             Some(committed) => Readiness::CatchingUp { behind: committed - self.status.applied.0 },
+        }
+    }
+
+    /// Why the node has no log yet.
+    fn without_log(&self) -> Option<&'static str> {
+        match self.cluster_info.as_ref()?.state {
+            BootstrapState::AwaitsInit => {
+                Some("this node has no log, and waits for raftmap init or for a leader")
+            }
+            BootstrapState::AwaitsPeers => Some("this node has no log, and waits for its peers"),
+            BootstrapState::AwaitsLeader => Some("this node waits until a leader has sent it the data"),
+            BootstrapState::Initializing | BootstrapState::HasLog => None,
         }
     }
 

@@ -24,7 +24,8 @@ Exit codes: 0 at least one server responded, 1 the servers have different cluste
 responded, or none has the id given by --cluster-id.
 
 With --ready, 1 also means that a server is not ready. A ready server is a voter or a learner, has a leader that a quorum has just \
-confirmed, and has applied every acknowledged write. Wait for that after each step of a rolling restart.
+confirmed, and has applied every acknowledged write. Wait for that after each step of a rolling restart. The command must be able to \
+reach the leader too.
 
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
