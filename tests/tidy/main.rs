@@ -17,7 +17,7 @@ use std::sync::OnceLock;
 
 use rules::Source;
 
-/// Every text file of the repository, with its path from the root.
+/// Every text file of the repository, with its path from the root; and every picture, as if it were empty.
 fn files() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
@@ -38,7 +38,9 @@ fn collect(root: &Path, folder: &Path, found: &mut Vec<(String, String)>) {
         }
         if path.is_dir() {
             collect(root, &path, found);
-        } else if let Ok(content) = fs::read_to_string(&path) {
+        } else if let Some(content) =
+            fs::read_to_string(&path).ok().or(name.ends_with(".png").then(String::new))
+        {
             let inside = path.strip_prefix(root).expect("below the root");
             found.push((inside.to_string_lossy().into_owned(), content));
         }
