@@ -111,8 +111,16 @@ impl Lab {
     /// millisecond between the word to stop and the end of the process. The course allows for eleven seconds.
     #[track_caller]
     fn stop_all_under_load(&mut self, leader: usize) -> Vec<Ticket> {
+        let last = |lab: &Self| lab.status(leader).expect("runs").last.index;
+        let before = last(self);
         let mut waiting = self.submit(leader, 50, &no_op());
-        self.run(millis(1));
+        // No longer than until they are in the log: fast disks commit them within a millisecond.
+        for _ in 0..100 {
+            if last(self) > before {
+                break;
+            }
+            self.run(millis(1) / 100);
+        }
         waiting.extend(self.submit(leader, 50, &no_op()));
         self.stop_all();
         let told: Vec<Told> = waiting.iter().map(|ticket| self.told(*ticket)).collect();
