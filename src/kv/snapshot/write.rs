@@ -1,6 +1,5 @@
 //! A point-in-time view of the state, serialized while the map keeps changing.
 
-use std::mem;
 use std::sync::Arc;
 
 use imbl::ordmap;
@@ -12,8 +11,8 @@ use crate::kv::command::{LogTime, SessionId};
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::key::Key;
-use crate::kv::store::page::PAGE_BYTES;
-use crate::kv::store::tree::Pages;
+use crate::kv::store::page::{PAGE_BYTES, Page};
+use crate::kv::store::tree::IntoPages;
 
 /// A chunk ends with the record that fills it to this many bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -37,12 +36,24 @@ impl Image {
 
     /// The content of a snapshot, for [`Restore`](crate::kv::Restore): never empty, in lazily built chunks of at most 64 KiB plus
     /// one record. Equal states give equal chunks.
-    pub fn chunks(&self) -> Chunks<'_> {
-        let mut start = vec![self.machine.version];
-        Head::of(&self.machine).put(self.machine.version, &mut start);
-        let pages = self.machine.pairs.tree.pages_from(&[]);
-        let (sessions, ttls) = (self.machine.sessions.table.iter(), self.machine.pairs.ttls.ends.iter());
-        Chunks { start, pages, pairs: format::Pairs(&[]), sessions, ttls }
+    pub fn chunks(&self) -> Chunks {
+        self.clone().into_chunks()
+    }
+
+    /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
+    pub fn into_chunks(self) -> Chunks {
+        let machine = self.machine;
+        let mut start = vec![machine.version];
+        Head::of(&machine).put(machine.version, &mut start);
+        let (sessions, ttls) = (machine.sessions.table.into_iter(), machine.pairs.ttls.ends.into_iter());
+        Chunks {
+            start,
+            pages: machine.pairs.tree.into_pages(),
+            page: Page::default(),
+            read: 0,
+            sessions,
+            ttls,
+        }
     }
 
     /// BLAKE3 of the content.
@@ -57,32 +68,36 @@ impl Image {
 }
 
 /// The content of an [`Image`], piece by piece.
-pub struct Chunks<'a> {
+pub struct Chunks {
     /// The version and the head, until the first chunk takes them.
     start: Vec<u8>,
-    pages: Pages<'a>,
-    /// The remaining pairs of the current page.
-    pairs: format::Pairs<'a>,
-    sessions: ordmap::Iter<'a, SessionId, Arc<Session>, DefaultSharedPtr>,
-    ttls: ordmap::Iter<'a, Key, LogTime, DefaultSharedPtr>,
+    pages: IntoPages,
+    page: Page,
+    /// The bytes of `page` that are in chunks already.
+    read: usize,
+    sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
+    ttls: ordmap::ConsumingIter<Key, LogTime, DefaultSharedPtr>,
 }
 
-impl Chunks<'_> {
+impl Chunks {
     /// Appends the next record, or all that are left of a page if they fit; `false` where there is none.
     fn put_next(&mut self, chunk: &mut Vec<u8>) -> bool {
-        if self.pairs.0.is_empty()
+        if self.read == self.page.records().len()
             && let Some(page) = self.pages.next()
         {
-            self.pairs = page.pairs();
+            (self.page, self.read) = (page, 0);
         }
-        if !self.pairs.0.is_empty() && chunk.len() + self.pairs.0.len() <= CHUNK_BYTES {
-            chunk.extend_from_slice(mem::take(&mut self.pairs.0));
-        } else if let Some(pair) = self.pairs.next() {
+        let unread = &self.page.records()[self.read..];
+        if !unread.is_empty() && chunk.len() + unread.len() <= CHUNK_BYTES {
+            chunk.extend_from_slice(unread);
+            self.read += unread.len();
+        } else if let Some(pair) = format::Pairs(unread).next() {
             pair.put(chunk);
+            self.read += pair.length();
         } else if let Some((id, session)) = self.sessions.next() {
-            put_session(chunk, *id, session);
+            put_session(chunk, id, &session);
         } else if let Some((key, end)) = self.ttls.next() {
-            put_life(chunk, key, *end);
+            put_life(chunk, &key, end);
         } else {
             return false;
         }
@@ -98,7 +113,7 @@ impl Chunks<'_> {
     }
 }
 
-impl Iterator for Chunks<'_> {
+impl Iterator for Chunks {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {

@@ -8,7 +8,7 @@
 
 use std::hint::black_box;
 use std::sync::Arc;
-use std::{iter, slice};
+use std::{iter, mem, slice, vec};
 
 use smallvec::SmallVec;
 
@@ -121,6 +121,11 @@ impl Tree {
             way.push(later.iter());
             branch = below;
         }
+    }
+
+    /// All pages in order. The iterator keeps none that it has passed.
+    pub(in crate::kv) fn into_pages(self) -> IntoPages {
+        IntoPages { way: vec![vec![Child::Branch(self.root)].into_iter()] }
     }
 
     /// The number of branches, each checked against the rules of the tree.
@@ -322,6 +327,32 @@ impl<'a> Iterator for Pages<'a> {
                 Some(Child::Branch(branch)) => {
                     touch(branch.children.iter().map(Child::holders));
                     self.way.push(branch.children.iter());
+                }
+                Some(Child::Page(page)) => return Some(page),
+                None => {
+                    self.way.pop();
+                }
+            }
+        }
+    }
+}
+
+/// The pages of a [`Tree`] that is consumed.
+pub(in crate::kv) struct IntoPages {
+    /// The remaining children of each branch on the path from the root.
+    way: Vec<vec::IntoIter<Child>>,
+}
+
+impl Iterator for IntoPages {
+    type Item = Page;
+
+    fn next(&mut self) -> Option<Page> {
+        loop {
+            match self.way.last_mut()?.next() {
+                Some(Child::Branch(branch)) => {
+                    let mut branch = Arc::unwrap_or_clone(branch);
+                    touch(branch.children.iter().map(Child::holders));
+                    self.way.push(mem::take(&mut branch.children).into_iter());
                 }
                 Some(Child::Page(page)) => return Some(page),
                 None => {

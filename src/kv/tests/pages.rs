@@ -159,3 +159,17 @@ fn keys_that_only_rise_fill_their_pages() {
     let (pages, bytes) = (pairs.tree.pages_from(&[]).count(), 10_000 * (17 + 4 + 50));
     assert!(pages * PAGE_BYTES * 9 / 10 < bytes, "{pages} pages for {bytes} bytes");
 }
+
+#[test]
+fn a_tree_that_is_consumed_gives_all_pages_and_keeps_none_that_it_has_given() {
+    let mut pairs = Pairs::default();
+    (0..10_000_u32).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1));
+    let frozen = pairs.tree.clone();
+    (0..10_000_u32).step_by(100).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1));
+    let mut consumed = frozen.into_pages();
+    for page in pairs.tree.pages_from(&[]) {
+        assert_eq!(consumed.next().unwrap().records(), page.records());
+        assert_eq!(page.holders(), 1);
+    }
+    assert!(consumed.next().is_none());
+}

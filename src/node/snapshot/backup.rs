@@ -72,7 +72,7 @@ impl Images {
         let (parts, wanted) = channel();
         let thread = std::thread::Builder::new().name("raftmap-image".into());
         let thread =
-            thread.spawn(move || give_out(client, &image, &wanted, &shared)).map_err(|_| Refusal::Busy)?;
+            thread.spawn(move || give_out(client, image, &wanted, &shared)).map_err(|_| Refusal::Busy)?;
         self.next += 1;
         self.held.insert(number, Held { client, parts, thread });
         Ok(Answer::Image { image: number, position, cluster: self.cluster, membership, configuration })
@@ -93,8 +93,8 @@ impl Images {
 }
 
 /// Serves parts until the client disconnects or times out.
-fn give_out(holder: ClientId, image: &Image, wanted: &Receiver<(Asker, u64)>, shared: &Shared) {
-    let (mut parts, mut asked) = (Parts::new(image.chunks()), Instant::now());
+fn give_out(holder: ClientId, image: Image, wanted: &Receiver<(Asker, u64)>, shared: &Shared) {
+    let (mut parts, mut asked) = (Parts::new(image.into_chunks()), Instant::now());
     while shared.clients.has(holder) && asked.elapsed() < parts.timeout() {
         match wanted.recv_timeout(LOOK) {
             Ok((Asker { client, id }, offset)) => {
@@ -108,15 +108,15 @@ fn give_out(holder: ClientId, image: &Image, wanted: &Receiver<(Asker, u64)>, sh
 }
 
 /// An image's content in order. The latest part can be requested again.
-struct Parts<'a> {
-    chunks: Chunks<'a>,
+struct Parts {
+    chunks: Chunks,
     offset: u64,
     latest: Bytes,
     last: bool,
 }
 
-impl<'a> Parts<'a> {
-    fn new(chunks: Chunks<'a>) -> Self {
+impl Parts {
+    fn new(chunks: Chunks) -> Self {
         Self { chunks, offset: 0, latest: Bytes::new(), last: false }
     }
 

@@ -156,7 +156,7 @@ impl<F: Fs> Jobs<F> {
                 let mut pace = Pace::new(pause, Instant::now());
                 let wrote = |bytes| std::thread::sleep(pace.wrote(bytes, Instant::now()));
                 let (fs, guard) = (&self.fs, Some(&self.guard));
-                let result = write_paced(fs, &self.dir, self.cluster, &image, &configuration, guard, wrote);
+                let result = write_paced(fs, &self.dir, self.cluster, image, &configuration, guard, wrote);
                 let _stopping = self.shared.inbox.push(Lane::Own, written(result));
             }
             Job::SendSnapshot { peer, term, snapshot, configuration } => {
@@ -214,7 +214,7 @@ pub fn write<F: Fs>(
     configuration: &Configuration,
     guard: Option<&DirGuard<F>>,
 ) -> Result<SnapshotId, SnapshotError> {
-    write_paced(fs, dir, cluster, image, configuration, guard, drop)
+    write_paced(fs, dir, cluster, image.clone(), configuration, guard, drop)
 }
 
 /// As [`write()`], and calls `wrote` with the length of each chunk.
@@ -222,7 +222,7 @@ fn write_paced<F: Fs>(
     fs: &F,
     dir: &Path,
     cluster: ClusterId,
-    image: &Image,
+    image: Image,
     configuration: &Configuration,
     guard: Option<&DirGuard<F>>,
     mut wrote: impl FnMut(usize),
@@ -237,7 +237,7 @@ fn write_paced<F: Fs>(
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());
     }
-    for chunk in image.chunks() {
+    for chunk in image.into_chunks() {
         writer.write(&chunk)?;
         wrote(chunk.len());
     }
