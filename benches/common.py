@@ -34,13 +34,13 @@ class Processes:
 
 
 class Cluster(Processes):
-    """Three nodes with default settings. Node N speaks the Redis protocol on port PORT + 100 + N."""
+    """Three nodes with default settings, but for `flags`. Node N speaks the Redis protocol on port PORT + 100 + N."""
 
     IDS = (1, 2, 3)
     SERVERS = ",".join(f"127.0.0.1:{PORT + id}" for id in IDS)
 
-    def __init__(self, binary, data):
-        self.binary, self.data, self.nodes = binary, data, {}
+    def __init__(self, binary, data, *flags):
+        self.binary, self.data, self.flags, self.nodes = binary, data, flags, {}
 
     def __enter__(self):
         super().__enter__()
@@ -52,7 +52,8 @@ class Cluster(Processes):
     def serve(self, id):
         peers = ",".join(f"{id}=127.0.0.1:{PORT + id}" for id in self.IDS)
         self.nodes[id] = self.start(self.binary, "serve", "--id", id, "--dir", f"{self.data}/{id}", "--peers", peers,
-                                    "--listen", f"127.0.0.1:{PORT + id}", "--redis", f"127.0.0.1:{PORT + 100 + id}")
+                                    "--listen", f"127.0.0.1:{PORT + id}", "--redis", f"127.0.0.1:{PORT + 100 + id}",
+                                    *self.flags)
 
     def command(self, *words):
         return [self.binary, *words, "--json", "--servers", self.SERVERS]

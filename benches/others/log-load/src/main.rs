@@ -22,7 +22,8 @@ fn main() -> Result<(), Failed> {
     let (batch, bytes, seconds): (u64, usize, u64) = (batch.parse()?, bytes.parse()?, seconds.parse()?);
     let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
     let (mut wal, _) = open(OsFs, Path::new(dir), identity, Options::new(None, 1 << 20))?;
-    wal.recycle_segments(LOG_BYTES_MAX);
+    // As a node does with a fixed bound.
+    wal.recycle_segments(2 * LOG_BYTES_MAX);
     wal.push(0, Batch { hard_state: Some(HardState { term: Term(1), vote: None }), ..Batch::default() })?;
     // As in a node, another thread makes the next files.
     let ((chores, to_do), (done, results)) = (channel::<Chore<OsFs>>(), channel());
