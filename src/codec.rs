@@ -272,6 +272,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a varint, which must be in its canonical (shortest) encoding.
+    #[inline]
     pub(crate) fn number(&mut self) -> Option<u64> {
         let [first] = self.array()?;
         let (number, least) = match first {
@@ -284,12 +285,32 @@ impl<'a> Reader<'a> {
         (number >= least).then_some(number)
     }
 
+    #[inline]
     pub(crate) fn octets(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.number()?).ok()?;
         let (octets, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(octets)
     }
+}
+
+/// Appends a varint, as [`Reader::number`] reads it.
+#[inline]
+pub(crate) fn put_number(out: &mut Vec<u8>, number: u64) {
+    let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
+    match number {
+        ..=250 => out.push(a),
+        251..=0xFFFF => out.extend_from_slice(&[251, a, b]),
+        0x1_0000..=0xFFFF_FFFF => out.extend_from_slice(&[252, a, b, c, d]),
+        _ => out.extend_from_slice(&[253, a, b, c, d, e, f, g, h]),
+    }
+}
+
+/// Appends a byte string, as [`Reader::octets`] reads it.
+#[inline]
+pub(crate) fn put_octets(out: &mut Vec<u8>, octets: &[u8]) {
+    put_number(out, octets.len() as u64);
+    out.extend_from_slice(octets);
 }
 
 #[cfg(test)]

@@ -66,6 +66,8 @@ async fn a_put_among_many_costs_little() -> Result<(), Box<dyn Error>> {
         "a put took {syncs:.2} fdatasyncs, {datagrams:.2} datagrams and {allocations:.1} allocations on three members \
          together, and on each {written:.2} bytes for each of its own"
     );
+    let batches = grown("node_write_batches");
+    assert!((1.0..PUTS as f64 / 2.0).contains(&batches), "{batches} write batches for {PUTS} puts");
     assert_eq!(grown("log_syncs"), grown("log_batches"), "one fdatasync makes a batch durable");
     assert!(syncs < 0.3 && datagrams < 0.6 && allocations < 25.0 && written < 1.5, "{costs}");
     println!("{costs}");

@@ -52,13 +52,18 @@ fn random_worlds() {
     }
 }
 
-/// Whole packs are lost, late and sent again, beside members and clients that know no packs. In some of these worlds
-/// there are voters that do not keep leadership.
+/// Whole packs and write batches are lost, late and sent again, beside members and clients that know neither. In some of these
+/// worlds there are voters that do not keep leadership.
 #[test]
 fn worlds_with_packs() {
     let tally = seeds("worlds_with_packs", 12, |seed| Setup::draw(8 * seed + 1));
     tally.print();
-    let usual = ["a pack held several requests", "a voter that keeps no leadership began a transfer"];
+    let usual = [
+        "a pack held several requests",
+        "a write batch held several writes",
+        "a write batch was split into single calls",
+        "a voter that keeps no leadership began a transfer",
+    ];
     assert!(tally.worlds < 12 || tally.missed(usual.into_iter()).next().is_none());
 }
 

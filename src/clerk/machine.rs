@@ -10,6 +10,7 @@
 //! | `calls`    | the calls in flight, each in one state, and their timers               |
 //! | `links`    | connection events, and which server a call is sent to                  |
 //! | `writes`   | assigns sequence numbers, as many at once as the window allows         |
+//! | `batches`  | sends concurrent writes as one request                                 |
 //! | `reads`    | how fresh a read must be, and which servers may serve it               |
 //! | `sessions` | opening and closing the session                                        |
 //! | `answers`  | what a response or a refusal means for its call, and how calls end     |
@@ -17,6 +18,7 @@
 //! | `members`  | keeps the list of servers up to date                                   |
 
 mod answers;
+mod batches;
 mod calls;
 mod cluster;
 pub mod id_map;
@@ -33,6 +35,8 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
+pub(super) use self::batches::BATCHED_BYTES_MAX;
+use self::batches::Batches;
 use self::calls::{Call, Calls, Change, State, What};
 use self::cluster::Cluster;
 pub use self::cluster::ServerInfo;
@@ -127,6 +131,7 @@ pub struct Machine {
     opening: Option<Opening>,
     open_not_before: Duration,
     calls: Calls,
+    batches: Batches,
     lessons: Lessons,
     requests: IdMap<u64, CallId>,
     /// The highest log index known to this client, from its own responses or through `saw`.
@@ -169,6 +174,7 @@ impl Machine {
             opening: None,
             open_not_before: Duration::ZERO,
             calls: Calls::default(),
+            batches: Batches::default(),
             lessons: Lessons::default(),
             requests: IdMap::default(),
             seen: Index(0),
@@ -199,7 +205,10 @@ impl Machine {
         let call = self.calls.due_at();
         let link = Some(()).filter(|()| !self.calls.are_sent() && !self.servers.current_is_up());
         let link = link.and_then(|()| self.servers.connect_at(self.now));
-        [call, link, self.opening_due_at(), self.lessons.due_at()].into_iter().flatten().min()
+        [call, link, self.batches.due_at(), self.opening_due_at(), self.lessons.due_at()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The address of a server; `None` for the in-process node.
@@ -234,14 +243,16 @@ impl Machine {
 
     /// The number of calls that have not ended.
     pub fn calls_under_way(&self) -> usize {
-        self.calls.iter().filter(|(_, call)| !call.is_parked()).count()
+        self.calls.iter().filter(|(_, call)| !call.is_parked()).count() + self.batches.writes()
     }
 
     // ---- Calls ----
 
     /// Starts a write.
     pub fn write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
-        self.begin(now, deadline, What::Write { number: None, change: Change::Command(command) })
+        self.write_in_batch(now, deadline, (&command).into()).unwrap_or_else(|| {
+            self.begin(now, deadline, What::Write { number: None, change: Change::Command(command) })
+        })
     }
 
     /// Starts a transaction.
@@ -283,6 +294,7 @@ impl Machine {
     /// The caller has dropped the call. A write's sequence number is abandoned: the write is executed at most once.
     pub fn forget(&mut self, now: Duration, call: CallId) {
         self.pass_to(now);
+        self.split_batch_of_call(call);
         self.stop_waiting(call);
         self.remove(call);
         self.pump();
@@ -296,7 +308,7 @@ impl Machine {
         self.pass_to(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
-        if self.calls.len() >= CALLS_MAX && !call.is_urgent() {
+        if self.calls.len() + self.batches.writes() >= CALLS_MAX && !call.is_urgent() {
             self.outputs.push(Output::Finish(id, Ending::Full(Limit::Calls)));
             return id;
         }
@@ -322,14 +334,16 @@ impl Machine {
 
     // ---- Time ----
 
-    /// Advances the time. Every input calls this first, as there is no other clock.
+    /// Sends the open batch, and advances the time. Every input but a batched write calls this first.
     fn pass_to(&mut self, now: Duration) {
+        self.flush();
         self.now = self.now.max(now);
     }
 
     /// Fires the timers that are due.
     pub fn tick(&mut self, now: Duration) {
         self.pass_to(now);
+        self.split_due_batches();
         while let Some(id) = self.calls.take_due(self.now) {
             self.timer(id);
         }
@@ -461,9 +475,10 @@ impl Machine {
         self.next_request - 1
     }
 
-    /// Reports that a request was not sent. It cannot have had an effect, so it does not make its call doubtful.
+    /// Reports that a request was not sent: once for each of its [`ids`](Request::ids). It cannot have had an effect, so it does not make its call doubtful.
     pub fn unsent(&mut self, now: Duration, request: u64, why: Unsent) {
         self.pass_to(now);
+        self.split_batch_of_request(request);
         self.opening_unsent(request);
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(call) = self.calls.get_mut(id) else { return };

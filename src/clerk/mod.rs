@@ -95,6 +95,11 @@ impl Clerk {
         Self { shared, deadline: DEFAULT_DEADLINE, reads: Reads::Newest, prefix: Bytes::new(), bound: None }
     }
 
+    /// Lets concurrent writes share requests. `runtime` is the one that carries this client's requests.
+    pub(crate) fn enable_batches(&self, runtime: &tokio::runtime::Handle) {
+        self.shared.enable_batches(runtime);
+    }
+
     /// Attaches the in-process node as the client's first server.
     pub(crate) fn attach(&self, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
         self.shared.attach(local);
@@ -200,12 +205,6 @@ fn random() -> u64 {
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
-}
-
-/// Copies a key and its value into one allocation.
-fn copy_pair(key: &[u8], value: &[u8]) -> (Bytes, Bytes) {
-    let mut value = Bytes::from([key, value].concat());
-    (value.split_to(key.len()), value)
 }
 
 /// Forgets a call whose future is dropped before its end.

@@ -9,8 +9,7 @@ use tokio::sync::oneshot;
 use super::error::Result;
 use super::machine::{CallId, Ending};
 use super::writes::written;
-use super::{Clerk, Forget, copy_pair};
-use crate::kv::Command;
+use super::{Clerk, Forget, copy};
 
 /// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
 const IN_FLIGHT_MAX: (usize, usize) = (super::WINDOW as usize / 2, 4 << 20);
@@ -67,14 +66,14 @@ impl Clerk {
         &self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Vec<u64>, PutManyError> {
-        let mut pairs = pairs.into_iter().map(|(key, value)| copy_pair(key.as_ref(), value.as_ref()));
+        let mut pairs = pairs.into_iter().map(|(key, value)| (copy(key), copy(value)));
         let (mut results, mut failed, mut next) = (Vec::new(), None, pairs.next());
         let (mut in_flight, mut keys, mut bytes) = (VecDeque::new(), HashSet::new(), 0);
         loop {
             let has_room = failed.is_none() && in_flight.len() < IN_FLIGHT_MAX.0 && bytes < IN_FLIGHT_MAX.1;
             if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
                 let length = key.len() + value.len();
-                let call = self.begin_write(Command::Put { key: key.clone(), value });
+                let call = self.begin_put(&key, &value);
                 let call = call.map(|call| (Forget { shared: &self.shared, id: Some(call.0) }, call));
                 // A pair that is refused at once ends the input.
                 next = call.is_ok().then(|| pairs.next()).flatten();

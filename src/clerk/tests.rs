@@ -1,6 +1,7 @@
 //! The clerk's machine against scripted servers: what it sends, where, under which number, and how each call
 //! ends.
 
+mod batches;
 mod cluster;
 mod members;
 mod reads;

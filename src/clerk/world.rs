@@ -385,6 +385,7 @@ impl World {
             | Ask::NodeInfo
             | Ask::ClusterInfo
             | Ask::Quota
+            | Ask::WriteBatch(_)
             | Ask::Init(_)
             | Ask::Image { .. }
             | Ask::Part { .. }

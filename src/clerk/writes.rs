@@ -3,9 +3,9 @@
 use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
-use super::machine::{CallId, Ending};
-use super::{Clerk, copy, copy_pair, too_large, unexpected};
-use crate::kv::{Command, Limits, Prefixed, Reply, Transacted};
+use super::machine::{BATCHED_BYTES_MAX, CallId, Ending};
+use super::{Clerk, copy, too_large, unexpected};
+use crate::kv::{Change, Command, Limits, Prefixed, Reply, Transacted, Verb};
 use crate::wire::client::Answer;
 
 impl Clerk {
@@ -25,8 +25,8 @@ impl Clerk {
     /// with the same sequence number, so it is applied once; a second `put` would be a new write. After [`Error::SessionExpired`]
     /// the outcome is unknown too. After any other error the write was not applied.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
-        let (key, value) = copy_pair(key.as_ref(), value.as_ref());
-        self.write(Command::Put { key, value }).await?.put()
+        let call = self.begin_put(key.as_ref(), value.as_ref())?;
+        self.finish_write(call).await.and_then(written)?.put()
     }
 
     /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version.
@@ -108,7 +108,21 @@ impl Clerk {
         self.finish_write(self.begin_write(command)?).await.and_then(written)
     }
 
-    pub(super) fn begin_write(&self, mut command: Command) -> Result<(CallId, oneshot::Receiver<Ending>)> {
+    /// Starts a put. A short one that joins a batch is copied there, and needs no memory of its own.
+    pub(super) fn begin_put(&self, key: &[u8], value: &[u8]) -> Result<(CallId, oneshot::Receiver<Ending>)> {
+        let put = Change { verb: Verb::Put, key, value };
+        if !self.prefix.is_empty() || key.len() + value.len() > BATCHED_BYTES_MAX {
+            return self.begin_write(put.into());
+        }
+        put.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
+        Ok(self.begin(|machine, now, deadline| {
+            machine
+                .write_in_batch(now, deadline, put)
+                .unwrap_or_else(|| machine.write(now, deadline, put.into()))
+        }))
+    }
+
+    fn begin_write(&self, mut command: Command) -> Result<(CallId, oneshot::Receiver<Ending>)> {
         // An empty key is refused also where the prefix would hide that.
         if !command.key().is_empty() {
             command.put_behind(&self.prefix);

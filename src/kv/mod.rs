@@ -6,6 +6,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
+mod batch;
 mod cached_reply;
 mod command;
 mod limits;
@@ -21,6 +22,8 @@ mod tests;
 mod transaction;
 mod write;
 
+pub(crate) use self::batch::BatchBuilder;
+pub use self::batch::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, WriteBatch};
 pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
     SessionId, Write,
@@ -41,4 +44,5 @@ pub use self::transaction::{
     AbortReason, Aborted, COUNTED_MAX, Condition, PARTS_MAX, Step, Transact, Transacted, Transaction,
     TransactionError,
 };
+pub(crate) use self::write::{Change, Verb};
 pub use crate::codec::CodecError;

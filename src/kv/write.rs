@@ -1,23 +1,28 @@
-//! Zero-copy decoding of a write from its log entry: nothing is copied until the map stores it.
+//! Writes that borrow their key and value: nothing is copied from a log entry until the map stores it.
 //!
 //! Most entries are writes, so this path avoids serde. It accepts exactly the writes that
-//! [`Proposal::decode`](super::Proposal::decode) accepts; the tests compare the two.
+//! [`Proposal::decode`](super::Proposal::decode) accepts, and encodes the same bytes; the tests compare the two.
+
+use bytes::Bytes;
 
 use super::command::{Command, Fingerprint, LogTime, Owner, RequestId, SessionId};
 use super::limits::{LimitError, Limits};
-use crate::codec::Reader;
+use crate::codec::{Reader, put_number, put_octets};
+
+/// The bincode tag of [`Request::Write`](super::Request::Write).
+const WRITE_TAG: u64 = 2;
 
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Change<'a> {
-    pub(super) verb: Verb,
-    pub(super) key: &'a [u8],
+pub(crate) struct Change<'a> {
+    pub(crate) verb: Verb,
+    pub(crate) key: &'a [u8],
     /// Empty for a delete.
-    pub(super) value: &'a [u8],
+    pub(crate) value: &'a [u8],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verb {
+pub(crate) enum Verb {
     Put,
     Append,
     Delete,
@@ -37,7 +42,63 @@ impl<'a> From<&'a Command> for Change<'a> {
     }
 }
 
-impl Change<'_> {
+impl From<Change<'_>> for Command {
+    /// Copies the key and the value into one allocation.
+    fn from(Change { verb, key, value }: Change<'_>) -> Self {
+        let mut value = Bytes::from([key, value].concat());
+        let key = value.split_to(key.len());
+        match verb {
+            Verb::Put => Self::Put { key, value },
+            Verb::Append => Self::Append { key, value },
+            Verb::Delete => Self::Delete { key },
+            Verb::CompareAndPut { version } => Self::CompareAndPut { key, version, value },
+        }
+    }
+}
+
+impl<'a> Change<'a> {
+    /// Decodes a [`Command`], whose variants are matched by their bincode tags.
+    #[inline]
+    pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
+        let tag = rest.number()?;
+        let key = rest.octets()?;
+        let verb = match tag {
+            0 => Verb::Put,
+            1 => Verb::Append,
+            2 => Verb::Delete,
+            3 => Verb::CompareAndPut { version: rest.number()? },
+            _ => return None,
+        };
+        let value = if verb == Verb::Delete { &[] } else { rest.octets()? };
+        Some(Self { verb, key, value })
+    }
+
+    /// Appends the encoding of the [`Command`].
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.push(match self.verb {
+            Verb::Put => 0,
+            Verb::Append => 1,
+            Verb::Delete => 2,
+            Verb::CompareAndPut { .. } => 3,
+        });
+        put_octets(out, self.key);
+        if let Verb::CompareAndPut { version } = self.verb {
+            put_number(out, version);
+        }
+        if self.verb != Verb::Delete {
+            put_octets(out, self.value);
+        }
+    }
+
+    /// Appends the encoding of the [`Proposal`](super::Proposal) of this write.
+    pub(crate) fn encode_proposal(&self, at: LogTime, owner: Owner, id: RequestId, out: &mut Vec<u8>) {
+        put_number(out, at.0);
+        put_number(out, WRITE_TAG);
+        out.extend_from_slice(&owner.0);
+        [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_number(out, number));
+        self.encode(out);
+    }
+
     /// See [`Command::fingerprint`].
     pub(super) fn fingerprint(&self) -> Fingerprint {
         let (kind, version) = match self.verb {
@@ -51,7 +112,7 @@ impl Change<'_> {
     }
 
     /// See [`Command::check`].
-    pub(super) fn check(&self, limits: &Limits) -> Result<(), LimitError> {
+    pub(crate) fn check(&self, limits: &Limits) -> Result<(), LimitError> {
         limits.check_key(self.key)?;
         limits.check_value(self.value.len() as u64)
     }
@@ -88,23 +149,12 @@ pub(super) fn read<'a>(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Own
     }
     let mut rest = Reader(bytes);
     let at = LogTime(rest.number()?);
-    // `Request` and `Command` variants are matched by their bincode tags.
-    if rest.number()? != 2 {
+    if rest.number()? != WRITE_TAG {
         return None;
     }
     let owner = Owner(rest.array()?);
     let session = SessionId(rest.number()?);
     let id = RequestId { session, sequence: rest.number()?, acked_below: rest.number()? };
-    let kind = rest.number()?;
-    let key = rest.octets()?;
-    let verb = match kind {
-        0 => Verb::Put,
-        1 => Verb::Append,
-        2 => Verb::Delete,
-        3 => Verb::CompareAndPut { version: rest.number()? },
-        _ => return None,
-    };
-    let value = if verb == Verb::Delete { &[] } else { rest.octets()? };
-    let change = Change { verb, key, value };
+    let change = Change::read(&mut rest)?;
     rest.0.is_empty().then_some((at, owner, id, change))
 }

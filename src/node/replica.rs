@@ -11,6 +11,7 @@ pub mod pending;
 mod quota;
 mod reads;
 mod requests;
+mod responses;
 mod rounds;
 mod snapshots;
 mod stages;
@@ -223,7 +224,7 @@ impl Replica {
             }
             Input::Stop => {
                 self.membership.stop(&self.raft, host);
-                for Queued { asker: Asker { client, id }, .. } in self.rounds.take() {
+                for Asker { client, id } in self.rounds.take().iter().flat_map(Queued::askers) {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
                 }
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);

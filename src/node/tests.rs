@@ -24,6 +24,7 @@ use crate::raft::{
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 use crate::wire::handshake::Note;
 
+mod batches;
 mod calls;
 mod disks;
 mod ends;

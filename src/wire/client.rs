@@ -16,8 +16,8 @@ use super::quota::Quota;
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
-    self, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId, Transact, Transacted, Versioned,
-    WatchRequest, WatchResponse, Write,
+    self, BATCH_WRITES_MAX, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId, Transact,
+    Transacted, Versioned, WatchRequest, WatchResponse, Write, WriteBatch,
 };
 use crate::raft::membership::request::{AdminError, AdminRequest};
 
@@ -35,7 +35,8 @@ const HELLO_MAX: usize = 16 * 1024;
 const PROTOCOL: u32 = 1;
 /// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`PROTOCOL`].
 const WITH_ERA: u32 = 2;
-/// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs.
+/// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs
+/// and write batches.
 const WITH_CLUSTER_ID: u32 = 3;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const NOTICE: [u8; 2] = [0, 2];
@@ -192,10 +193,21 @@ pub struct Request {
 }
 
 impl Request {
+    /// The number of single requests that it stands for.
+    pub fn count(&self) -> usize {
+        if let Ask::WriteBatch(batch) = &self.body { batch.count() } else { 1 }
+    }
+
+    /// The ids that get a response: its own, and the following ones for the further writes of a batch.
+    pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
+        (self.id..=u64::MAX).take(self.count())
+    }
+
     /// Its approximate size in memory, in bytes.
     pub fn approximate_len(&self) -> usize {
         64 + match &self.body {
             Ask::Write(Write { command, .. }) => command.key().len() + command.value_len(),
+            Ask::WriteBatch(batch) => batch.bytes(),
             Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => query.memory(),
             Ask::Transact(Transact { transaction, .. }) => transaction.memory(),
             Ask::Open
@@ -270,6 +282,8 @@ pub enum Ask {
     Init(Init),
     /// The quota of the map, and its use.
     Quota,
+    /// The same as one [`Ask::Write`] for each write of the batch, with consecutive ids from this request's id on.
+    WriteBatch(WriteBatch),
 }
 
 impl Ask {
@@ -280,7 +294,11 @@ impl Ask {
         }
         matches!(
             self,
-            Self::ClusterInfo | Self::Init(_) | Self::Quota | Self::AdminRequest(AdminRequest::Quota(_))
+            Self::ClusterInfo
+                | Self::Init(_)
+                | Self::Quota
+                | Self::WriteBatch(_)
+                | Self::AdminRequest(AdminRequest::Quota(_))
         )
     }
 }
@@ -356,6 +374,16 @@ pub struct Response {
 }
 
 impl Response {
+    /// The single responses that this one stands for: itself, unless it is an [`Answer::WrittenBatch`].
+    pub fn singles(self) -> impl Iterator<Item = Self> {
+        let (batch, single) = match self.body {
+            Ok(Answer::WrittenBatch(batch)) => (batch, None),
+            body => (Vec::new(), Some(Self { id: self.id, body })),
+        };
+        let written = |(id, (index, reply))| Self { id, body: Ok(Answer::Written { index, reply }) };
+        (self.id..=u64::MAX).zip(batch).map(written).chain(single)
+    }
+
     /// Whether this is the result of a write or of a `get`, and short enough for a pack. Other responses are rare or long.
     pub fn suits_a_pack(&self) -> bool {
         match &self.body {
@@ -368,7 +396,7 @@ impl Response {
     /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
     /// client need not check the cluster id again.
     pub fn proves_session(&self) -> bool {
-        matches!(self.body, Ok(Answer::Written { .. } | Answer::Transacted { .. }))
+        matches!(self.body, Ok(Answer::Written { .. } | Answer::Transacted { .. } | Answer::WrittenBatch(_)))
     }
 }
 
@@ -469,6 +497,9 @@ pub enum Answer {
     ClusterInfo(ClusterInfo),
     /// The quota of the map, and its use.
     Quota(Quota),
+    /// The same as one [`Answer::Written`] for each element, with consecutive ids from this response's id on. Only writes that
+    /// came in a batch are answered so, but the responses need not be grouped as the requests were.
+    WrittenBatch(#[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")] Vec<(Index, Reply)>),
 }
 
 impl Answer {
@@ -481,6 +512,7 @@ impl Answer {
             | Self::Len { index, .. }
             | Self::Transacted { index, .. }
             | Self::Selected { index, .. } => Some(*index),
+            Self::WrittenBatch(batch) => batch.iter().map(|(index, _)| *index).max(),
             Self::WatchResponse(followed) => Some(Index(followed.index)),
             Self::Digest { applied, .. } => Some(*applied),
             Self::Opened { .. }

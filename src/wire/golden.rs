@@ -232,6 +232,16 @@ fn extension() -> Extension {
 }
 
 #[test]
+fn write_batches() {
+    let commands = [Command::Put { key: "k".into(), value: "v".into() }, Command::Delete { key: "d".into() }];
+    let first = RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
+    let batch = crate::kv::WriteBatch::of(first, &commands).expect("two commands");
+    check_request(Ask::WriteBatch(batch), "05120702010800016b0176020164");
+    let results = vec![(Index(8), Reply::Put { version: 8 }), (Index(9), Reply::Delete { existed: true })];
+    check_response(Ok(Answer::WrittenBatch(results)), "05001302080008090201");
+}
+
+#[test]
 fn quotas() {
     check_request(Ask::Quota, "0511");
     check_request(Ask::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");

@@ -165,6 +165,18 @@ async fn every_call_is_allowed_or_refused_as_the_identity_says() {
     }
 }
 
+#[tokio::test]
+async fn each_write_of_a_batch_is_allowed_or_refused_by_itself() {
+    let cluster = cluster().await;
+    let options = ConnectOptions { identity: Some(cluster.dir.path().join("writes-app")) };
+    let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(PATIENCE);
+    clerk.put("app/first", "opens the session").await.unwrap();
+    let pairs = ["app/a", "app/b", "other/c", "app/d"].map(|key| (key, "v"));
+    let results = clerk.put_many(pairs).await.unwrap_err().results;
+    assert!(matches!(results[..], [Ok(_), Ok(_), Err(Error::PermissionDenied { .. }), Ok(_)]), "{results:?}");
+    assert_eq!(clerk.get("other/c").await.unwrap(), None);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_name_the_key_that_was_refused_and_change_nothing() {
     let cluster = cluster().await;

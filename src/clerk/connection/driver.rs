@@ -29,6 +29,8 @@ pub(in crate::clerk) struct Shared {
     /// Read from a clock that advances during system suspend, because the staleness bound of reads depends on it.
     started: Duration,
     timer: Arc<Notify>,
+    /// Wakes the task that sends the open write batch.
+    flusher: Arc<Notify>,
     /// Needed because responses of the in-process node arrive on that node's thread, outside the runtime.
     runtime: Handle,
 }
@@ -43,6 +45,8 @@ pub(in crate::clerk) struct State {
     outputs: Vec<Output>,
     /// When the timer task wakes.
     pub(in crate::clerk) armed: Option<Duration>,
+    /// The flushing task has been woken, and has not flushed yet.
+    is_flush_due: bool,
     /// The client's runtime has shut down, and with it the timer and the connections.
     pub(in crate::clerk) over: bool,
 }
@@ -60,10 +64,23 @@ impl Shared {
         let state = State::new(machine);
         let timer = Arc::new(Notify::new());
         let (started, runtime) = (clock::now(), Handle::current());
-        let shared =
-            Arc::new(Self { state: Mutex::new(state), connector, started, timer: timer.clone(), runtime });
+        let shared = Arc::new(Self {
+            state: Mutex::new(state),
+            connector,
+            started,
+            timer: timer.clone(),
+            flusher: Arc::default(),
+            runtime,
+        });
         tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
         shared
+    }
+
+    /// Lets concurrent writes share requests. `runtime` flushes them: it must be the one that carries the client's requests, so
+    /// that a write depends on no other.
+    pub(in crate::clerk) fn enable_batches(self: &Arc<Self>, runtime: &Handle) {
+        self.lock().machine.use_batches(true);
+        runtime.spawn(run_flusher(Flusher(Arc::downgrade(self)), self.flusher.clone()));
     }
 
     /// Attaches the in-process node as the client's first server.
@@ -87,6 +104,9 @@ impl Shared {
         if work.rearm {
             self.timer.notify_one();
         }
+        if work.flush {
+            self.flusher.notify_one();
+        }
         for (caller, ending) in work.endings {
             // A caller that was dropped removes its call itself.
             let _gone = caller.send(ending);
@@ -96,16 +116,18 @@ impl Shared {
         }
         // Outside the lock: the in-process node may respond synchronously.
         for Sending { server, to, request } in work.sends {
-            let id = request.id;
+            let ids = request.ids();
             let (handed, generation) = match to {
                 Some(Connection { link, generation }) => (link.send(request), Some(generation)),
                 None => (Handed::Gone, None),
             };
             match handed {
                 Handed::Sent => {}
-                Handed::Busy => self.act(|state, now| state.machine.unsent(now, id, Unsent::NoRoom)),
+                Handed::Busy => {
+                    self.act(|state, now| ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoRoom)))
+                }
                 Handed::Gone => self.act(|state, now| {
-                    state.machine.unsent(now, id, Unsent::NoLink);
+                    ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoLink));
                     state.link_lost(now, server, generation);
                 }),
             }
@@ -169,6 +191,7 @@ struct Work {
     sends: SmallVec<[Sending; 1]>,
     endings: Vec<(oneshot::Sender<Ending>, Ending)>,
     rearm: bool,
+    flush: bool,
 }
 
 struct Connecting {
@@ -193,13 +216,19 @@ impl State {
             next_generation: 0,
             outputs: Vec::new(),
             armed: None,
+            is_flush_due: false,
             over: false,
         }
     }
 
     fn collect(&mut self) -> Work {
-        let mut work =
-            Work { connects: Vec::new(), sends: SmallVec::new(), endings: Vec::new(), rearm: false };
+        let mut work = Work {
+            connects: Vec::new(),
+            sends: SmallVec::new(),
+            endings: Vec::new(),
+            rearm: false,
+            flush: false,
+        };
         let mut outputs = std::mem::take(&mut self.outputs);
         self.machine.move_outputs(&mut outputs);
         for output in outputs.drain(..) {
@@ -231,6 +260,7 @@ impl State {
             // Without a timer and connections, no caller would ever get a response.
             self.callers.clear();
         }
+        work.flush = self.machine.unflushed() > 0 && !std::mem::replace(&mut self.is_flush_due, true);
         let wake = self.machine.wake_at();
         work.rearm = match (wake, self.armed) {
             (Some(wake), Some(armed)) => wake < armed,
@@ -241,6 +271,16 @@ impl State {
             self.armed = wake;
         }
         work
+    }
+
+    /// Sends the open batch, unless it has grown from the size `before`, which is updated. Returns whether nothing is left to send.
+    fn flush_unless_grown(&mut self, before: &mut usize) -> bool {
+        let size = self.machine.unflushed();
+        self.is_flush_due = size > 0 && size != std::mem::replace(before, size);
+        if !self.is_flush_due {
+            self.machine.flush();
+        }
+        !self.is_flush_due
     }
 
     fn draw_generation(&mut self) -> u64 {
@@ -348,6 +388,7 @@ impl Listener for LinkEvents {
 impl Drop for Shared {
     fn drop(&mut self) {
         self.timer.notify_one();
+        self.flusher.notify_one();
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         let Some((server, request)) = state.machine.farewell().filter(|_| !state.over) else { return };
         let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
@@ -393,6 +434,33 @@ async fn run_timer(clock: Clock, timer: Arc<Notify>) {
             // Timeout or notification: either way, check again.
             Some(wait) => drop(tokio::time::timeout(wait, timer.notified()).await),
             None => timer.notified().await,
+        }
+    }
+}
+
+/// A guard owned by the flushing task. A node's own client outlives the node's runtime, and then sends its writes singly.
+struct Flusher(Weak<Shared>);
+
+impl Drop for Flusher {
+    fn drop(&mut self) {
+        if let Some(shared) = self.0.upgrade() {
+            shared.act(|state, _| state.machine.use_batches(false));
+        }
+    }
+}
+
+/// Sends the open write batch once a turn of the runtime has added nothing to it, until the client is dropped.
+async fn run_flusher(flusher: Flusher, wake: Arc<Notify>) {
+    loop {
+        wake.notified().await;
+        let mut before = 0;
+        loop {
+            let Some(shared) = flusher.0.upgrade() else { return };
+            if shared.act(|state, _| state.flush_unless_grown(&mut before)) {
+                break;
+            }
+            drop(shared);
+            tokio::task::yield_now().await;
         }
     }
 }

@@ -26,30 +26,38 @@ impl Machine {
             Err(Refusal::Busy) => self.servers.heard_busy(self.now, server),
             Ok(_) | Err(_) => self.servers.heard(self.now, server),
         }
-        if response.id == UNREADABLE {
+        match response.body {
+            Ok(Answer::WrittenBatch(results)) => self.batch_written(server, response.id, results),
+            body => self.single_response(server, response.id, body),
+        }
+        self.pump();
+    }
+
+    pub(super) fn single_response(&mut self, server: ServerId, request: u64, body: Result<Answer, Refusal>) {
+        self.split_batch_of_request(request);
+        if request == UNREADABLE {
             self.stop_lesson();
             self.not_understood(server);
         }
-        if self.opening.is_some_and(|opening| opening.request == response.id) {
+        if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
-            self.opened(server, response.body);
-        } else if let Ok(Answer::Opened { session }) = response.body {
+            self.opened(server, body);
+        } else if let Ok(Answer::Opened { session }) = body {
             self.opened_late(server, session);
-        } else if let Some(id) = self.requests.remove(&response.id)
+        } else if let Some(id) = self.requests.remove(&request)
             // A parked call ignores the response. Resuming it resends its sequence number, for which the reply is still cached.
             && self.calls.get(id).is_some_and(|call| !call.is_parked())
         {
-            match response.body {
+            match body {
                 Ok(answer) => self.answered(server, id, answer),
-                Err(refusal) => self.refused(server, id, response.id, refusal),
+                Err(refusal) => self.refused(server, id, request, refusal),
             }
-        } else if let Err(refusal @ Refusal::NotLeader { .. }) = response.body
+        } else if let Err(refusal @ Refusal::NotLeader { .. }) = body
             && server == self.servers.current()
         {
             // Too late for its call, but follow the redirect: later calls with such short deadlines would all fail here.
             self.redirect(server, &refusal);
         }
-        self.pump();
     }
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.

@@ -167,6 +167,7 @@ impl Machine {
 
     /// Leaves the cluster for that of `server`.
     fn change_cluster(&mut self, server: ServerId, info: ServerInfo) {
+        self.split_all_batches();
         for other in self.servers.remote_links().into_iter().filter(|other| *other != server) {
             self.disconnect(other);
         }

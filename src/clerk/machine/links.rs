@@ -88,6 +88,7 @@ impl Machine {
 
     /// Calls that were sent on the server's connection are in doubt, and ready to be sent again.
     pub(super) fn lose_link(&mut self, server: ServerId) {
+        self.split_all_batches();
         if self.opening.is_some_and(|opening| opening.server == server) {
             self.opening = None;
         }

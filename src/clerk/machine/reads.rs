@@ -64,11 +64,16 @@ impl Machine {
         self.seen = self.seen.max(index);
     }
 
-    /// Records that the response to a call reflects the state at `index`.
-    pub(super) fn told_of(&mut self, id: CallId, index: Index) {
+    /// Records that a response reflects the state at `index`.
+    pub(super) fn saw_in_response(&mut self, index: Index) {
         // This client's own response says nothing about an index that came from another client.
         self.looked_in_vain &= self.told < self.seen && index < self.seen;
         (self.seen, self.told) = (self.seen.max(index), self.told.max(index));
+    }
+
+    /// As [`saw_in_response`](Self::saw_in_response), with what follows if the call is a read.
+    pub(super) fn told_of(&mut self, id: CallId, index: Index) {
+        self.saw_in_response(index);
         match self.calls.get(id).map(|call| &call.what) {
             Some(What::Read { begun, .. }) => {
                 self.confirmed = self.confirmed.max(Some(*begun));

@@ -35,14 +35,18 @@ impl Pairs {
     }
 }
 
+impl Change<'_> {
+    /// See [`Request::growth_bound`].
+    pub(crate) fn growth_bound(&self) -> u64 {
+        if self.verb == Verb::Delete { 0 } else { (self.key.len() + self.value.len()) as u64 + PAIR_BYTES }
+    }
+}
+
 impl Request {
     /// An upper bound of this request's [`Growth`], whatever the map holds.
     pub fn growth_bound(&self) -> u64 {
         match self {
-            Self::Write { write, .. } => match Change::from(&write.command) {
-                Change { verb: Verb::Delete, .. } => 0,
-                Change { key, value, .. } => (key.len() + value.len()) as u64 + PAIR_BYTES,
-            },
+            Self::Write { write, .. } => Change::from(&write.command).growth_bound(),
             Self::Transact { transact, .. } => {
                 let each = PAIR_BYTES + TTL_BYTES + NUMBER_DIGITS + 3 * INSERTED_DIGITS as u64;
                 transact.transaction.steps.iter().map(|step| 3 * step.length() as u64 + each).sum()

@@ -16,6 +16,12 @@ fn check(bytes: &[u8]) {
         Ok(_) | Err(_) => None,
     };
     assert_eq!(write::read(bytes, &SMALL), expected, "{bytes:?}");
+    if let Some((at, owner, id, change)) = expected {
+        let mut encoded = Vec::new();
+        change.encode_proposal(at, owner, id, &mut encoded);
+        assert_eq!(encoded, bytes);
+        assert_eq!(Change::from(&Command::from(change)), change);
+    }
 }
 
 fn encoded(at: u64, request: Request) -> Vec<u8> {

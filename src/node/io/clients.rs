@@ -71,6 +71,11 @@ impl Clients {
         }
     }
 
+    /// Refuses these requests of a client.
+    pub fn refuse(&self, client: ClientId, ids: impl Iterator<Item = u64>, refusal: &Refusal) {
+        self.reply_all(ids.map(|id| (client, Response { id, body: Err(refusal.clone()) })).collect());
+    }
+
     /// As [`reply`](Self::reply) for each response, with one call for each run of responses to the same client.
     pub fn reply_all(&self, responses: Vec<(ClientId, Response)>) {
         let mut responses = responses.into_iter().inspect(|(_, response)| self.count(response)).peekable();

@@ -59,7 +59,7 @@ async fn work(
 /// Refuses a request that was still queued when the node stopped.
 fn refuse(input: Input, host: &mut impl Host) {
     if let Input::Client { client, request, .. } = input {
-        host.reply(client, Response { id: request.id, body: Err(Refusal::Stopping) });
+        request.ids().for_each(|id| host.reply(client, Response { id, body: Err(Refusal::Stopping) }));
     }
 }
 

@@ -20,7 +20,7 @@ pub struct Bounds {
     pub peer_bytes: usize,
     /// Bytes of other messages from members. Overflow is dropped, as any message may be lost.
     pub urgent_bytes: usize,
-    /// Client requests. Overflow is refused with `Busy`.
+    /// Client requests, with each write of a batch as one. Overflow is refused with `Busy`.
     pub clients: usize,
     /// Bytes of those requests.
     pub client_bytes: usize,
@@ -125,15 +125,16 @@ impl Inbox {
             Lane::Client(_) => self.started.elapsed(),
             Lane::Own | Lane::Urgent(_) | Lane::Peer(_) => Duration::ZERO,
         };
+        let count = if let Input::Client { request, .. } = &input { request.count() } else { 1 };
         let mut state = self.lock();
         if state.closed {
             return Err(Refused::Closed);
         }
-        if !state.admit(lane) {
+        if !state.admit(lane, count) {
             return Err(Refused::Full);
         }
         state.inputs.push_back(input);
-        state.came += now;
+        state.came += now * count as u32;
         let wake = std::mem::take(&mut state.sleeping);
         drop(state);
         if wake {
@@ -197,7 +198,7 @@ impl Inbox {
 }
 
 impl State {
-    fn admit(&mut self, lane: Lane) -> bool {
+    fn admit(&mut self, lane: Lane, count: usize) -> bool {
         match lane {
             Lane::Own => true,
             Lane::Urgent(bytes) => {
@@ -212,9 +213,9 @@ impl State {
             }
             Lane::Client(bytes) => {
                 let Bounds { clients, client_bytes, .. } = self.bounds;
-                let fits = self.clients < clients && self.client_bytes + bytes <= client_bytes;
+                let fits = self.clients + count <= clients && self.client_bytes + bytes <= client_bytes;
                 if fits {
-                    self.clients += 1;
+                    self.clients += count;
                     self.client_bytes += bytes;
                 }
                 fits

@@ -54,8 +54,8 @@ impl LocalClients {
         let (sender, receiver) = oneshot::channel();
         lock(&self.own.waiting).insert(id, sender);
         let request = Request { id, body };
-        if let Err(refused) = serve::submit(&self.shared.inbox, self.own_client, self.owner, request, 0) {
-            self.own.reply(refused);
+        if let Err(refusal) = serve::submit(&self.shared.inbox, self.own_client, self.owner, request, 0) {
+            self.own.reply(Response { id, body: Err(refusal) });
         }
         let response = receiver.await.map_err(|_| Error::Stopped)?;
         response.body.map_err(Error::from)
@@ -94,12 +94,12 @@ impl LocalServer for ClerkLink {
     }
 
     fn send(&self, request: Request) -> Handed {
-        let length = request.approximate_len();
+        let (ids, length) = (request.ids(), request.approximate_len());
         match serve::submit(&self.shared.inbox, self.client, self.owner, request, length) {
             Ok(()) => Handed::Sent,
-            Err(Response { body: Err(Refusal::Stopping), .. }) => Handed::Gone,
-            Err(response) => {
-                self.shared.clients.reply(self.client, response);
+            Err(Refusal::Stopping) => Handed::Gone,
+            Err(refusal) => {
+                self.shared.clients.refuse(self.client, ids, &refusal);
                 Handed::Sent
             }
         }

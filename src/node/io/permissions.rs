@@ -43,6 +43,9 @@ impl Permissions {
             Ask::Write(write) => {
                 limited.map_or(Ok(()), |limited| limited.key(write.command.key(), Access::Write))
             }
+            Ask::WriteBatch(batch) => limited.map_or(Ok(()), |limited| {
+                batch.changes().try_for_each(|(_, change)| limited.key(change.key, Access::Write))
+            }),
             Ask::Transact(transact) => limited.map_or(Ok(()), |limited| {
                 let (conditions, steps) = transact.transaction.parts();
                 limited

@@ -164,6 +164,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             Answer::Opened { .. }
             | Answer::Closed
             | Answer::Written { .. }
+            | Answer::WrittenBatch(_)
             | Answer::Transacted { .. }
             | Answer::Status(_)
             | Answer::Digest { .. }
@@ -198,10 +199,12 @@ impl Connection {
             (self.shared.clone(), self.replies.clone(), self.client, self.owner);
         self.reachability.check(joiner.incarnation.id, joiner.address.clone(), move |reached| {
             let request = Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) };
-            let refused = |error| Response { id, body: Err(Refusal::AdminRequest(error)) };
-            let submitted =
-                reached.map_err(refused).and_then(|()| submit(&shared.inbox, client, owner, request, length));
-            submitted.unwrap_or_else(|response| replies.reply(response));
+            let submitted = reached.map_err(Refusal::AdminRequest);
+            if let Err(refusal) =
+                submitted.and_then(|()| submit(&shared.inbox, client, owner, request, length))
+            {
+                replies.reply(Response { id, body: Err(refusal) });
+            }
         });
     }
 }
@@ -219,36 +222,46 @@ impl Connection {
     /// Decodes one request, and queues or refuses it.
     fn take(&self, message: Result<&[u8], WireError>) {
         let length = message.as_ref().map_or(0, |message| message.len());
-        let request = message.and_then(decode_request);
-        if let Ok(Request { id, body }) = &request
-            && let Err(refusal) = self.permissions.check(body)
-        {
-            return self.shared.clients.reply(self.client, Response { id: *id, body: Err(refusal) });
-        }
-        match request {
-            Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Revoke(key)) }) if key == self.key => {
-                let what =
-                    "cannot revoke the key that this request was sent with: use another identity".into();
-                let body = Err(Refusal::AdminRequest(AdminError::Refused(what)));
-                self.shared.clients.reply(self.client, Response { id, body });
-            }
-            Ok(Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) })
-                if self.soft.borrow().role == RoleKind::Leader =>
-            {
-                self.join(id, joiner, length);
-            }
-            Ok(request) => {
-                // A transaction of many short parts takes more memory than its encoding.
-                let length = length.max(request.approximate_len());
-                if let Err(response) = submit(&self.shared.inbox, self.client, self.owner, request, length) {
-                    self.shared.clients.reply(self.client, response);
-                }
-            }
+        match message.and_then(decode_request) {
+            Ok(request) => self.serve(request, length),
             Err(error) => {
                 tracing::debug!(%error, "a request was refused");
                 let body = Err(Refusal::BadRequest { what: error.to_string() });
                 self.shared.clients.reply(self.client, Response { id: 0, body });
             }
+        }
+    }
+
+    /// Queues or refuses a request that was `length` bytes long.
+    fn serve(&self, request: Request, length: usize) {
+        let ids = request.ids();
+        let served = match (self.permissions.check(&request.body), request.body) {
+            // Each write has its own outcome: the permitted ones go on.
+            (Err(_), Ask::WriteBatch(batch)) => {
+                let singles =
+                    ids.zip(batch.writes()).map(|(id, write)| Request { id, body: Ask::Write(write) });
+                return singles.for_each(|single| self.serve(single, 0));
+            }
+            (Err(refusal), _) => Err(refusal),
+            (Ok(()), Ask::AdminRequest(AdminRequest::Revoke(key))) if key == self.key => {
+                let what =
+                    "cannot revoke the key that this request was sent with: use another identity".into();
+                Err(Refusal::AdminRequest(AdminError::Refused(what)))
+            }
+            (Ok(()), Ask::AdminRequest(AdminRequest::Join(joiner)))
+                if self.soft.borrow().role == RoleKind::Leader =>
+            {
+                return self.join(request.id, joiner, length);
+            }
+            (Ok(()), body) => {
+                let request = Request { id: request.id, body };
+                // A transaction of many short parts takes more memory than its encoding.
+                let length = length.max(request.approximate_len());
+                submit(&self.shared.inbox, self.client, self.owner, request, length)
+            }
+        };
+        if let Err(refusal) = served {
+            self.shared.clients.refuse(self.client, ids, &refusal);
         }
     }
 }
@@ -266,13 +279,11 @@ pub fn submit(
     owner: Owner,
     request: Request,
     length: usize,
-) -> Result<(), Response> {
-    let id = request.id;
-    inbox.push(Lane::Client(length), Input::Client { client, owner, request }).map_err(|refused| {
-        let body = Err(match refused {
+) -> Result<(), Refusal> {
+    inbox.push(Lane::Client(length), Input::Client { client, owner, request }).map_err(
+        |refused| match refused {
             Refused::Full => Refusal::Busy,
             Refused::Closed => Refusal::Stopping,
-        });
-        Response { id, body }
-    })
+        },
+    )
 }

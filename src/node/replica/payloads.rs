@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::codec::CodecError;
-use crate::kv::{Limits, Proposal};
+use crate::kv::{Change, Limits, LogTime, Owner, Proposal, RequestId};
 use crate::raft::entry::COMMAND;
 
 const BLOCK_BYTES: usize = 16 << 10;
@@ -23,14 +23,32 @@ impl Payloads {
         self.scratch.clear();
         self.scratch.push(COMMAND);
         proposal.encode_into(&mut self.scratch, limits)?;
+        Ok(self.finish())
+    }
+
+    /// As [`encode`](Self::encode), for a write that is within the limits.
+    pub(super) fn encode_write(
+        &mut self,
+        at: LogTime,
+        owner: Owner,
+        id: RequestId,
+        change: Change<'_>,
+    ) -> Bytes {
+        self.scratch.clear();
+        self.scratch.push(COMMAND);
+        change.encode_proposal(at, owner, id, &mut self.scratch);
+        self.finish()
+    }
+
+    fn finish(&mut self) -> Bytes {
         if self.scratch.len() > SHARED_MAX {
             // Without spare capacity, which would stay in memory as long as the entry does.
-            return Ok(std::mem::take(&mut self.scratch).into_boxed_slice().into());
+            return std::mem::take(&mut self.scratch).into_boxed_slice().into();
         }
         if self.block.capacity() < self.scratch.len() {
             self.block = BytesMut::with_capacity(BLOCK_BYTES);
         }
         self.block.extend_from_slice(&self.scratch);
-        Ok(self.block.split().freeze())
+        self.block.split().freeze()
     }
 }

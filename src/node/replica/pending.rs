@@ -38,8 +38,10 @@ type Asker = (ClientId, u64);
 struct WriteWaiter {
     /// The entry that the write became.
     position: Position,
-    /// `None` for requests without a sequence number.
+    /// `None` for requests without a sequence number, and for the writes of a batch.
     write: Option<WriteId>,
+    /// The write came in a batch.
+    is_batched: bool,
     /// The first request for this write.
     asker: Asker,
     /// When that request reached the replica.
@@ -122,7 +124,32 @@ impl Waiting {
         if let Some(write) = write {
             self.places.insert(write, position.index);
         }
-        self.writes.push_back(WriteWaiter { position, write, asker, arrived, again: Vec::new() });
+        self.writes.push_back(WriteWaiter {
+            position,
+            write,
+            is_batched: false,
+            asker,
+            arrived,
+            again: Vec::new(),
+        });
+    }
+
+    /// A write of a batch waits for its entry. It is not indexed for retries, which come singly: the first one gets an entry of its
+    /// own, which the session answers from its cache, and later ones wait for that entry.
+    pub fn batched_write(&mut self, position: Position, asker: Asker, arrived: Duration) {
+        self.writes.push_back(WriteWaiter {
+            position,
+            write: None,
+            is_batched: true,
+            asker,
+            arrived,
+            again: Vec::new(),
+        });
+    }
+
+    /// Whether the next write to be answered came in a batch.
+    pub fn next_is_batched(&self) -> bool {
+        self.writes.front().is_some_and(|waiter| waiter.is_batched)
     }
 
     /// Attaches a retry to the entry of a pending write. `false`: no such write is pending.
@@ -154,7 +181,7 @@ impl Waiting {
             other => (None, other),
         };
         self.refuse_writes(lost, &Refusal::Lost, host);
-        if let Some(waiter) = here.as_ref().filter(|waiter| waiter.write.is_some()) {
+        if let Some(waiter) = here.as_ref().filter(|waiter| waiter.write.is_some() || waiter.is_batched) {
             host.timed(Timed::Write, now.saturating_sub(waiter.arrived));
         }
         here.map(|waiter| self.let_go(waiter)).into_iter().flatten()

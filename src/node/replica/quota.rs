@@ -94,8 +94,8 @@ impl Replica {
         self.accounting.has_warned &= used > quota / 10 * 7;
     }
 
-    /// Whether this leader may propose a request that adds at most `bound` bytes.
-    pub(super) fn check_quota(&self, request: &Request, bound: u64) -> Result<(), Refusal> {
+    /// Whether this leader may propose a request that adds at most `bound` bytes. The request is needed only near the quota.
+    pub(super) fn check_quota(&self, bound: u64, request: impl FnOnce() -> Request) -> Result<(), Refusal> {
         let Quota { used, limit: Some(quota), .. } = self.quota() else { return Ok(()) };
         // Of an earlier leader's entries only the size is known, until they are applied.
         let has_caught_up = self.map.applied().term == self.soft.term;
@@ -109,7 +109,7 @@ impl Replica {
             return Err(Refusal::Busy);
         }
         // Two transactions that free the same pair both seem to add nothing. The margin bounds the resulting overshoot.
-        let Growth { net, gross } = self.map.growth(request);
+        let Growth { net, gross } = self.map.growth(&request());
         let growth = if expected + gross <= quota.saturating_add(quota / 8) { net } else { gross };
         if growth == 0 || expected + growth <= quota {
             Ok(())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::pending::ReadWaiter;
-use super::rounds::Queued;
+use super::rounds::{Queued, Writes};
 use super::{Asker, ClientId, Host, Job, Replica};
 use crate::kv::{self, KEY_BYTES_MAX, Owner};
 use crate::raft::RoleKind;
@@ -22,19 +22,20 @@ impl Replica {
         let (id, bytes) = (request.id, request.approximate_len());
         let read = |query| ReadWaiter { client, id, query, arrived: now };
         self.counts.asked(&request.body);
-        let write = match request.body {
+        let writes = match request.body {
             // Without a cluster this node would report an empty map, and does not know the cluster's limits.
             Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
                 return host.reply(client, Response { id, body: Err(self.not_leader()) });
             }
-            Ask::Open => kv::Request::Open { owner },
-            Ask::Close { session } => kv::Request::Close { owner, session },
+            Ask::Open => Writes::One(kv::Request::Open { owner }),
+            Ask::Close { session } => Writes::One(kv::Request::Close { owner, session }),
+            Ask::WriteBatch(batch) => Writes::Batch(owner, batch),
             Ask::Write(write) => {
                 if let Err(error) = write.command.check(self.map.limits()) {
                     let refusal = Refusal::TooLarge { what: error.to_string() };
                     return host.reply(client, Response { id, body: Err(refusal) });
                 }
-                kv::Request::Write { owner, write }
+                Writes::One(kv::Request::Write { owner, write })
             }
             Ask::Transact(transact) => {
                 let allowed = transact.transaction.check(self.map.limits());
@@ -42,7 +43,7 @@ impl Replica {
                 if let Err(refusal) = allowed.and_then(|()| self.knows_transactions()) {
                     return host.reply(client, Response { id, body: Err(refusal) });
                 }
-                kv::Request::Transact { owner, transact }
+                Writes::One(kv::Request::Transact { owner, transact })
             }
             Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. }
                 if query.longest_key() > KEY_BYTES_MAX as usize =>
@@ -108,8 +109,7 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
         };
-        let is_full =
-            self.rounds.add(Queued { asker: Asker { client, id }, request: write, arrived: now }, bytes);
+        let is_full = self.rounds.add(Queued { asker: Asker { client, id }, writes, arrived: now }, bytes);
         if is_full || self.waiting.writes() + self.rounds.waiting() > self.config.waiting_max {
             self.begin_round(now, host);
         }

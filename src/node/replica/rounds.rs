@@ -1,14 +1,15 @@
 //! Batches a leader's writes into replication rounds. A round costs as much as a hundred writes: messages, wake-ups, and a sync on
 //! every member. So under load, writes that arrive during a round wait for its commit, and share the next one.
 //!
-//! A write that finds few others pending starts a round at once. Where all rounds are slow, they overlap instead.
+//! A write that finds few others pending starts a round at once, and so does a large write batch. Where all rounds are slow, they
+//! overlap instead.
 
 use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
 use super::Asker;
-use crate::kv::Request;
+use crate::kv::{Owner, Request, WriteBatch};
 
 /// A round that takes longer is slow.
 const SLOW: Duration = Duration::from_millis(5);
@@ -18,20 +19,45 @@ const SLOW_IN_A_ROW: u8 = 16;
 const WAIT_MAX: Duration = Duration::from_millis(20);
 /// Writes that are worth a round of their own: by their number, or by their bytes.
 const FULL: (usize, usize) = (1_024, 512 << 10);
+/// A batch of this many writes starts a round at once: its client has gathered them already, and would only sit idle meanwhile.
+const LARGE_BATCH: usize = 16;
 
-/// A write that is not proposed yet.
+/// A request that is not proposed yet.
 #[derive(Debug)]
 pub(super) struct Queued {
     pub(super) asker: Asker,
-    pub(super) request: Request,
+    pub(super) writes: Writes,
     pub(super) arrived: Duration,
+}
+
+#[derive(Debug)]
+pub(super) enum Writes {
+    One(Request),
+    Batch(Owner, WriteBatch),
+}
+
+impl Queued {
+    fn count(&self) -> usize {
+        match &self.writes {
+            Writes::One(_) => 1,
+            Writes::Batch(_, batch) => batch.count(),
+        }
+    }
+
+    /// The destination of each write's response.
+    pub(super) fn askers(&self) -> impl Iterator<Item = Asker> + use<> {
+        let Asker { client, id } = self.asker;
+        (id..=u64::MAX).take(self.count()).map(move |id| Asker { client, id })
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
     /// In order of arrival.
     next: Vec<Queued>,
+    next_writes: usize,
     next_bytes: usize,
+    has_large_batch: bool,
     /// The start and the last index of the round in progress. Where rounds overlap, only one at a time is timed.
     current: Option<(Duration, Index)>,
     /// The number of slow rounds since the last quick one.
@@ -39,15 +65,17 @@ pub(super) struct Rounds {
 }
 
 impl Rounds {
-    /// Adds a write of this size to the next round. Returns whether that round is full.
-    pub(super) fn add(&mut self, write: Queued, bytes: usize) -> bool {
+    /// Adds a request of this size to the next round. Returns whether that round is full.
+    pub(super) fn add(&mut self, request: Queued, bytes: usize) -> bool {
+        self.next_writes += request.count();
+        self.has_large_batch |= request.count() >= LARGE_BATCH;
         self.next_bytes += bytes;
-        self.next.push(write);
-        self.next.len() >= FULL.0 || self.next_bytes >= FULL.1
+        self.next.push(request);
+        self.next_writes >= FULL.0 || self.next_bytes >= FULL.1
     }
 
     pub(super) fn waiting(&self) -> usize {
-        self.next.len()
+        self.next_writes
     }
 
     /// Whether the next round may begin, given the commit index.
@@ -57,7 +85,7 @@ impl Rounds {
         if committed >= last || took > WAIT_MAX {
             (self.current, self.slow) = (None, if took > SLOW { self.slow.saturating_add(1) } else { 0 });
         }
-        self.current.is_none() || self.slow >= SLOW_IN_A_ROW
+        self.current.is_none() || self.has_large_batch || self.slow >= SLOW_IN_A_ROW
     }
 
     /// A round has begun, and ends with the entry at `last`.
@@ -67,7 +95,7 @@ impl Rounds {
 
     /// Takes the writes of the next round.
     pub(super) fn take(&mut self) -> Vec<Queued> {
-        self.next_bytes = 0;
+        (self.next_writes, self.next_bytes, self.has_large_batch) = (0, 0, false);
         let capacity = self.next.len();
         std::mem::replace(&mut self.next, Vec::with_capacity(capacity))
     }

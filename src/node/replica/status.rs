@@ -11,6 +11,7 @@ pub(super) struct Counts {
     pub(super) leader_changes: u64,
     pub(super) snapshots_written: u64,
     writes: u64,
+    write_batches: u64,
     transactions: u64,
     reads: u64,
     watches: u64,
@@ -21,6 +22,10 @@ impl Counts {
     pub(super) fn asked(&mut self, ask: &Ask) {
         *match ask {
             Ask::Write(_) => &mut self.writes,
+            Ask::WriteBatch(batch) => {
+                self.writes += batch.count() as u64;
+                &mut self.write_batches
+            }
             Ask::Transact(_) => &mut self.transactions,
             Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => match query {
                 Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
@@ -85,6 +90,7 @@ impl Replica {
             ("map_used_bytes_now", quota.used),
             ("raft_leader_changes", self.counts.leader_changes),
             ("node_snapshots_written", self.counts.snapshots_written),
+            ("node_write_batches", self.counts.write_batches),
             ("node_asked_write", self.counts.writes),
             ("node_asked_transaction", self.counts.transactions),
             ("node_asked_read", self.counts.reads),

@@ -48,6 +48,17 @@ fn a_full_round_does_not_wait() {
 }
 
 #[test]
+fn a_large_batch_does_not_wait_and_a_small_one_does() {
+    for (writes, proposed) in [(15, 0), (16, 16)] {
+        let (mut world, leader, session, first) = in_a_round();
+        let commands = vec![Command::Delete { key: "k".into() }; writes];
+        let batch = crate::kv::WriteBatch::of(RequestId { session, sequence: 2, acked_below: 1 }, &commands);
+        world.ask(leader, Ask::WriteBatch(batch.expect("not empty")));
+        assert_eq!(last(&world, leader), Index(first.0 + proposed));
+    }
+}
+
+#[test]
 fn rounds_overlap_while_all_are_slow() {
     let (mut world, leader, session, _) = in_a_round();
     for sequence in 2..=20 {

@@ -201,6 +201,16 @@ fn answers() {
             "write",
             Ask::Write(Write { id: RequestId { session, sequence, acked_below }, command: command.clone() }),
         ),
+        (
+            "batch",
+            Ask::WriteBatch(
+                raftmap::kv::WriteBatch::of(
+                    RequestId { session, sequence, acked_below },
+                    &[command.clone(), Command::Delete { key: key.clone() }],
+                )
+                .unwrap(),
+            ),
+        ),
         ("get", Ask::Read(Query::Get { key: key.clone() })),
         ("scan", Ask::Stale(Query::Scan(scan))),
         ("status", Ask::Status),
@@ -215,6 +225,7 @@ fn answers() {
     let leader: SocketAddr = "127.0.0.1:7001".parse().unwrap();
     let answers = [
         ("written", Ok(Answer::Written { index, reply: Reply::Append { version: 9, length: 300 } })),
+        ("batch", Ok(Answer::WrittenBatch(vec![(index, Reply::Put { version: 9 }); 2]))),
         ("got", Ok(Answer::Got { index, found: Some(Versioned { value, version: 9 }) })),
         ("page", Ok(Answer::Page { index, page: Page { pairs, more: true } })),
         ("digest", Ok(Answer::Digest { applied: index, digest: [7; 32] })),

@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use raftmap::kv::{Limits, PAGE_PAIRS, Proposal, StateMachine};
+use raftmap::kv::{BATCH_WRITES_MAX, Limits, LogTime, Owner, PAGE_PAIRS, Proposal, Request, StateMachine};
 use raftmap::node::membership::files::{self, ClusterRecord};
 use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::membership::configuration::MEMBERS_MAX;
@@ -95,6 +95,21 @@ fn read(kind: u8, bytes: &[u8]) {
                 1
             };
             assert!(request.approximate_len() <= factor * bytes.len() + 64);
+            if let Ask::WriteBatch(batch) = &request.body {
+                // Serde and the decoder without copies agree on each command.
+                let commands = batch.writes().map(|write| Proposal {
+                    at: LogTime(0),
+                    request: Request::Write { owner: Owner::default(), write },
+                });
+                let mut count = 0;
+                for written in commands {
+                    let mut entry = Vec::new();
+                    written.encode_into(&mut entry, &Limits::default()).expect("a batch is short");
+                    proposal(&entry);
+                    count += 1;
+                }
+                assert!(count == batch.count() && (1..=BATCH_WRITES_MAX).contains(&count));
+            }
         }),
         // An absent value of 1 byte takes 56 in memory, and twice as much again while the list grows.
         6 => check_any_spelling(bytes, 170, decode_response, encode_response, |response| {

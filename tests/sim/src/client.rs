@@ -161,7 +161,8 @@ impl World {
             }
         }
         let client = &mut self.clients[at];
-        if let Some(wake) = client.machine.wake_at()
+        let flush = self.setup.packs.filter(|_| client.machine.unflushed() > 0).map(|wait| self.now + wait);
+        if let Some(wake) = client.machine.wake_at().into_iter().chain(flush).min()
             && client.wake.is_none_or(|earlier| wake < earlier || earlier < self.now)
         {
             let wake = wake.max(self.now + Duration::from_micros(1));
@@ -196,6 +197,9 @@ impl World {
         self.clients[client].links.insert(server, connection);
         let info = self.server_info(node);
         self.clients[client].told.insert(server, info);
+        // Every other client is of an earlier release. Simulated members of earlier releases still tell their cluster id.
+        let batches = self.setup.packs.is_some() && client.is_multiple_of(2) && self.takes_packs(node);
+        self.clients[client].machine.use_batches(batches);
         self.clients[client].machine.identify(self.now, server, info);
         self.client_acts(client);
     }
@@ -215,11 +219,14 @@ impl World {
         }
     }
 
+    fn takes_packs(&self, node: usize) -> bool {
+        self.setup.speaks.of(node) > 1 && !self.nodes[node].says_short_hello
+    }
+
     fn send_request(&mut self, client: usize, server: ServerId, request: &Request) {
         let Some(number) = self.clients[client].links.get(&server).copied() else { return };
         let Some(connection) = self.connections.open.get(&number) else { return };
-        let node = connection.node;
-        let takes_packs = self.setup.speaks.of(node) > 1 && !self.nodes[node].says_short_hello;
+        let takes_packs = self.takes_packs(connection.node);
         let (wait, mut message) =
             (self.setup.packs.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
         let Some(wait) = wait.filter(|_| pack::encode(request, &mut message)) else {

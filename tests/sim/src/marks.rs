@@ -184,6 +184,8 @@ pub const RARE: &[&str] = &[
     "a whole term was skipped on the way back",
     "a wish about members was granted",
     "a wish about members was refused",
+    "a write batch held several writes",
+    "a write batch was split into single calls",
     "a write came again after its client had its answer",
     "a write came again before its entry was applied",
     "a write came twice and was answered from its session",

@@ -401,16 +401,20 @@ impl World {
 
     fn asked_one(&mut self, connection: u64, at: usize, bytes: &[u8]) {
         let request = self.requested(bytes);
-        self.promises.asked(connection, request.id);
+        let ids = request.ids();
+        request.ids().for_each(|id| self.promises.asked(connection, id));
+        if request.count() > 1 {
+            self.trace.sometimes("a write batch held several writes");
+        }
         if matches!(request.body, Ask::Read(_) | Ask::Stale(_)) {
             self.watch.reads.asked(self.now, connection, request.id);
         }
         let (Some(life), client) = (&self.nodes[at].life, ClientId(connection)) else { return };
         match submit(&life.inbox, client, OWNER, request, bytes.len()) {
             Ok(()) => self.filled(at),
-            Err(response) => {
+            Err(refusal) => {
                 self.trace.sometimes("an inbox had no room for a request");
-                self.reply(at, client, response);
+                ids.for_each(|id| self.reply(at, client, Response { id, body: Err(refusal.clone()) }));
             }
         }
     }
@@ -419,17 +423,19 @@ impl World {
         if self.heard_about_members(client, &response) {
             return;
         }
-        if self.setup.watched {
-            let checked = self.answered(at, client, &response);
-            self.must(checked);
-        }
-        if self.has_operator() {
-            self.note_response(at, client.0, &response);
+        for single in response.clone().singles() {
+            if self.setup.watched {
+                let checked = self.answered(at, client, &single);
+                self.must(checked);
+            }
+            if self.has_operator() {
+                self.note_response(at, client.0, &single);
+            }
         }
         if let Some(tap) = self.tap.as_mut().filter(|_| client == SCRIPT) {
             return tap.answered(response);
         }
-        self.promises.answered(client.0, response.id);
+        response.clone().singles().for_each(|single| self.promises.answered(client.0, single.id));
         let Some(found) = self.connections.open.get(&client.0).copied() else { return };
         match encode_response(&response) {
             Ok(bytes) => self.trace.bytes(&bytes),

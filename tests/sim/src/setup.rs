@@ -44,7 +44,8 @@ pub struct Setup {
     pub short_hellos: u64,
     /// Bits of the places whose nodes do not keep leadership.
     pub no_lead: u64,
-    /// How long a connection gathers requests into a pack. Every other client is of an earlier release, and sends none.
+    /// How long a connection gathers requests into a pack, and a client writes into a batch. Every other client is of an earlier
+    /// release, and does neither.
     pub packs: Option<Duration>,
     /// The memory of every node while there are faults. The quota follows from it, unless an operator sets a smaller one.
     pub memory: Option<u64>,

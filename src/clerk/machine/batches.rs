@@ -1,0 +1,208 @@
+//! Write batches: concurrent writes share one request, one timer and one response.
+//!
+//! A batch is only a compact form of writes that are each on their first attempt, with consecutive call ids, request ids and
+//! sequence numbers. It handles nothing but their success. Whatever else concerns one of its writes, such as a refusal, a timer, a
+//! lost connection or a dropped caller, first splits the batch into the ordinary calls that it stands for.
+//!
+//! A batch stays open from one write to the next. It is sent when it is full, before any other input, or on [`Machine::flush`].
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raftmap_storage::types::Index;
+
+use super::calls::{self, Call, State, What};
+use super::servers::SILENCE;
+use super::{CALLS_MAX, CallId, Ending, Machine, Output, ServerId};
+use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Change, Reply, RequestId, WriteBatch};
+use crate::wire::client::{Answer, Ask, NodeCluster, Request};
+
+/// A write whose key and value are longer goes alone, which saves copying them.
+pub(crate) const BATCHED_BYTES_MAX: usize = 4_096;
+
+#[derive(Debug, Default)]
+pub(super) struct Batches {
+    is_enabled: bool,
+    /// The latest response ended several writes, whose callers will probably write again.
+    expects_several: bool,
+    open: Option<(Head, RequestId)>,
+    commands: BatchBuilder,
+    /// In order of sending, and therefore of ids and times.
+    sent: VecDeque<Sent>,
+    /// The writes in all batches that have not ended.
+    writes: usize,
+}
+
+/// What the writes of a batch have in common.
+#[derive(Debug)]
+struct Head {
+    first_call: u64,
+    server: ServerId,
+    /// When the first write began.
+    at: Duration,
+    /// Of each write. None is before the batch's timer.
+    deadlines: Vec<Duration>,
+}
+
+#[derive(Debug)]
+struct Sent {
+    head: Head,
+    first_request: u64,
+    batch: WriteBatch,
+    /// So many writes, from the first on, have ended.
+    ended: usize,
+}
+
+impl Batches {
+    pub(super) fn writes(&self) -> usize {
+        self.writes
+    }
+
+    /// When the oldest batch has waited so long that its server must be checked.
+    pub(super) fn due_at(&self) -> Option<Duration> {
+        let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
+        oldest.map(|head| head.at + SILENCE)
+    }
+
+    /// The position of the sent batch that has a write with this id, where `first` gives the id of a batch's first write.
+    fn find(&self, id: u64, first: impl Fn(&Sent) -> u64) -> Option<usize> {
+        let at = self.sent.partition_point(|sent| first(sent) <= id).checked_sub(1)?;
+        self.sent.get(at).filter(|sent| id - first(sent) < sent.batch.count() as u64).map(|_| at)
+    }
+}
+
+impl Machine {
+    /// Sets whether concurrent writes share requests. If so, the driver must call [`flush`](Self::flush) soon whenever
+    /// [`unflushed`](Self::unflushed) is not 0.
+    pub fn use_batches(&mut self, is_enabled: bool) {
+        self.flush();
+        self.batches.is_enabled = is_enabled;
+    }
+
+    /// The number of writes in the open batch.
+    pub fn unflushed(&self) -> usize {
+        self.batches.open.as_ref().map_or(0, |(head, _)| head.deadlines.len())
+    }
+
+    /// Sends the open batch.
+    pub fn flush(&mut self) {
+        let Some((head, first)) = self.batches.open.take() else { return };
+        let (batch, first_request) = (self.batches.commands.take(first), self.next_request);
+        self.next_request += batch.count() as u64;
+        self.servers.asked(head.at, head.server);
+        let request = Request { id: first_request, body: Ask::WriteBatch(batch.clone()) };
+        self.outputs.push(Output::Send(head.server, request));
+        self.batches.sent.push_back(Sent { head, first_request, batch, ended: 0 });
+    }
+
+    /// Starts a write as part of a batch. `None`: it must be an ordinary call. A write without concurrent ones always is, so that
+    /// it never waits for a flush.
+    pub(in crate::clerk) fn write_in_batch(
+        &mut self,
+        now: Duration,
+        deadline: Duration,
+        change: Change<'_>,
+    ) -> Option<CallId> {
+        let (now, server) = (self.now.max(now), self.servers.current());
+        let is_concurrent = self.batches.expects_several || self.numbers.lowest().is_some();
+        let suits = change.key.len() + change.value.len() <= BATCHED_BYTES_MAX && deadline > now + SILENCE;
+        if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
+            return None;
+        }
+        let id = CallId(self.next_call);
+        let number = self.numbers.draw(id)?;
+        (self.now, self.next_call) = (now, id.0 + 1);
+        if !self.batches.commands.has_room(change) {
+            self.flush();
+        }
+        let head = || Head { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
+        let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
+        head.deadlines.push(deadline);
+        self.batches.commands.push(change);
+        self.batches.writes += 1;
+        if self.unflushed() == BATCH_WRITES_MAX {
+            self.flush();
+        }
+        Some(id)
+    }
+
+    /// Whether an ordinary write would be sent at once, to a server of this client's cluster that knows batches.
+    fn may_send_batch(&self, server: ServerId) -> bool {
+        self.calls.are_sent()
+            && self.calls.len() + self.batches.writes < CALLS_MAX
+            && self.servers.current_is_up()
+            && self.servers.cluster(server) != NodeCluster::Untold
+            && !self.is_unidentified(server)
+    }
+
+    /// Ends the writes whose requests have the ids from `first` on.
+    pub(super) fn batch_written(&mut self, server: ServerId, first: u64, results: Vec<(Index, Reply)>) {
+        self.batches.expects_several = results.len() > 1;
+        for (request, (index, reply)) in (first..=u64::MAX).zip(results) {
+            let answer = Answer::Written { index, reply };
+            match self.take_batched(request) {
+                Some(id) => {
+                    self.saw_in_response(index);
+                    self.outputs.push(Output::Finish(id, Ending::Done(answer)));
+                }
+                None => self.single_response(server, request, Ok(answer)),
+            }
+        }
+    }
+
+    /// Removes the write of this request from its batch, if it is the next to end there.
+    fn take_batched(&mut self, request: u64) -> Option<CallId> {
+        let at = self.batches.find(request, |sent| sent.first_request)?;
+        let sent =
+            self.batches.sent.get_mut(at).filter(|sent| sent.first_request + sent.ended as u64 == request)?;
+        let id = CallId(sent.head.first_call + sent.ended as u64);
+        self.numbers.resolved(sent.batch.id(sent.ended));
+        sent.ended += 1;
+        self.batches.writes -= 1;
+        if sent.ended == sent.batch.count() {
+            self.batches.sent.remove(at);
+        }
+        Some(id)
+    }
+
+    /// Splits the batch of this request, if it is part of one.
+    pub(super) fn split_batch_of_request(&mut self, request: u64) {
+        self.batches.find(request, |sent| sent.first_request).into_iter().for_each(|at| self.split(at));
+    }
+
+    /// Splits the batch of this call, if it is part of one.
+    pub(super) fn split_batch_of_call(&mut self, call: CallId) {
+        self.batches.find(call.0, |sent| sent.head.first_call).into_iter().for_each(|at| self.split(at));
+    }
+
+    /// Splits the batches whose timers are due.
+    pub(super) fn split_due_batches(&mut self) {
+        while self.batches.sent.front().is_some_and(|sent| sent.head.at + SILENCE <= self.now) {
+            self.split(0);
+        }
+    }
+
+    pub(super) fn split_all_batches(&mut self) {
+        while !self.batches.sent.is_empty() {
+            self.split(0);
+        }
+    }
+
+    /// Replaces a sent batch by the calls that its writes would be if each had been sent alone.
+    fn split(&mut self, at: usize) {
+        let Some(Sent { head, first_request, batch, ended }) = self.batches.sent.remove(at) else { return };
+        sometimes!("a write batch was split into single calls");
+        self.batches.writes -= batch.count() - ended;
+        for (place, (write, deadline)) in (0..).zip(batch.writes().zip(head.deadlines)).skip(ended) {
+            let (id, request) = (CallId(head.first_call + place), first_request + place);
+            let what = What::Write { number: Some(write.id), change: calls::Change::Command(write.command) };
+            let mut call = Call::new(what, deadline);
+            call.is_bound = true;
+            call.attempts.push(request);
+            self.requests.insert(request, id);
+            self.calls.insert(id, call);
+            self.calls
+                .set_state(id, State::Sent { server: head.server, at: head.at, check: head.at + SILENCE });
+        }
+    }
+}

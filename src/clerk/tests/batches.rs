@@ -1,0 +1,193 @@
+//! A client that batches its writes behaves exactly as one that sends them singly.
+
+use raftmap_storage::random::SplitMix64;
+
+use super::*;
+use crate::clerk::machine::ServerInfo;
+use crate::wire::client::NodeCluster;
+use crate::wire::cluster::ClusterUuid;
+
+/// Two state machines that get the same inputs. Only the first batches.
+struct Twins {
+    machines: [Machine; 2],
+    seed: u64,
+    random: SplitMix64,
+    now: Duration,
+    calls: Vec<CallId>,
+    unanswered: Vec<(ServerId, Request)>,
+    connecting: Vec<ServerId>,
+    /// Changes when the cluster is restored.
+    era: u8,
+    /// The writes that were sent in batches.
+    batched: usize,
+}
+
+/// The last of three servers is of an earlier release.
+const OLD: ServerId = ServerId(2);
+
+impl Twins {
+    fn new(seed: u64) -> Self {
+        let mut machines = [(); 2].map(|()| Machine::new(vec![remote(1), remote(2), remote(3)], 300));
+        machines[0].use_batches(true);
+        let (calls, unanswered, connecting) = Default::default();
+        Self {
+            machines,
+            seed,
+            random: SplitMix64(seed),
+            now: ms(0),
+            calls,
+            unanswered,
+            connecting,
+            era: 0,
+            batched: 0,
+        }
+    }
+
+    fn below(&mut self, end: usize) -> usize {
+        self.random.draw() as usize % end.max(1)
+    }
+
+    /// Gives both the input, and compares their outputs.
+    fn both(&mut self, input: impl Fn(&mut Machine, Duration) -> Vec<CallId>) {
+        let [first, second] = self.machines.each_mut().map(|machine| {
+            let calls = input(machine, self.now);
+            machine.flush();
+            let mut outputs = Vec::new();
+            for output in machine.outputs() {
+                let Output::Send(server, Request { id, body: Ask::WriteBatch(batch) }) = output else {
+                    outputs.push(output);
+                    continue;
+                };
+                assert_ne!(server, OLD, "seed {}", self.seed);
+                self.batched += batch.count();
+                let single = |(id, write)| Output::Send(server, Request { id, body: Ask::Write(write) });
+                outputs.extend((id..).zip(batch.writes()).map(single));
+            }
+            (calls, outputs, machine.wake_at(), machine.calls_under_way(), machine.seen())
+        });
+        assert_eq!(first, second, "seed {} of cargo test --lib clerk::tests::batches", self.seed);
+        self.calls.extend(first.0);
+        for output in first.1 {
+            match output {
+                Output::Send(server, request) => self.unanswered.push((server, request)),
+                Output::Connect(server) => self.connecting.push(server),
+                Output::Finish(_, Ending::Unknown) | Output::Disconnect(_) => {}
+                Output::Finish(call, _) => self.calls.retain(|other| *other != call),
+            }
+        }
+    }
+
+    fn each(&mut self, input: impl Fn(&mut Machine, Duration)) {
+        self.both(|machine, now| {
+            input(machine, now);
+            Vec::new()
+        });
+    }
+
+    /// Several calls at one moment. Some cannot join a batch.
+    fn call(&mut self) {
+        let most = [3, 30, 200][self.below(3)];
+        let kinds: Vec<usize> = (0..=self.below(most)).map(|_| self.below(300)).collect();
+        self.both(|machine, now| {
+            let call = |kind: &usize| match kind {
+                0 => machine.read(now, now + ms(1_000), Query::Len, Reads::Newest),
+                1 => machine.write(now, now + ms(100), put("hurried")),
+                2 => machine.write(now, now + ms(1_000), put(&"long".repeat(2_000))),
+                _ => machine.write(now, now + ms(100 + 10 * *kind as u64), put(&"abc".repeat(*kind))),
+            };
+            kinds.iter().map(call).collect()
+        });
+    }
+
+    /// Answers the oldest request or any other, and where it can, the following ones too.
+    fn answer(&mut self) {
+        let at = if self.below(8) == 0 { self.below(self.unanswered.len()) } else { 0 };
+        let Some((server, first)) = self.unanswered.get(at).cloned() else { return };
+        let (index, most) = (Index(first.id), 1 + self.below(128));
+        let follows = |((to, request), id): &(&(ServerId, Request), u64)| {
+            (*to, request.id) == (server, *id) && matches!(request.body, Ask::Write(_))
+        };
+        let count = self.unanswered[at..].iter().zip(first.id..).take(most).take_while(follows).count();
+        let refusals = [Refusal::Busy, Refusal::Lost, Refusal::SessionExpired, Refusal::NoSpace];
+        let (body, count) = match (refusals.get(self.below(40)), first.body) {
+            (Some(refusal), _) => (Err(refusal.clone()), 1),
+            (None, Ask::Open) => (Ok(Answer::Opened { session: SessionId(first.id) }), 1),
+            (None, Ask::Write(_)) => {
+                let result = |version| (Index(version), Reply::Put { version });
+                (Ok(Answer::WrittenBatch((first.id..).take(count).map(result).collect())), count)
+            }
+            (None, _) => (Ok(Answer::Len { index, pairs: 0 }), 1),
+        };
+        self.unanswered.drain(at..at + count);
+        self.each(|machine, now| {
+            machine.response(now, server, Response { id: first.id, body: body.clone() })
+        });
+    }
+
+    fn identify(&mut self, server: ServerId) {
+        let id: ClusterUuid = format!("{:032x}", 1 + self.era).parse().unwrap();
+        let cluster = if server == OLD { NodeCluster::Untold } else { NodeCluster::Id(id) };
+        let info = ServerInfo { era: Some(self.era.into()), cluster };
+        self.each(|machine, now| machine.identify(now, server, info));
+    }
+
+    fn step(&mut self) {
+        self.now += ms(1);
+        let (server, call) = (ServerId(self.below(3)), self.below(self.calls.len()));
+        let call = self.calls.get(call).copied().unwrap_or(CallId(0));
+        match self.below(100) {
+            _ if !self.connecting.is_empty() => {
+                let server = self.connecting.remove(0);
+                self.identify(server);
+            }
+            0..15 if self.calls.len() < 400 => self.call(),
+            15..17 => {
+                self.calls.retain(|other| *other != call);
+                self.each(|machine, now| machine.forget(now, call));
+            }
+            17..20 => self.each(|machine, now| machine.resume(now, call, now + ms(1_000))),
+            20..22 => {
+                let Some((_, request)) = self.unanswered.pop() else { return };
+                self.each(|machine, now| machine.unsent(now, request.id, Unsent::NoRoom));
+            }
+            22 => {
+                self.unanswered.retain(|(to, _)| *to != server);
+                self.each(|machine, now| machine.link_down(now, server));
+            }
+            23 if self.below(4) == 0 => {
+                self.era += 1;
+                self.identify(server);
+            }
+            24..32 => {
+                let leap = [1, 1, 20, 300][self.below(4)];
+                self.now += ms(leap);
+                self.each(Machine::tick);
+            }
+            _ => self.answer(),
+        }
+    }
+}
+
+#[test]
+fn batches_change_no_request_no_outcome_and_no_timer() {
+    let batched = (0..300).map(|seed| {
+        let mut twins = Twins::new(seed);
+        (0..150).for_each(|_| twins.step());
+        twins.batched
+    });
+    assert!(batched.sum::<usize>() > 10_000);
+}
+
+#[test]
+fn a_write_without_concurrent_ones_leaves_at_once() {
+    let mut machine = connected();
+    machine.identify(ms(5), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId });
+    machine.use_batches(true);
+    machine.write(ms(10), ms(1_000), put("alone"));
+    assert_eq!(number(&sent(&mut machine, A)), (7, 2, 2));
+    machine.write(ms(10), ms(1_000), put("second"));
+    machine.write(ms(10), ms(1_000), put("third"));
+    assert_eq!((machine.outputs(), machine.unflushed()), (Vec::new(), 2));
+    machine.flush();
+    assert_eq!(sent(&mut machine, A).count(), 2);
+}
