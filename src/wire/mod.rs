@@ -12,6 +12,7 @@ pub mod pack;
 pub mod peer;
 pub mod quota;
 pub mod report;
+mod welcome;
 
 #[cfg(test)]
 mod golden;

@@ -1,0 +1,163 @@
+//! The start of a client's connection: its hello, and the node's welcome, which a later notice may replace.
+
+use bytes::Bytes;
+use raftmap_storage::types::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::WireError;
+use super::cluster::ClusterUuid;
+use crate::codec;
+
+/// Maximum size of either hello in bytes.
+const HELLO_MAX: usize = 16 * 1024;
+/// The first version of the client protocol.
+const PROTOCOL: u32 = 1;
+/// The version in which clients are told a node's restore epoch. Its requests and responses are those of [`PROTOCOL`].
+const WITH_ERA: u32 = 2;
+/// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs
+/// and write batches.
+const WITH_CLUSTER_ID: u32 = 3;
+/// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
+const NOTICE: [u8; 2] = [0, 2];
+
+/// A client's first message on a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientHello {
+    /// The oldest protocol version that the client supports.
+    pub protocol_min: u32,
+    /// The newest protocol version that the client supports.
+    pub protocol_max: u32,
+}
+
+/// A node's response to a [`ClientHello`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerHello {
+    /// The protocol version of this connection.
+    pub protocol: u32,
+    /// The node.
+    pub node: NodeId,
+}
+
+/// A node's response in any protocol version: a [`ServerHello`], from version 2 on the restore epoch, and from 3 on the cluster
+/// id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Welcome {
+    /// The node.
+    pub node: NodeId,
+    /// The restore epoch of its log. Also 0 if it has no log yet, or does not report the epoch.
+    #[doc(alias("epoch"))]
+    pub era: u32,
+    /// Its cluster id.
+    pub cluster: NodeCluster,
+}
+
+/// What a node tells a client about its cluster id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NodeCluster {
+    /// Nothing, now or later: the node or the client is of version 0.2.0 or earlier.
+    #[default]
+    Untold,
+    /// The node has no id yet. Once it has one, it sends a notice before its next response.
+    NoId,
+    /// The committed id.
+    Id(ClusterUuid),
+}
+
+impl NodeCluster {
+    /// The id, if the node told one.
+    pub fn id(self) -> Option<ClusterUuid> {
+        match self {
+            Self::Id(id) => Some(id),
+            Self::Untold | Self::NoId => None,
+        }
+    }
+}
+
+impl From<Option<ClusterUuid>> for NodeCluster {
+    fn from(id: Option<ClusterUuid>) -> Self {
+        id.map_or(Self::NoId, Self::Id)
+    }
+}
+
+impl ClientHello {
+    /// The hello that this build sends.
+    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_CLUSTER_ID };
+
+    /// Whether the client understands cluster ids and notices.
+    pub fn takes_cluster_id(&self) -> bool {
+        self.protocol_max >= WITH_CLUSTER_ID
+    }
+
+    /// Encodes the message.
+    pub fn encode(&self) -> Result<Bytes, WireError> {
+        super::encode("client hello", self, HELLO_MAX)
+    }
+
+    /// Decodes the message.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        codec::decode(bytes, HELLO_MAX)
+            .map_err(|_| WireError::Malformed { what: "client hello", length: bytes.len() })
+    }
+
+    /// Checks that this node supports one of the client's protocol versions.
+    pub fn check(&self) -> Result<(), String> {
+        if (self.protocol_min..=self.protocol_max).contains(&PROTOCOL) {
+            return Ok(());
+        }
+        Err(format!(
+            "the node supports protocol {PROTOCOL}, and the client supports {} to {}: upgrade the older one",
+            self.protocol_min, self.protocol_max
+        ))
+    }
+}
+
+impl ServerHello {
+    /// Encodes the message.
+    pub fn encode(&self) -> Result<Bytes, WireError> {
+        super::encode("server hello", self, HELLO_MAX)
+    }
+
+    /// Decodes the message.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        codec::decode(bytes, HELLO_MAX)
+            .map_err(|_| WireError::Malformed { what: "server hello", length: bytes.len() })
+    }
+}
+
+impl Welcome {
+    /// Encodes the welcome for a client that sent `hello`.
+    pub fn encode(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
+        let said = |protocol| ServerHello { protocol, node: self.node };
+        if hello.protocol_max < WITH_ERA {
+            return said(PROTOCOL).encode();
+        }
+        if !hello.takes_cluster_id() || self.cluster == NodeCluster::Untold {
+            return super::encode("server hello", &(said(WITH_ERA), self.era), HELLO_MAX);
+        }
+        super::encode("server hello", &(said(WITH_CLUSTER_ID), self.era, self.cluster.id()), HELLO_MAX)
+    }
+
+    /// Decodes the message.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        if let Ok((ServerHello { protocol: WITH_CLUSTER_ID, node }, era, id)) =
+            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
+        {
+            return Ok(Self { node, era, cluster: id.into() });
+        }
+        let cluster = NodeCluster::Untold;
+        match codec::decode(bytes, HELLO_MAX) {
+            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => Ok(Self { node, era, cluster }),
+            _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0, cluster }),
+        }
+    }
+
+    /// Encodes the welcome as a notice: a frame among the responses, which replaces the connection's welcome.
+    pub fn encode_notice(&self) -> Result<Bytes, WireError> {
+        Ok([&NOTICE[..], &self.encode(&ClientHello::OURS)?].concat().into())
+    }
+
+    /// Decodes a notice. `None`: the frame is not a notice.
+    pub fn decode_notice(bytes: &[u8]) -> Option<Self> {
+        Self::decode(bytes.strip_prefix(&NOTICE)?).ok()
+    }
+}
