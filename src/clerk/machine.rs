@@ -49,7 +49,7 @@ use self::servers::{SILENCE, Servers};
 use self::sessions::Opening;
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction};
-use crate::wire::client::{Answer, Ask, NodeCluster, Refusal, Request};
+use crate::wire::client::{Answer, Ask, Refusal, Request};
 use crate::wire::members::{Address, AdminError};
 
 /// The first and the longest pause of the exponential backoff while the leader is at a limit.
@@ -433,7 +433,7 @@ impl Machine {
         let Some(body) = self.question(id) else { return };
         let (server, request) = (self.server_for(id), self.draw_request());
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
-        if body.is_since_0_3() && self.servers.cluster(server) == NodeCluster::Untold {
+        if body.is_since_0_3() && !self.servers.is_since_0_3(server) {
             return self
                 .finish(id, Ending::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })));
         }

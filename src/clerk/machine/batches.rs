@@ -15,7 +15,7 @@ use super::calls::{self, Call, State, What};
 use super::servers::SILENCE;
 use super::{CALLS_MAX, CallId, Ending, Machine, Output, ServerId};
 use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Change, Reply, RequestId, WriteBatch};
-use crate::wire::client::{Answer, Ask, NodeCluster, Request};
+use crate::wire::client::{Answer, Ask, Request};
 
 /// A write whose key and value are longer goes alone, which saves copying them.
 pub(crate) const BATCHED_BYTES_MAX: usize = 4_096;
@@ -131,7 +131,7 @@ impl Machine {
         self.calls.are_sent()
             && self.calls.len() + self.batches.writes < CALLS_MAX
             && self.servers.current_is_up()
-            && self.servers.cluster(server) != NodeCluster::Untold
+            && self.servers.is_since_0_3(server)
             && !self.is_unidentified(server)
     }
 

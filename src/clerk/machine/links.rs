@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::calls::{Call, First, State, What};
 use super::{CallId, Cause, Ending, Machine, ServerId, Unreached};
-use crate::wire::client::{NodeCluster, Refusal};
+use crate::wire::client::Refusal;
 
 impl Machine {
     /// The presumed leader. For a read that any member may serve, the first attempt goes to the nearest server.
@@ -41,10 +41,8 @@ impl Machine {
         };
         // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.
         let failure = leader.and_then(|leader| self.servers.unreached_at(leader));
-        if failure.is_some_and(|failure| failure.cause == Cause::OtherCluster)
-            && self.servers.cluster(server) == NodeCluster::Untold
-        {
-            self.servers.set_cluster(server, NodeCluster::NoId);
+        if failure.is_some_and(|failure| failure.cause == Cause::OtherCluster) {
+            self.servers.doubt_cluster(server);
         }
         self.learn_soon();
         self.servers.redirect(self.now, server, leader)

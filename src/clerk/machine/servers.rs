@@ -105,6 +105,8 @@ struct Server {
     unreached: Option<(Duration, Unreached)>,
     /// What the server reported on its latest accepted connection.
     cluster: NodeCluster,
+    /// The server's welcome was of client protocol 3 or later.
+    is_since_0_3: bool,
     /// The latest connection was closed because of the server's cluster: late responses are ignored.
     is_refused: bool,
 }
@@ -128,6 +130,7 @@ impl Server {
             handshake: HANDSHAKE.0,
             unreached: None,
             cluster: NodeCluster::Untold,
+            is_since_0_3: false,
             is_refused: false,
         }
     }
@@ -371,8 +374,20 @@ impl Servers {
     /// Records what the server reports about its cluster.
     pub fn set_cluster(&mut self, server: ServerId, cluster: NodeCluster) {
         if let Some(found) = self.list.get_mut(server.0) {
-            found.cluster = cluster;
+            (found.cluster, found.is_since_0_3) = (cluster, cluster != NodeCluster::Untold);
         }
+    }
+
+    /// Treats a server that is too old to report its cluster like one that has none.
+    pub fn doubt_cluster(&mut self, server: ServerId) {
+        if let Some(found) = self.list.get_mut(server.0).filter(|found| !found.is_since_0_3) {
+            found.cluster = NodeCluster::NoId;
+        }
+    }
+
+    /// Whether the server can decode the requests that version 0.3.0 added.
+    pub fn is_since_0_3(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.is_since_0_3)
     }
 
     /// Ignores the server's responses until its next connection is accepted.

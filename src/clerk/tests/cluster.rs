@@ -176,3 +176,40 @@ fn a_nodes_own_client_reaches_anybody_while_its_node_is_empty_and_then_only_its_
     assert!(!accepts(&mut machine, 200, C, of(2, 0)) && !accepts(&mut machine, 400, C, of(3, 1)));
     assert!(accepts(&mut machine, 500, B, of(1, 0)));
 }
+
+#[test]
+fn an_old_server_that_follows_another_cluster_still_gets_no_new_request() {
+    let mut machine = connected();
+    machine.use_batches(true);
+    machine.identify(ms(4), A, RELEASED);
+    machine.connect_failed(
+        ms(5),
+        B,
+        Unreached { why: "an earlier epoch".into(), cause: Cause::OtherCluster },
+    );
+    machine.write(ms(6), ms(5_000), put("x"));
+    let request = sent(&mut machine, A);
+    respond(
+        &mut machine,
+        7,
+        A,
+        request.id,
+        Err(Refusal::NotLeader { leader: Some((NodeId(2), address(2))) }),
+    );
+    let mut sent_to_a = 0;
+    for at in (10..2_000).step_by(100) {
+        machine.write(ms(at), ms(5_000), put("y"));
+        machine.tick(ms(at));
+        for output in machine.outputs() {
+            match output {
+                Output::Connect(server) => machine.connect_failed(ms(at), server, "silent".into()),
+                Output::Send(_, request) => {
+                    assert!(!request.body.is_since_0_3(), "{request:?}");
+                    sent_to_a += 1;
+                }
+                Output::Disconnect(_) | Output::Finish(..) => {}
+            }
+        }
+    }
+    assert!(sent_to_a > 2);
+}
