@@ -20,11 +20,14 @@ use crate::wire::client::{Answer, Ask, Request};
 /// A write whose key and value are longer goes alone, which saves copying them.
 pub(crate) const BATCHED_BYTES_MAX: usize = 4_096;
 
+/// How long after a response to several writes the next ones count as concurrent.
+const EXPECTED_WITHIN: Duration = Duration::from_millis(2);
+
 #[derive(Debug, Default)]
 pub(super) struct Batches {
     is_enabled: bool,
-    /// The latest response ended several writes, whose callers will probably write again.
-    expects_several: bool,
+    /// Until then the callers of several writes that ended together are expected to write again.
+    expects_several_until: Duration,
     open: Option<(Head, RequestId)>,
     commands: BatchBuilder,
     /// In order of sending, and therefore of ids and times.
@@ -104,7 +107,9 @@ impl Machine {
         change: Change<'_>,
     ) -> Option<CallId> {
         let (now, server) = (self.now.max(now), self.servers.current());
-        let is_concurrent = self.batches.expects_several || self.numbers.lowest().is_some();
+        let is_in_flight = |id| !self.calls.get(id).is_some_and(Call::is_parked);
+        let is_concurrent =
+            now < self.batches.expects_several_until || self.numbers.highest().is_some_and(is_in_flight);
         let suits = change.key.len() + change.value.len() <= BATCHED_BYTES_MAX && deadline > now + SILENCE;
         if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
             return None;
@@ -137,7 +142,9 @@ impl Machine {
 
     /// Ends the writes whose requests have the ids from `first` on.
     pub(super) fn batch_written(&mut self, server: ServerId, first: u64, results: Vec<(Index, Reply)>) {
-        self.batches.expects_several = results.len() > 1;
+        if results.len() > 1 {
+            self.batches.expects_several_until = self.now + EXPECTED_WITHIN;
+        }
         for (request, (index, reply)) in (first..=u64::MAX).zip(results) {
             let answer = Answer::Written { index, reply };
             match self.take_batched(request) {

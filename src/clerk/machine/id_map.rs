@@ -87,7 +87,7 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
     }
 
     /// The ids and values, lowest id first.
-    pub fn iter(&self) -> impl Iterator<Item = (K, &V)> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (K, &V)> {
         self.slots.iter().filter_map(|(id, value)| Some((*id, value.as_ref()?)))
     }
 }

@@ -87,6 +87,11 @@ impl Numbers {
         self.unresolved.iter().next().map(|(_, call)| *call)
     }
 
+    /// The call with the highest unresolved number.
+    pub fn highest(&self) -> Option<CallId> {
+        self.unresolved.iter().next_back().map(|(_, call)| *call)
+    }
+
     fn low(&self) -> u64 {
         self.unresolved.iter().next().map_or(self.next, |(sequence, _)| sequence)
     }

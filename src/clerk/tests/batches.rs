@@ -16,6 +16,8 @@ struct Twins {
     calls: Vec<CallId>,
     unanswered: Vec<(ServerId, Request)>,
     connecting: Vec<ServerId>,
+    /// The kinds of the calls that begin right before the next input, which so meets an open batch.
+    burst: Vec<usize>,
     /// Changes when the cluster is restored.
     era: u8,
     /// The writes that were sent in batches.
@@ -25,11 +27,21 @@ struct Twins {
 /// The last of three servers is of an earlier release.
 const OLD: ServerId = ServerId(2);
 
+/// Begins a call. The first kinds cannot join a batch.
+fn begin(machine: &mut Machine, now: Duration, kind: usize) -> CallId {
+    match kind {
+        0 => machine.read(now, now + ms(1_000), Query::Len, Reads::Newest),
+        1 => machine.write(now, now + ms(100), put("hurried")),
+        2 => machine.write(now, now + ms(1_000), put(&"long".repeat(2_000))),
+        _ => machine.write(now, now + ms(100 + 10 * kind as u64), put(&"abc".repeat(kind))),
+    }
+}
+
 impl Twins {
     fn new(seed: u64) -> Self {
         let mut machines = [(); 2].map(|()| Machine::new(vec![remote(1), remote(2), remote(3)], 300));
         machines[0].use_batches(true);
-        let (calls, unanswered, connecting) = Default::default();
+        let (calls, unanswered, connecting, burst) = Default::default();
         Self {
             machines,
             seed,
@@ -38,6 +50,7 @@ impl Twins {
             calls,
             unanswered,
             connecting,
+            burst,
             era: 0,
             batched: 0,
         }
@@ -48,9 +61,11 @@ impl Twins {
     }
 
     /// Gives both the input, and compares their outputs.
-    fn both(&mut self, input: impl Fn(&mut Machine, Duration) -> Vec<CallId>) {
+    fn each(&mut self, input: impl Fn(&mut Machine, Duration)) {
+        let (burst, now) = (std::mem::take(&mut self.burst), self.now);
         let [first, second] = self.machines.each_mut().map(|machine| {
-            let calls = input(machine, self.now);
+            let calls: Vec<_> = burst.iter().map(|kind| begin(machine, now, *kind)).collect();
+            input(machine, now);
             machine.flush();
             let mut outputs = Vec::new();
             for output in machine.outputs() {
@@ -77,26 +92,13 @@ impl Twins {
         }
     }
 
-    fn each(&mut self, input: impl Fn(&mut Machine, Duration)) {
-        self.both(|machine, now| {
-            input(machine, now);
-            Vec::new()
-        });
-    }
-
-    /// Several calls at one moment. Some cannot join a batch.
+    /// Several calls at one moment.
     fn call(&mut self) {
         let most = [3, 30, 200][self.below(3)];
-        let kinds: Vec<usize> = (0..=self.below(most)).map(|_| self.below(300)).collect();
-        self.both(|machine, now| {
-            let call = |kind: &usize| match kind {
-                0 => machine.read(now, now + ms(1_000), Query::Len, Reads::Newest),
-                1 => machine.write(now, now + ms(100), put("hurried")),
-                2 => machine.write(now, now + ms(1_000), put(&"long".repeat(2_000))),
-                _ => machine.write(now, now + ms(100 + 10 * *kind as u64), put(&"abc".repeat(*kind))),
-            };
-            kinds.iter().map(call).collect()
-        });
+        self.burst = (0..=self.below(most)).map(|_| self.below(300)).collect();
+        if self.below(2) == 0 {
+            self.each(|_, _| {});
+        }
     }
 
     /// Answers the oldest request or any other, and where it can, the following ones too.
@@ -108,7 +110,14 @@ impl Twins {
             (*to, request.id) == (server, *id) && matches!(request.body, Ask::Write(_))
         };
         let count = self.unanswered[at..].iter().zip(first.id..).take(most).take_while(follows).count();
-        let refusals = [Refusal::Busy, Refusal::Lost, Refusal::SessionExpired, Refusal::NoSpace];
+        let leader = Some((NodeId(1), address(1 + self.below(3) as u16)));
+        let refusals = [
+            Refusal::NotLeader { leader },
+            Refusal::Busy,
+            Refusal::Lost,
+            Refusal::SessionExpired,
+            Refusal::NoSpace,
+        ];
         let (body, count) = match (refusals.get(self.below(40)), first.body) {
             (Some(refusal), _) => (Err(refusal.clone()), 1),
             (None, Ask::Open) => (Ok(Answer::Opened { session: SessionId(first.id) }), 1),
@@ -189,5 +198,12 @@ fn a_write_without_concurrent_ones_leaves_at_once() {
     machine.write(ms(10), ms(1_000), put("third"));
     assert_eq!((machine.outputs(), machine.unflushed()), (Vec::new(), 2));
     machine.flush();
-    assert_eq!(sent(&mut machine, A).count(), 2);
+    let batch = sent(&mut machine, A);
+    let results = vec![(Index(9), Reply::Put { version: 9 }); batch.count()];
+    respond(&mut machine, 11, A, batch.id, Ok(Answer::WrittenBatch(results)));
+    // The first write ends as unknown, and its caller keeps it.
+    machine.tick(ms(1_000));
+    assert_eq!(machine.outputs().len(), 3);
+    machine.write(ms(1_001), ms(2_000), put("alone again"));
+    assert_eq!(number(&sent(&mut machine, A)), (7, 5, 2));
 }
