@@ -32,12 +32,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 pub use self::attempt::Attempt;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
 pub(crate) use self::connection::driver::LinkEvents;
 use self::connection::driver::Shared;
+use self::connection::flush::{self, Route};
 use self::connection::link::{Connector, LocalServer};
 use self::error::{Error, Result};
 pub use self::lease::keeper::Lease;
@@ -92,12 +94,13 @@ impl Clerk {
         let mut machine = Machine::with_random(servers, WINDOW, random);
         machine.keep_up();
         let shared = Shared::start(machine, connector);
+        flush::start(&shared, Route::Remote, &Handle::current());
         Self { shared, deadline: DEFAULT_DEADLINE, reads: Reads::Newest, prefix: Bytes::new(), bound: None }
     }
 
-    /// Lets concurrent writes share requests. `runtime` is the one that carries this client's requests.
-    pub(crate) fn enable_batches(&self, runtime: &tokio::runtime::Handle) {
-        self.shared.enable_batches(runtime);
+    /// Has the node's own runtime flush the write batches that go to the in-process node.
+    pub(crate) fn flush_in_process_on(&self, runtime: &Handle) {
+        flush::start(&self.shared, Route::InProcess, runtime);
     }
 
     /// Attaches the in-process node as the client's first server.

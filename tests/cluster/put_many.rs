@@ -27,20 +27,3 @@ async fn a_refused_pair_ends_the_call_and_every_outcome_is_told() -> Result<(), 
     assert_eq!((error.failed, map.len().await?), (1, 1));
     Ok(())
 }
-
-/// The node's runtime, which flushed its own client's batches, is gone: each batch would wait 300 ms for its timer.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_outlives_its_node_writes_through_the_others_without_batches()
--> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    let mut nodes = raftmap::local_cluster(3, dir.path()).await?;
-    let stopped = nodes.remove(0);
-    let clerk = stopped.clerk().with_deadline(std::time::Duration::from_secs(60));
-    stopped.shutdown().await?;
-    clerk.put("first", "finds the leader").await?;
-    clerk.put_many((0..50).map(|number| (number.to_string(), "v"))).await?;
-    for node in &nodes {
-        assert_eq!(node.metrics().await?.counters["node_write_batches"], 0);
-    }
-    Ok(())
-}

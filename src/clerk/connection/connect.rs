@@ -105,9 +105,7 @@ impl Clerk {
     pub fn connect_by_name(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let connector = Connector::shared(options.identity_for(servers)?)?;
         let servers = servers.iter().cloned().map(ServerAddress::Remote).collect();
-        let clerk = Self::new(servers, connector);
-        clerk.enable_batches(&tokio::runtime::Handle::current());
-        Ok(clerk)
+        Ok(Self::new(servers, connector))
     }
 
     /// As [`connect_by_name`](Self::connect_by_name), but the client sends no request to a server until that server has reported

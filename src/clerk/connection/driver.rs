@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
+use super::flush::Flushers;
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
 use crate::clerk::clock;
 use crate::clerk::machine::id_map::IdMap;
@@ -29,8 +30,6 @@ pub(in crate::clerk) struct Shared {
     /// Read from a clock that advances during system suspend, because the staleness bound of reads depends on it.
     started: Duration,
     timer: Arc<Notify>,
-    /// Wakes the task that sends the open write batch.
-    flusher: Arc<Notify>,
     /// Needed because responses of the in-process node arrive on that node's thread, outside the runtime.
     runtime: Handle,
 }
@@ -45,8 +44,11 @@ pub(in crate::clerk) struct State {
     outputs: Vec<Output>,
     /// When the timer task wakes.
     pub(in crate::clerk) armed: Option<Duration>,
-    /// The flushing task has been woken, and has not flushed yet.
-    is_flush_due: bool,
+    pub(super) flushers: Flushers,
+    /// Requests that no link has been given yet, in order.
+    unsent: SmallVec<[Sending; 1]>,
+    /// A thread is passing requests to the links. It also takes those that are added meanwhile, so that none overtakes another.
+    is_sending: bool,
     /// The client's runtime has shut down, and with it the timer and the connections.
     pub(in crate::clerk) over: bool,
 }
@@ -64,23 +66,10 @@ impl Shared {
         let state = State::new(machine);
         let timer = Arc::new(Notify::new());
         let (started, runtime) = (clock::now(), Handle::current());
-        let shared = Arc::new(Self {
-            state: Mutex::new(state),
-            connector,
-            started,
-            timer: timer.clone(),
-            flusher: Arc::default(),
-            runtime,
-        });
+        let shared =
+            Arc::new(Self { state: Mutex::new(state), connector, started, timer: timer.clone(), runtime });
         tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
         shared
-    }
-
-    /// Lets concurrent writes share requests. `runtime` flushes them: it must be the one that carries the client's requests, so
-    /// that a write depends on no other.
-    pub(in crate::clerk) fn enable_batches(self: &Arc<Self>, runtime: &Handle) {
-        self.lock().machine.use_batches(true);
-        runtime.spawn(run_flusher(Flusher(Arc::downgrade(self)), self.flusher.clone()));
     }
 
     /// Attaches the in-process node as the client's first server.
@@ -104,8 +93,8 @@ impl Shared {
         if work.rearm {
             self.timer.notify_one();
         }
-        if work.flush {
-            self.flusher.notify_one();
+        if let Some(flusher) = work.flusher {
+            flusher.notify_one();
         }
         for (caller, ending) in work.endings {
             // A caller that was dropped removes its call itself.
@@ -114,23 +103,31 @@ impl Shared {
         for Connecting { server, address, timeout, generation } in work.connects {
             self.connect(server, address, timeout, generation);
         }
-        // Outside the lock: the in-process node may respond synchronously.
-        for Sending { server, to, request } in work.sends {
-            let ids = request.ids();
-            let (handed, generation) = match to {
-                Some(Connection { link, generation }) => (link.send(request), Some(generation)),
-                None => (Handed::Gone, None),
-            };
-            match handed {
-                Handed::Sent => {}
-                Handed::Busy => {
-                    self.act(|state, now| ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoRoom)))
-                }
-                Handed::Gone => self.act(|state, now| {
-                    ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoLink));
-                    state.link_lost(now, server, generation);
-                }),
+        let mut sends = work.sends;
+        while !sends.is_empty() {
+            // Outside the lock: the in-process node may respond synchronously.
+            sends.into_iter().for_each(|sending| self.send(sending));
+            let mut state = self.lock();
+            state.is_sending = false;
+            sends = state.take_unsent();
+        }
+    }
+
+    fn send(self: &Arc<Self>, Sending { server, to, request }: Sending) {
+        let ids = request.ids();
+        let (handed, generation) = match to {
+            Some(Connection { link, generation }) => (link.send(request), Some(generation)),
+            None => (Handed::Gone, None),
+        };
+        match handed {
+            Handed::Sent => {}
+            Handed::Busy => {
+                self.act(|state, now| ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoRoom)))
             }
+            Handed::Gone => self.act(|state, now| {
+                ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoLink));
+                state.link_lost(now, server, generation);
+            }),
         }
     }
 
@@ -191,7 +188,7 @@ struct Work {
     sends: SmallVec<[Sending; 1]>,
     endings: Vec<(oneshot::Sender<Ending>, Ending)>,
     rearm: bool,
-    flush: bool,
+    flusher: Option<Arc<Notify>>,
 }
 
 struct Connecting {
@@ -216,7 +213,9 @@ impl State {
             next_generation: 0,
             outputs: Vec::new(),
             armed: None,
-            is_flush_due: false,
+            flushers: Flushers::default(),
+            unsent: SmallVec::new(),
+            is_sending: false,
             over: false,
         }
     }
@@ -227,7 +226,7 @@ impl State {
             sends: SmallVec::new(),
             endings: Vec::new(),
             rearm: false,
-            flush: false,
+            flusher: None,
         };
         let mut outputs = std::mem::take(&mut self.outputs);
         self.machine.move_outputs(&mut outputs);
@@ -247,7 +246,7 @@ impl State {
                 }
                 Output::Send(server, request) => {
                     let to = self.links.get(server.0).cloned().flatten();
-                    work.sends.push(Sending { server, to, request });
+                    self.unsent.push(Sending { server, to, request });
                 }
                 Output::Finish(id, ending) => {
                     work.endings.extend(self.callers.remove(&id).map(|caller| (caller, ending)));
@@ -260,7 +259,8 @@ impl State {
             // Without a timer and connections, no caller would ever get a response.
             self.callers.clear();
         }
-        work.flush = self.machine.unflushed() > 0 && !std::mem::replace(&mut self.is_flush_due, true);
+        work.sends = self.take_unsent();
+        work.flusher = self.flushers.due(&self.machine);
         let wake = self.machine.wake_at();
         work.rearm = match (wake, self.armed) {
             (Some(wake), Some(armed)) => wake < armed,
@@ -273,14 +273,13 @@ impl State {
         work
     }
 
-    /// Sends the open batch, unless it has grown from the size `before`, which is updated. Returns whether nothing is left to send.
-    fn flush_unless_grown(&mut self, before: &mut usize) -> bool {
-        let size = self.machine.unflushed();
-        self.is_flush_due = size > 0 && size != std::mem::replace(before, size);
-        if !self.is_flush_due {
-            self.machine.flush();
+    /// The requests that this thread is to pass on: none while another thread does.
+    fn take_unsent(&mut self) -> SmallVec<[Sending; 1]> {
+        if self.is_sending || self.unsent.is_empty() {
+            return SmallVec::new();
         }
-        !self.is_flush_due
+        self.is_sending = true;
+        std::mem::take(&mut self.unsent)
     }
 
     fn draw_generation(&mut self) -> u64 {
@@ -388,7 +387,6 @@ impl Listener for LinkEvents {
 impl Drop for Shared {
     fn drop(&mut self) {
         self.timer.notify_one();
-        self.flusher.notify_one();
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
         let Some((server, request)) = state.machine.farewell().filter(|_| !state.over) else { return };
         let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
@@ -434,33 +432,6 @@ async fn run_timer(clock: Clock, timer: Arc<Notify>) {
             // Timeout or notification: either way, check again.
             Some(wait) => drop(tokio::time::timeout(wait, timer.notified()).await),
             None => timer.notified().await,
-        }
-    }
-}
-
-/// A guard owned by the flushing task. A node's own client outlives the node's runtime, and then sends its writes singly.
-struct Flusher(Weak<Shared>);
-
-impl Drop for Flusher {
-    fn drop(&mut self) {
-        if let Some(shared) = self.0.upgrade() {
-            shared.act(|state, _| state.machine.use_batches(false));
-        }
-    }
-}
-
-/// Sends the open write batch once a turn of the runtime has added nothing to it, until the client is dropped.
-async fn run_flusher(flusher: Flusher, wake: Arc<Notify>) {
-    loop {
-        wake.notified().await;
-        let mut before = 0;
-        loop {
-            let Some(shared) = flusher.0.upgrade() else { return };
-            if shared.act(|state, _| state.flush_unless_grown(&mut before)) {
-                break;
-            }
-            drop(shared);
-            tokio::task::yield_now().await;
         }
     }
 }

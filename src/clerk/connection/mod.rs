@@ -2,5 +2,6 @@
 
 pub(super) mod connect;
 pub(super) mod driver;
+pub(super) mod flush;
 pub(crate) mod link;
 pub(super) mod pool;

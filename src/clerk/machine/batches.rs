@@ -87,6 +87,11 @@ impl Machine {
         self.batches.open.as_ref().map_or(0, |(head, _)| head.deadlines.len())
     }
 
+    /// The server to which the open batch will go.
+    pub fn unflushed_server(&self) -> Option<ServerId> {
+        self.batches.open.as_ref().map(|(head, _)| head.server)
+    }
+
     /// Sends the open batch.
     pub fn flush(&mut self) {
         let Some((head, first)) = self.batches.open.take() else { return };

@@ -1,9 +1,14 @@
 //! A client that batches its writes behaves exactly as one that sends them singly.
 
+use std::sync::Mutex;
+
 use raftmap_storage::random::SplitMix64;
+use tokio::sync::mpsc;
 
 use super::*;
+use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::ServerInfo;
+use crate::clerk::{Clerk, ConnectOptions, LinkEvents};
 use crate::wire::client::NodeCluster;
 use crate::wire::cluster::ClusterUuid;
 
@@ -206,4 +211,78 @@ fn a_write_without_concurrent_ones_leaves_at_once() {
     assert_eq!(machine.outputs().len(), 3);
     machine.write(ms(1_001), ms(2_000), put("alone again"));
     assert_eq!(number(&sent(&mut machine, A)), (7, 5, 2));
+}
+
+/// An in-process node that opens a session and answers nothing else. It reports how many writes each request has, after waiting
+/// for `gate`.
+struct Recorder {
+    events: LinkEvents,
+    gate: Arc<Mutex<()>>,
+    sizes: mpsc::UnboundedSender<usize>,
+}
+
+impl LocalServer for Recorder {
+    fn info(&self) -> ServerInfo {
+        ServerInfo { era: Some(0), cluster: NodeCluster::Id(ClusterUuid::from_bytes([1; 16])) }
+    }
+
+    fn send(&self, request: Request) -> Handed {
+        match request.body {
+            Ask::Open => {
+                let body = Ok(Answer::Opened { session: SessionId(7) });
+                self.events.responses([Response { id: request.id, body }]);
+            }
+            Ask::WriteBatch(_) => {
+                _ = self.sizes.send(0);
+                drop(self.gate.lock());
+                _ = self.sizes.send(request.count());
+            }
+            _ => _ = self.sizes.send(1),
+        }
+        Handed::Sent
+    }
+}
+
+/// A client of a [`Recorder`] with one write in flight. A size of 0 announces a batch that waits at the gate.
+fn recorded(gate: &Arc<Mutex<()>>) -> (Clerk, mpsc::UnboundedReceiver<usize>) {
+    let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
+    let (clerk, (sizes, mut received)) =
+        (Clerk::new(vec![local()], Connector::new(endpoint)), mpsc::unbounded_channel());
+    clerk.attach(|events| Arc::new(Recorder { events, gate: gate.clone(), sizes }));
+    drop(clerk.begin_put(b"k", b"first"));
+    assert_eq!(received.try_recv(), Ok(1));
+    (clerk, received)
+}
+
+#[test]
+fn no_request_overtakes_a_batch_that_another_thread_is_sending() {
+    let (runtime, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::new(Mutex::new(())));
+    let (clerk, mut sizes) = runtime.block_on(async { recorded(&gate) });
+    let closed = gate.lock();
+    drop(clerk.begin_put(b"k", b"short"));
+    assert_eq!(sizes.blocking_recv(), Some(0));
+    drop(clerk.begin_put(b"k", &[0; 5_000]));
+    assert!(sizes.try_recv().is_err(), "the long write came first");
+    drop(closed);
+    assert_eq!([sizes.blocking_recv(), sizes.blocking_recv()], [Some(1); 2]);
+}
+
+/// The client's runtime is never driven, and the node's runtime ends.
+#[test]
+fn a_batch_for_the_own_node_needs_only_one_of_the_two_runtimes() {
+    let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (node, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::default());
+    let (clerk, mut sizes) = idle.block_on(async { recorded(&gate) });
+    clerk.flush_in_process_on(node.handle());
+    drop(clerk.begin_put(b"k", b"second"));
+    let flushed = node.block_on(async { tokio::time::timeout(ms(30_000), sizes.recv()).await });
+    assert_eq!((flushed, sizes.blocking_recv()), (Ok(Some(0)), Some(1)));
+    drop(node);
+    drop(clerk.begin_put(b"k", b"third"));
+    idle.block_on(async {
+        for _ in 0..10 {
+            tokio::task::yield_now().await;
+        }
+    });
+    assert_eq!(sizes.try_recv(), Ok(0));
 }

@@ -140,7 +140,7 @@ fn assemble<F: Fs>(
         endpoint,
         listen,
     };
-    clerk.enable_batches(runtime.handle());
+    clerk.flush_in_process_on(runtime.handle());
     Ok(Node { clerk, monitor, shared, peers, renewal, ended, soft, _runtime: runtime })
 }
 

@@ -1,0 +1,98 @@
+//! The tasks that send a client's open write batch, once a turn of their runtime has added nothing to it.
+//!
+//! A batch is flushed on the runtime that carries it anyway, so that it depends on no other: the node's for the in-process node,
+//! and the client's for remote servers.
+
+use std::sync::{Arc, Weak};
+
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+use super::driver::{Shared, State};
+use crate::clerk::machine::Machine;
+
+/// Where the batches of a task go.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::clerk) enum Route {
+    Remote,
+    InProcess,
+}
+
+/// The running tasks, by [`Route`].
+#[derive(Default)]
+pub(super) struct Flushers([Option<Flusher>; 2]);
+
+struct Flusher {
+    wake: Arc<Notify>,
+    /// The task has been woken, and has not flushed yet.
+    is_woken: bool,
+}
+
+impl Drop for Flusher {
+    /// Lets the task see that its client is gone.
+    fn drop(&mut self) {
+        self.wake.notify_one();
+    }
+}
+
+impl Flushers {
+    /// The task that must be woken for the open batch. Where the node's runtime has ended, the other task stands in.
+    pub(super) fn due(&mut self, machine: &Machine) -> Option<Arc<Notify>> {
+        let is_in_process = machine.address(machine.unflushed_server()?).is_none();
+        let [remote, in_process] = &mut self.0;
+        let flusher = in_process.as_mut().filter(|_| is_in_process).or(remote.as_mut())?;
+        (!std::mem::replace(&mut flusher.is_woken, true)).then(|| flusher.wake.clone())
+    }
+}
+
+/// Starts the task for one route. Concurrent writes share requests from then on.
+pub(in crate::clerk) fn start(shared: &Arc<Shared>, route: Route, runtime: &Handle) {
+    let wake = Arc::new(Notify::new());
+    shared.act(|state, _| {
+        state.flushers.0[route as usize] = Some(Flusher { wake: wake.clone(), is_woken: false });
+        state.machine.use_batches(true);
+    });
+    runtime.spawn(Task { shared: Arc::downgrade(shared), route }.run(wake));
+}
+
+/// Dropped when its client or its runtime has ended.
+struct Task {
+    shared: Weak<Shared>,
+    route: Route,
+}
+
+impl Task {
+    async fn run(self, wake: Arc<Notify>) {
+        loop {
+            wake.notified().await;
+            let mut size = 0;
+            loop {
+                let Some(shared) = self.shared.upgrade() else { return };
+                if shared.act(|state, _| self.flush_unless_grown(state, &mut size)) {
+                    break;
+                }
+                drop(shared);
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Sends the open batch, unless its size has changed, which is then updated. Returns whether nothing is left to send.
+    fn flush_unless_grown(&self, state: &mut State, size: &mut usize) -> bool {
+        let before = std::mem::replace(size, state.machine.unflushed());
+        let is_done = *size == 0 || *size == before;
+        if let Some(flusher) = state.flushers.0[self.route as usize].as_mut().filter(|_| is_done) {
+            flusher.is_woken = false;
+            state.machine.flush();
+        }
+        is_done
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.act(|state, _| state.flushers.0[self.route as usize] = None);
+        }
+    }
+}
