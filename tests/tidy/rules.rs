@@ -293,6 +293,7 @@ const PURE_ALLOWED: &[&str] = &[
     "std::str",
     "std::sync::Arc",
     "std::time::Duration",
+    "std::vec",
     "bincode",
     "blake3",
     "bytes",

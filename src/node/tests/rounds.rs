@@ -4,7 +4,13 @@ use super::*;
 
 /// A cluster whose disks hang, with one write in progress. Returns the leader, the session and that write's index.
 fn in_a_round() -> (World, usize, SessionId, Index) {
-    let mut world = World::three();
+    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let replica = |id| {
+        let raft = raft_that_found((1, 0), id, &membership, Limits::default(), None);
+        let config = ReplicaConfig { waiting_max: 100, ..replica_config(&membership, None) };
+        replica_of(&Plan::empty(id).on(0).speaking(1), raft, Limits::default(), config)
+    };
+    let mut world = World::of((1..=3).map(replica).collect());
     let leader = world.leader();
     let session = world.open(leader);
     let before = last(&world, leader);
