@@ -9,6 +9,7 @@ use quinn::{Endpoint, ServerConfig};
 
 use crate::identity::Identity;
 use crate::limits::Limits;
+use crate::socket::NoSocket;
 use crate::supervise::{Supervised, Tasks};
 use crate::tls;
 
@@ -97,4 +98,10 @@ pub(crate) fn open(
     }
     let _context = tasks.handle().enter();
     Endpoint::new(tls::endpoint_config(identity), server, bound.socket, Arc::new(Supervised(tasks.clone())))
+}
+
+/// Opens an endpoint that has no socket, and so never has a connection.
+pub(crate) fn open_offline(identity: &Identity, tasks: &Tasks) -> io::Result<Endpoint> {
+    let (_context, runtime) = (tasks.handle().enter(), Arc::new(Supervised(tasks.clone())));
+    Endpoint::new_with_abstract_socket(tls::endpoint_config(identity), None, Arc::new(NoSocket), runtime)
 }

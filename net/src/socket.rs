@@ -1,7 +1,7 @@
-//! A UDP socket that counts sent packets: the per-packet cost at both ends exceeds that of the bytes.
+//! The sockets under QUIC: one that counts sent packets, and a stand-in for a node without a network.
 
 use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
+/// Counts packets, because their cost at both ends exceeds that of the bytes.
 #[derive(Debug)]
 pub(crate) struct CountingSocket {
     pub(crate) inner: Arc<dyn AsyncUdpSocket>,
@@ -51,5 +52,38 @@ impl AsyncUdpSocket for CountingSocket {
 
     fn may_fragment(&self) -> bool {
         self.inner.may_fragment()
+    }
+}
+
+/// Receives nothing, and drops whatever is sent. The operating system knows nothing of it.
+#[derive(Debug)]
+pub(crate) struct NoSocket;
+
+impl AsyncUdpSocket for NoSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(Self)
+    }
+
+    fn try_send(&self, _: &Transmit<'_>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        _: &mut Context<'_>,
+        _: &mut [IoSliceMut<'_>],
+        _: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        Poll::Pending
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok((Ipv4Addr::LOCALHOST, 0).into())
+    }
+}
+
+impl UdpPoller for NoSocket {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 }

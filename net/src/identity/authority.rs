@@ -85,7 +85,18 @@ impl Authority {
     /// [`IdentityError::Make`] when the system gives no randomness.
     pub fn new() -> Result<Self, IdentityError> {
         let key = KeyPair::generate()?;
-        let cluster = name::cluster_of(&key.subject_public_key_info());
+        Self::with_key(name::cluster_of(&key.subject_public_key_info()), key)
+    }
+
+    /// As [`new`](Self::new), for a data directory that already has a cluster name because it was created without a certificate.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn named(cluster: ClusterId) -> Result<Self, IdentityError> {
+        Self::with_key(cluster, KeyPair::generate()?)
+    }
+
+    fn with_key(cluster: ClusterId, key: KeyPair) -> Result<Self, IdentityError> {
         let params = signing(common_name(&format!("{}{cluster}", name::AUTHORITY)));
         let certificate = params.self_signed(&key)?;
         Ok(Authority {

@@ -123,7 +123,8 @@ fn advice(error: &std::io::Error) -> &'static str {
 /// A bound port that is not served yet. Binding early lets a second process detect the conflict before it changes anything.
 #[derive(Debug)]
 pub struct Port {
-    bound: Bound,
+    /// `None`: see [`Port::offline`].
+    bound: Option<Bound>,
 }
 
 impl Port {
@@ -136,15 +137,22 @@ impl Port {
     /// Outside a tokio runtime with time and I/O enabled. Panicking here is better than later, when something depends on them.
     pub async fn bind(listen: SocketAddr, limits: &Limits, patience: Duration) -> Result<Self, StartError> {
         let bound = Bound::patiently(listen, limits.socket_buffer, patience).await.and_then(Bound::proven);
-        bound.map(|bound| Self { bound }).map_err(|source| StartError::Bind { addr: listen, source })
+        bound
+            .map(|bound| Self { bound: Some(bound) })
+            .map_err(|source| StartError::Bind { addr: listen, source })
+    }
+
+    /// No port at all: a transport on it opens no socket, and has neither peers nor clients.
+    pub fn offline() -> Self {
+        Self { bound: None }
     }
 
     /// The bound address.
     ///
     /// # Errors
-    /// The operating system's error if the socket is broken.
+    /// The operating system's error if the socket is broken, or there is none.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
-        self.bound.local_addr()
+        self.bound.as_ref().ok_or(std::io::ErrorKind::NotConnected)?.local_addr()
     }
 }
 
@@ -202,7 +210,7 @@ impl Peers {
         config.limits.validate()?;
         let bound = Bound::blocking(config.listen, config.limits.socket_buffer)
             .map_err(|source| StartError::Bind { addr: config.listen, source })?;
-        Self::start_on(Port { bound }, config, handler, clients, on_dead, runtime)
+        Self::start_on(Port { bound: Some(bound) }, config, handler, clients, on_dead, runtime)
     }
 
     /// As [`start`](Self::start), on a port that is already bound to `config.listen`. Does not block.
@@ -226,10 +234,13 @@ impl Peers {
         let server_config = tls::server_config(&config.identity, &config.limits, local)?;
         let dial_config = tls::client_config(&config.identity, tls::Alpn::Peer, &config.limits, local)?;
         let dead = |source| StartError::Bind { addr: config.listen, source };
-        port.bound.forget_stale().map_err(dead)?;
-        let endpoint =
-            endpoint::open(port.bound, &config.identity, Some(server_config), &config.limits, &tasks)
-                .map_err(dead)?;
+        let endpoint = match port.bound {
+            Some(bound) => bound.forget_stale().and_then(|()| {
+                endpoint::open(bound, &config.identity, Some(server_config), &config.limits, &tasks)
+            }),
+            None => endpoint::open_offline(&config.identity, &tasks),
+        };
+        let endpoint = endpoint.map_err(dead)?;
         let limits = config.limits;
         let shared = Arc::new(Shared {
             node,
