@@ -4,7 +4,9 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use raftmap::net::identity::{self, ExchangeError, Fingerprint, IdentityError, Rights, Shown};
+use raftmap::net::identity::{
+    self, Authority, ClusterId, ExchangeError, Fingerprint, IdentityError, Rights, Shown,
+};
 use serde_json::json;
 
 use super::calls::Cluster;
@@ -17,6 +19,9 @@ pub(crate) enum Command {
     /// Create a cluster's CA: ca.pem, for every member and client, and ca-key.pem, to be kept secret
     #[command(after_help = "Example: raftmap cert new-cluster --out secrets/cluster")]
     NewCluster {
+        /// The cluster name of a data directory that was created without a certificate, as `serve --identity` reports it
+        #[arg(long, value_name = "HEX")]
+        name: Option<ClusterId>,
         /// Output directory; created if missing, never overwritten
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
@@ -104,9 +109,10 @@ Example: raftmap cert revoke secrets/app --identity secrets/operator";
 
 pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     match command {
-        Command::NewCluster { out } => {
-            let cluster = identity::new_cluster(&out).map_err(refused)?;
-            told(style, &format!("the authority of cluster {cluster}"), &out)
+        Command::NewCluster { name, out } => {
+            let authority = name.map_or_else(Authority::new, Authority::named).map_err(refused)?;
+            authority.save(&out).map_err(refused)?;
+            told(style, &format!("the authority of cluster {}", authority.cluster()), &out)
         }
         Command::Node { cluster, id, out } => {
             identity::issue_node(&cluster, id, &out).map_err(refused)?;
