@@ -1,17 +1,21 @@
-//! The names that released versions have for items that were renamed since. They are hidden from the documentation, and cause no
+//! The names that released versions have for items that were renamed or moved since. They are hidden from the documentation, and cause no
 //! warning. `tests/released/face` compiles against each of them.
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "the new names have the documentation")]
 
 use std::time::Duration;
 
+pub use crate::Mirror as Follower;
+pub use crate::cluster::{Metrics as Figures, NodeInfo as About};
+pub use crate::errors::{AbortReason as Obstacle, Aborted as Undone};
+pub use crate::results::WithTtl as Living;
 #[cfg(feature = "json")]
-pub use crate::TypedMirror as TypedFollower;
-pub use crate::{
-    AbortReason as Obstacle, Aborted as Undone, Metrics as Figures, Mirror as Follower, NodeInfo as About,
-    WithTtl as Living,
-};
-use crate::{Clerk, Keys, MemberError, Node, NodeOptions, Result};
+pub use crate::typed::TypedMirror as TypedFollower;
+// The types that are documented in a module are also found at the crate's root.
+#[cfg(feature = "json")]
+pub use crate::typed::*;
+use crate::{Clerk, Keys, Node, NodeOptions, Result};
+pub use crate::{cluster::*, errors::*, results::*, settings::*};
 
 pub(crate) mod in_admin {
     pub use crate::admin::{metrics as figures, node_info as about};

@@ -2,6 +2,29 @@
 //! acknowledged once a quorum (a majority of the voters) has synced it to disk, and it is applied exactly once, even if it had to
 //! be retried.
 //!
+//! # One process
+//!
+//! ```
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+//! let map = raftmap::blocking::Map::open(dir.path())?; // in an async program: `Node::open`
+//! map.put("greeting", "hello")?;
+//! assert_eq!(map.get("greeting")?.ok_or("absent")?.value, "hello");
+//! # Ok(()) }
+//! ```
+//!
+//! # The main types
+//!
+//! | to                                | use                                                                         |
+//! |-----------------------------------|-----------------------------------------------------------------------------|
+//! | run a member                      | [`Node`], [`NodeConfig`], [`NodeOptions`], [`Address`]                      |
+//! | make calls                        | [`Clerk`], [`ConnectOptions`], [`Error`]; without async, [`blocking::Map`]  |
+//! | read                              | [`Versioned`], [`Pair`], [`Keys`], [`Snapshot`]                             |
+//! | change several keys atomically    | [`Transaction`], [`Condition`], [`Transacted`], [`Attempt`]                 |
+//! | coordinate processes              | [`Lease`], [`Lock`]                                                         |
+//! | follow changes                    | [`Watch`], [`Mirror`]                                                       |
+//!
+//! The other types are in [`results`], [`errors`], [`settings`] and [`cluster`].
+//!
 //! # Three members
 //!
 //! Each of three processes runs one [`Node`]. Here all three are in one process, so that one can be killed:
@@ -11,7 +34,7 @@
 //! use std::{collections::BTreeMap, net::SocketAddr, path::Path, time::Duration};
 //!
 //! /// Run by each process at every start, with its own node id. The list of members is the same for all.
-//! async fn member(id: u64, members: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Result<Node, raftmap::StartError> {
+//! async fn member(id: u64, members: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Result<Node, raftmap::errors::StartError> {
 //!     let config = NodeConfig::new(id, dir.join(id.to_string()), members[&id]);
 //!     Node::start(NodeOptions::of(config).join(members.values().copied().map(Address::from))).await
 //! }
@@ -40,8 +63,7 @@
 //! ```
 //!
 //! On loopback addresses members need no certificates. Anywhere else each needs an mTLS [identity](NodeConfig::identity), which
-//! the command `raftmap cert` creates. A single node without [`join`](NodeOptions::join) is an embedded map with a write-ahead
-//! log. [`local_cluster`] starts a whole cluster in one process, for tests.
+//! the command `raftmap cert` creates. [`local_cluster`] starts a whole cluster in one process, for tests.
 //!
 //! # Calls
 //!
@@ -61,6 +83,8 @@
 //! | [`get`](Clerk::get)                         | linearizable: sees every write acknowledged before the call  | a read             |
 //! | [`get_many`](Clerk::get_many)               | as `get`, for many keys at one point in time                 | a read             |
 //! | [`scan`](Clerk::scan)                       | as `get`, for a page of up to 1 MiB                          | a read             |
+//! | [`pairs`](Clerk::pairs)                     | as `scan`, as a stream over a range of any size              | a read per page    |
+//! | [`snapshot`](Clerk::snapshot)               | any number of reads at one point in time                     | a read             |
 //! | [`len`](Clerk::len)                         | as `get`, for the number of pairs                            | a read             |
 //! | [`get_stale`](Clerk::get_stale)             | sees this client's writes, but may miss other clients'       | no disk, no quorum |
 //! | [`mirror`](Clerk::mirror)                   | a complete local copy of the keys, which stays up to date    | a read per page    |
@@ -115,6 +139,7 @@ pub extern crate raftmap_storage as storage;
 
 pub mod admin;
 pub mod backup;
+pub mod blocking;
 mod compat;
 mod config;
 #[cfg(feature = "http")]
@@ -126,7 +151,7 @@ pub mod mapreduce;
 pub mod redis;
 pub mod restore;
 #[cfg(feature = "json")]
-mod typed;
+pub mod typed;
 
 // Internals, public only for this project's tests and fuzz targets. They have no stability guarantee.
 #[doc(hidden)]
@@ -154,33 +179,54 @@ pub use raftmap_net as net;
 
 #[doc(hidden)]
 pub use crate::clerk::error::chain;
-pub use crate::clerk::error::{Error, Limit, Result};
-pub use crate::clerk::{
-    Attempt, Change, Clerk, Compared, ConnectError, ConnectOptions, DEFAULT_DEADLINE, Event, Lease, Lock,
-    MemberError, Mirror, Pending, PutManyError, Reads, Registration, Update, View, Watch, Written,
-};
+pub use crate::clerk::error::{Error, Result};
+pub use crate::clerk::{Attempt, Clerk, ConnectOptions, Lease, Lock, Mirror, Snapshot, Watch};
 #[doc(hidden)]
 pub use crate::compat::*;
-pub use crate::config::{
-    ConfigError, Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, NodeConfig, Timing,
-};
-pub use crate::kv::{
-    AbortReason, Aborted, Command, Condition, Keys, LimitError, Page, Pair, Reply, Scan, Transacted,
-    Transaction, Versioned, WithTtl,
-};
+pub use crate::config::NodeConfig;
+pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 pub use crate::local::{free_addresses, local_cluster};
-pub use crate::node::{
-    ClusterChanges, ClusterView, Fault, Monitor, Node, NodeOptions, OptionsError, Repair, StartError,
-    StopReason,
-};
-pub use crate::raft::membership::configuration::{Address, AddressError, ClusterUuid, ClusterUuidError};
-#[cfg(feature = "json")]
-pub use crate::typed::{MapKey, TypedAttempt, TypedChange, TypedError, TypedMap, TypedMirror};
-pub use crate::wire::client::{Metrics, NodeStatus};
-pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
-pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
-pub use crate::wire::quota::Quota;
-pub use crate::wire::report::{NodeReport, Readiness};
+pub use crate::node::{Node, NodeOptions};
+pub use crate::raft::membership::configuration::Address;
+
+/// Membership, status and monitoring of a cluster.
+pub mod cluster {
+    pub use crate::node::{ClusterChanges, ClusterView, Fault, Monitor, StopReason};
+    pub use crate::raft::membership::configuration::ClusterUuid;
+    pub use crate::wire::client::{Metrics, NodeStatus};
+    pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
+    pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
+    pub use crate::wire::quota::Quota;
+    pub use crate::wire::report::{NodeReport, Readiness};
+}
+
+/// The errors besides [`Error`], and the details within it.
+pub mod errors {
+    pub use crate::clerk::error::Limit;
+    pub use crate::clerk::{ConnectError, MemberError, Pending, PutManyError};
+    pub use crate::config::ConfigError;
+    pub use crate::kv::{AbortReason, Aborted, LimitError};
+    pub use crate::node::{OptionsError, StartError};
+    pub use crate::raft::membership::configuration::{AddressError, ClusterUuidError};
+}
+
+/// What particular calls return, and the arguments of the low-level calls [`Clerk::scan`] and [`Clerk::write`].
+pub mod results {
+    #[doc(no_inline)]
+    pub use bytes::Bytes;
+
+    pub use crate::clerk::{
+        Change, Compared, Election, Event, InsertedKey, Pairs, Registration, Update, View, Written,
+    };
+    pub use crate::kv::{Command, Page, Reply, Scan, WithTtl};
+}
+
+/// The finer settings of nodes and clients, and their defaults.
+pub mod settings {
+    pub use crate::clerk::{DEFAULT_DEADLINE, Reads};
+    pub use crate::config::{Limits, MAX_RAFT_STATE_DEFAULT, MAX_RAFT_STATE_MIN, Timing};
+    pub use crate::node::Repair;
+}
 
 /// The manual's examples, compiled and run.
 #[cfg(doctest)]
@@ -190,5 +236,6 @@ pub use crate::wire::report::{NodeReport, Readiness};
 #[doc = include_str!("../docs/watches.md")]
 #[doc = include_str!("../docs/tutorial.md")]
 #[doc = include_str!("../docs/reads.md")]
+#[doc = include_str!("../docs/snapshots.md")]
 #[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
 struct Manual;

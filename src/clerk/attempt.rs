@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::error::{Error, Result};
+use super::write_set::{InsertedKey, WriteSet};
 use super::{Clerk, Reads, copy, random};
 use crate::kv::{
     COUNTED_MAX, Condition, Keys, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction, Versioned,
@@ -22,7 +23,7 @@ const COMMIT_MARGIN_MAX: Duration = Duration::from_secs(1);
 
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
-/// All reads of an attempt see one state of the map, plus the attempt's own puts and deletes. Clones refer to the same attempt.
+/// All reads of an attempt see one state of the map, plus its own writes except inserts. Clones refer to the same attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     /// Has no prefix, and `notes` holds full keys: handles with different prefixes may share both.
@@ -64,8 +65,9 @@ struct Notes {
     read: BTreeMap<Bytes, Option<Versioned>>,
     /// The conditions on scanned ranges.
     stretches: Vec<Condition>,
-    /// New values by key; `None` deletes the key.
-    written: BTreeMap<Bytes, Option<Bytes>>,
+    /// The caller's own conditions.
+    required: Vec<Condition>,
+    written: WriteSet,
     /// Something that was read has changed since.
     is_stale: bool,
 }
@@ -78,14 +80,25 @@ impl Notes {
         keys.chain(self.stretches.iter().cloned()).collect()
     }
 
-    /// The transaction to commit. `None`: a conflict is already known.
-    fn succeeds_by(&self) -> Option<Transaction> {
-        let conditions = self.conditions().into_iter().fold(Transaction::new(), Transaction::when);
-        let whole = self.written.iter().fold(conditions, |transaction, (key, value)| match value {
-            Some(value) => transaction.put(key, value),
-            None => transaction.delete(key),
-        });
+    /// The transaction to commit. `None`: a conflict is already known. The caller's conditions come last: they may depend on
+    /// the reads, and fail the call only if those are current.
+    fn transaction(&self) -> Option<Transaction> {
+        let conditions = self.conditions().into_iter().chain(self.required.iter().cloned());
+        let whole = self
+            .written
+            .steps()
+            .fold(conditions.fold(Transaction::new(), Transaction::when), Transaction::step);
         Some(whole).filter(|_| !self.is_stale)
+    }
+
+    /// Which of the caller's conditions is the commit's condition number `condition`. `None`: it is that of a read.
+    fn required_at(&self, condition: usize) -> Option<usize> {
+        condition.checked_sub(self.read.len() + self.stretches.len())
+    }
+
+    /// Whether the value of `key` follows from this attempt's earlier reads and writes.
+    fn knows(&self, key: &Bytes) -> bool {
+        self.read.contains_key(key) || self.written.overwrites(key)
     }
 }
 
@@ -111,7 +124,7 @@ impl Attempt {
 
     async fn read_keys(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Versioned>>> {
         let _in_turn = self.reads.lock().await;
-        let new: Vec<Bytes> = keys.iter().filter(|key| self.notes().known(key).is_none()).cloned().collect();
+        let new: Vec<Bytes> = keys.iter().filter(|key| !self.notes().knows(key)).cloned().collect();
         if !new.is_empty() {
             let wanted = Wanted::Keys(new.iter().cloned().map(WantedKey).collect());
             match self.select(wanted).await?.1 {
@@ -120,7 +133,7 @@ impl Attempt {
             }
         }
         let notes = self.notes();
-        Ok(keys.iter().map(|key| notes.known(key).flatten()).collect())
+        keys.iter().map(|key| notes.written.value(key, notes.read.get(key).cloned().flatten())).collect()
     }
 
     /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
@@ -144,29 +157,103 @@ impl Attempt {
         let count = u32::try_from(page.pairs.len()).unwrap_or(u32::MAX);
         let mut notes = self.notes();
         notes.stretches.push(Condition::Count { keys: keys.clone(), pairs: count..=count, since: index });
-        let mut pairs: BTreeMap<Bytes, Pair> =
-            page.pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
-        for (key, value) in notes.written.iter().filter(|(key, _)| keys.contains(key)) {
-            match value {
-                Some(value) => {
-                    _ = pairs.insert(key.clone(), Pair { key: key.clone(), value: value.clone(), version: 0 })
-                }
-                None => _ = pairs.remove(key),
+        let own = notes.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
+        let stored = page
+            .pairs
+            .into_iter()
+            .map(|Pair { key, value, version }| (key, Some(Versioned { value, version })));
+        let mut pairs = Vec::new();
+        for (key, stored) in own.chain(stored).collect::<BTreeMap<_, _>>() {
+            if let Some(Versioned { value, version }) = notes.written.value(&key, stored)? {
+                pairs.push(Pair { key: key.slice(self.prefix.len().min(key.len())..), value, version });
             }
         }
-        let strip =
-            |pair: Pair| Pair { key: pair.key.slice(self.prefix.len().min(pair.key.len())..), ..pair };
-        Ok(pairs.into_values().map(strip).collect())
+        Ok(pairs)
+    }
+
+    /// Commits the attempt only if `condition` is met, such as [`Lock::held`](crate::Lock::held). Otherwise the call ends with
+    /// [`Error::Unmet`], and is not retried. The condition is tested before the attempt's own writes.
+    pub fn when(&self, mut condition: Condition) {
+        condition.put_behind(&self.prefix);
+        self.notes().required.push(condition);
     }
 
     /// Stores `value` under `key` if the attempt commits. This clears any TTL of the key.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.notes().written.insert(self.key(key), Some(copy(value)));
+        self.write(Transaction::new().put(key, value));
+    }
+
+    /// As [`put`](Self::put), and the key expires after `ttl`.
+    pub fn put_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) {
+        self.write(Transaction::new().put_for(key, value, ttl));
+    }
+
+    /// As [`put`](Self::put), but the key keeps its TTL.
+    pub fn replace(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.write(Transaction::new().replace(key, value));
+    }
+
+    /// As [`Transaction::append`]. The key is not read, so other writers of it cause no conflict.
+    pub fn append(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        self.write(Transaction::new().append(key, value));
+    }
+
+    /// As [`Transaction::add`]. The key is not read, so other writers of it cause no conflict.
+    pub fn add(&self, key: impl AsRef<[u8]>, by: i64) {
+        self.write(Transaction::new().add(key, by));
+    }
+
+    /// As [`Transaction::add_for`].
+    pub fn add_for(&self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) {
+        self.write(Transaction::new().add_for(key, by, ttl));
+    }
+
+    /// As [`Transaction::touch`].
+    pub fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) {
+        self.write(Transaction::new().touch(key, ttl));
+    }
+
+    /// As [`Transaction::keep`].
+    pub fn keep(&self, key: impl AsRef<[u8]>) {
+        self.write(Transaction::new().keep(key));
     }
 
     /// Removes `key` if the attempt commits.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
-        self.notes().written.insert(self.key(key), None);
+        self.write(Transaction::new().delete(key));
+    }
+
+    /// As [`Transaction::clear`].
+    pub fn clear(&self, keys: Keys) {
+        self.write(Transaction::new().clear(keys));
+    }
+
+    /// As [`Transaction::insert`]. The new key is known once the attempt has committed: return the result from the closure.
+    pub fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> InsertedKey {
+        self.write_insert(copy(&prefix), Transaction::new().insert(&prefix, value))
+    }
+
+    /// As [`insert`](Self::insert), and the new key expires after `ttl`.
+    pub fn insert_for(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> InsertedKey {
+        self.write_insert(copy(&prefix), Transaction::new().insert_for(&prefix, value, ttl))
+    }
+
+    fn write(&self, mut steps: Transaction) {
+        steps.put_behind(&self.prefix);
+        steps.parts().1.iter().for_each(|step| self.notes().written.push(step.clone()));
+    }
+
+    /// As `write`, for one insert under `prefix`.
+    fn write_insert(&self, prefix: Bytes, mut insert: Transaction) -> InsertedKey {
+        insert.put_behind(&self.prefix);
+        let written = &mut self.notes().written;
+        insert.parts().1.iter().for_each(|step| written.push(step.clone()));
+        written.last_inserted(prefix)
     }
 
     /// A handle to this transaction attempt whose keys are under the prefix of `clerk`.
@@ -193,15 +280,6 @@ impl Attempt {
 
     fn notes(&self) -> MutexGuard<'_, Notes> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Notes {
-    /// The value that this attempt has already written or read at `key`.
-    fn known(&self, key: &Bytes) -> Option<Option<Versioned>> {
-        let own =
-            self.written.get(key).map(|value| value.clone().map(|value| Versioned { value, version: 0 }));
-        own.or_else(|| self.read.get(key).cloned())
     }
 }
 
@@ -234,7 +312,8 @@ impl Clerk {
     ///
     /// # Errors
     /// The errors of `body` and of [`commit`](Self::commit). After [`Error::Unknown`] `body` is not retried, because its writes
-    /// may have been applied. [`Error::Contended`]: every attempt until the deadline had a conflict. [`Error::DeadlineExceeded`]:
+    /// may have been applied: see [`resolving`](Self::resolving). [`Error::Unmet`]: see [`Attempt::when`].
+    /// [`Error::Contended`]: every attempt until the deadline had a conflict. [`Error::DeadlineExceeded`]:
     /// the deadline, which covers the whole call including `body`, left no time for the commit.
     pub async fn transact<T, E, F>(&self, mut body: impl FnMut(Attempt) -> F) -> Result<T, E>
     where
@@ -253,15 +332,23 @@ impl Clerk {
             let (clerk, prefix) = (clerk.with_one_cluster(), self.prefix.clone());
             let attempt = Attempt { clerk, prefix, budget, notes: Arc::default(), reads: Arc::default() };
             let result = body(attempt.clone()).await;
-            let transaction = attempt.notes().succeeds_by();
+            let transaction = attempt.notes().transaction();
             if let Some(transaction) = transaction {
                 let value = result?;
-                if transaction.changes_nothing() {
+                if transaction.changes_nothing() && attempt.notes().required.is_empty() {
                     return Ok(value);
                 }
                 let (clerk, sent) = (attempt.clerk.with_deadline(budget.left()?), Instant::now());
-                if let Transacted::Done { .. } = clerk.commit(transaction).await? {
-                    return Ok(value);
+                match clerk.commit(transaction).await? {
+                    Transacted::Done { version, .. } => {
+                        attempt.notes().written.committed(version);
+                        return Ok(value);
+                    }
+                    Transacted::Unmet { condition, current } => {
+                        if let Some(condition) = attempt.notes().required_at(condition) {
+                            return Err(Error::Unmet { condition, current }.into());
+                        }
+                    }
                 }
                 budget.slowest = budget.slowest.max(sent.elapsed());
             }

@@ -149,6 +149,22 @@ pub enum Error {
         /// Whether the right to write is missing.
         is_write: bool,
     },
+    /// The [`Snapshot`](crate::Snapshot) can no longer be read. Open a new one, and start again.
+    #[error(
+        "the read snapshot has expired: it is over five minutes old, later writes have replaced too much of it, or its member is \
+         gone; open a new snapshot"
+    )]
+    SnapshotExpired,
+    /// A condition of [`Attempt::when`](crate::Attempt::when) or [`Clerk::apply`](crate::Clerk::apply) was not met, such as that
+    /// of a lost lock. Nothing has changed.
+    #[error("condition {condition} of the transaction, counted from 0, was not met: nothing has changed")]
+    #[non_exhaustive]
+    Unmet {
+        /// The index of the condition, from 0.
+        condition: usize,
+        /// What was found instead, as in [`Transacted::Unmet`](crate::Transacted::Unmet).
+        current: u64,
+    },
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -173,10 +189,12 @@ pub enum Limit {
     KeyLength,
     /// The value, or the result of an append, is too long.
     ValueLength,
+    /// The member holds 4,096 read snapshots. Drop those that are done, or wait until one expires.
+    Snapshots,
 }
 
 /// The transient limits, with their messages in [`Error::Busy`].
-const PASSING: [(Limit, &str); 6] = [
+const PASSING: [(Limit, &str); 7] = [
     (Limit::Calls, "this client has 65,536 calls in flight: start fewer at once"),
     (Limit::Writes, "this client has 1,024 writes without a response: start fewer at once"),
     (
@@ -186,6 +204,10 @@ const PASSING: [(Limit, &str); 6] = [
     (Limit::Sending, "the send queue to the server is full: send less at once"),
     (Limit::Leader, "the leader's log or queue is full"),
     (Limit::Sessions, "the session table is full: close sessions that are done, or wait until one expires"),
+    (
+        Limit::Snapshots,
+        "the member holds 4,096 read snapshots: drop those that are done, or wait until one expires",
+    ),
 ];
 
 impl Error {

@@ -12,6 +12,7 @@
 //! | `writes`   | assigns sequence numbers, as many at once as the window allows         |
 //! | `batches`  | sends concurrent writes as one request                                 |
 //! | `reads`    | how fresh a read must be, and which servers may serve it               |
+//! | `read_snapshots` | which server holds each read snapshot                            |
 //! | `sessions` | opening and closing the session                                        |
 //! | `answers`  | what a response or a refusal means for its call, and how calls end     |
 //! | `cluster`  | the client's current cluster, and which calls a cluster change ends    |
@@ -24,6 +25,7 @@ mod cluster;
 pub mod id_map;
 mod links;
 mod members;
+mod read_snapshots;
 mod reads;
 pub mod sequences;
 pub mod servers;
@@ -42,6 +44,7 @@ use self::cluster::Cluster;
 pub use self::cluster::ServerInfo;
 use self::id_map::IdMap;
 use self::members::Lessons;
+use self::read_snapshots::Holders;
 pub use self::reads::Reads;
 use self::sequences::Numbers;
 pub use self::servers::{Cause, ServerAddress, ServerId, Unreached};
@@ -133,6 +136,7 @@ pub struct Machine {
     calls: Calls,
     batches: Batches,
     lessons: Lessons,
+    holders: Holders,
     requests: IdMap<u64, CallId>,
     /// The highest log index known to this client, from its own responses or through `saw`.
     seen: Index,
@@ -176,6 +180,7 @@ impl Machine {
             calls: Calls::default(),
             batches: Batches::default(),
             lessons: Lessons::default(),
+            holders: Holders::default(),
             requests: IdMap::default(),
             seen: Index(0),
             told: Index(0),
@@ -325,6 +330,7 @@ impl Machine {
         if let What::Write { number: Some(number), .. } = call.what {
             self.numbers.resolved(number);
         }
+        self.holders.ended(&call.what);
     }
 
     fn finish(&mut self, id: CallId, ending: Ending) {

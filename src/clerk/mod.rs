@@ -11,15 +11,18 @@ pub(super) mod error;
 pub mod lease;
 pub mod machine;
 mod members;
+mod pairs;
 mod pending;
 mod prefix;
 mod put_many;
 mod quota;
 mod readiness;
 mod reads;
+mod snapshot;
 mod transactions;
 mod ttl;
 pub mod watch;
+mod write_set;
 mod writes;
 
 #[cfg(test)]
@@ -42,17 +45,21 @@ use self::connection::driver::Shared;
 use self::connection::flush::{self, Route};
 use self::connection::link::{Connector, LocalServer};
 use self::error::{Error, Result};
+pub use self::lease::election::Election;
 pub use self::lease::keeper::Lease;
 pub use self::lease::lock::Lock;
 pub use self::lease::register::Registration;
 pub use self::machine::Reads;
 use self::machine::{CallId, Ending, Machine, ServerAddress};
 pub use self::members::MemberError;
+pub use self::pairs::Pairs;
 pub use self::pending::Pending;
 pub use self::put_many::PutManyError;
+pub use self::snapshot::Snapshot;
 pub use self::watch::cursor::{Change, Event, Update, View};
 pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
+pub use self::write_set::InsertedKey;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};
 use crate::wire::client::Answer;
@@ -70,7 +77,8 @@ const NO_CALL: CallId = CallId(0);
 ///
 /// Every call has a deadline and ends in one of three ways: with its result; with an error that means it had no effect and never
 /// will; or, for writes only, with [`Error::Unknown`]. That error's [`Pending`] retries with the same sequence number, so the
-/// write is applied once. Calling the method again instead would be a new write. Rarely, a write ends as
+/// write is applied once. Calling the method again instead would be a new write. A [`resolving`](Self::resolving) client does
+/// that retry by itself. Rarely, a write ends as
 /// [`Error::SessionExpired`], and only reading the data shows its outcome. That happens if it stays unresolved until its session
 /// expires, or while its cluster is bootstrapped again or restored from a copy.
 ///
@@ -81,6 +89,8 @@ const NO_CALL: CallId = CallId(0);
 pub struct Clerk {
     shared: Arc<Shared>,
     deadline: Duration,
+    /// How long after its deadline a write with an unknown outcome is retried.
+    resolves_for: Duration,
     reads: Reads,
     /// The prefix of all keys of this handle.
     prefix: Bytes,
@@ -95,7 +105,14 @@ impl Clerk {
         machine.keep_up();
         let shared = Shared::start(machine, connector);
         flush::start(&shared, Route::Remote, &Handle::current());
-        Self { shared, deadline: DEFAULT_DEADLINE, reads: Reads::Newest, prefix: Bytes::new(), bound: None }
+        Self {
+            shared,
+            deadline: DEFAULT_DEADLINE,
+            resolves_for: Duration::ZERO,
+            reads: Reads::Newest,
+            prefix: Bytes::new(),
+            bound: None,
+        }
     }
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.

@@ -17,7 +17,8 @@ use crate::wire::client::Answer;
 /// many later writes complete, further writes wait for it, and fail with [`Error::Busy`] at their deadline.
 #[derive(Debug)]
 pub struct Pending {
-    clerk: Clerk,
+    /// Boxed, to keep every `Result` small.
+    clerk: Box<Clerk>,
     id: Option<CallId>,
     doubt: Doubt,
 }
@@ -74,12 +75,8 @@ impl Pending {
 
     pub(super) async fn ask_again(mut self, deadline: Duration) -> Result<Answer> {
         let Some(id) = self.id.take() else { return Err(Error::Stopped) };
-        let (sender, receiver) = oneshot::channel();
-        self.clerk.shared.act(|state, now| {
-            state.callers.insert(id, sender);
-            state.machine.resume(now, id, now.saturating_add(deadline));
-        });
-        self.clerk.with_deadline(deadline).finish_write((id, receiver)).await
+        let clerk = self.clerk.with_deadline(deadline).resolving(Duration::ZERO);
+        clerk.finish_write((id, clerk.resume(id, deadline))).await
     }
 }
 
@@ -92,13 +89,43 @@ impl Drop for Pending {
 }
 
 impl Clerk {
+    /// A handle to the same client that resolves unknown outcomes by itself. A write that was sent and has no response at its
+    /// deadline is retried with the same sequence number, for up to `timeout` more. So its call returns the usual result, also
+    /// from [`transact`](Self::transact), and [`Error::Unknown`] only after both times have passed. A call
+    /// that certainly had no effect still fails at its deadline.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let map = map.resolving(std::time::Duration::from_secs(600));
+    /// assert_eq!(map.add("visits", 1).await?, 1); // a lost response is asked for again, for up to ten minutes
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("retry"))]
+    #[must_use]
+    pub fn resolving(&self, timeout: Duration) -> Self {
+        Self { resolves_for: timeout, ..self.clone() }
+    }
+
+    fn resume(&self, id: CallId, deadline: Duration) -> oneshot::Receiver<Ending> {
+        let (sender, receiver) = oneshot::channel();
+        self.shared.act(|state, now| {
+            state.callers.insert(id, sender);
+            state.machine.resume(now, id, now.saturating_add(deadline));
+        });
+        receiver
+    }
+
     /// Waits for a write's response, and turns an unknown outcome into a `Pending`.
     pub(super) async fn finish_write(
         &self,
         (id, ending): (CallId, oneshot::Receiver<Ending>),
     ) -> Result<Answer> {
         let guard = Forget { shared: &self.shared, id: Some(id) };
-        let ending = ending.await;
+        let mut ending = ending.await;
+        if matches!(ending, Ok(Ending::Unknown)) && !self.resolves_for.is_zero() {
+            ending = self.resume(id, self.resolves_for).await;
+        }
         guard.keep();
         let doubt = match ending {
             Ok(Ending::Unknown) if self.shared.has_nobody() => Doubt::Stopped,
@@ -107,6 +134,6 @@ impl Clerk {
             // Without its runtime the client has no connection on which a response could arrive.
             Err(_) => Doubt::RuntimeEnded,
         };
-        Err(Error::Unknown(Pending { clerk: self.clone(), id: Some(id), doubt }))
+        Err(Error::Unknown(Pending { clerk: self.clone().into(), id: Some(id), doubt }))
     }
 }

@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes};
 
 use super::Clerk;
 use super::error::Result;
-use crate::kv::{Page, Scan, Selected};
+use crate::kv::{Page, Scan, Selected, SnapshotResponse};
 use crate::wire::client::Answer;
 
 impl Clerk {
@@ -28,16 +28,21 @@ impl Clerk {
     pub(super) fn strip_prefix(&self, answer: &mut Answer) {
         let strip = |key: &mut Bytes| key.advance(self.prefix.len().min(key.len()));
         let strip_all = |page: &mut Page| page.pairs.iter_mut().for_each(|pair| strip(&mut pair.key));
-        if let Answer::Page { page, .. } | Answer::Selected { selected: Selected::Page(page), .. } = answer {
+        if let Answer::Page { page, .. }
+        | Answer::Selected { selected: Selected::Page(page), .. }
+        | Answer::Snapshot { response: SnapshotResponse::Page(page), .. } = answer
+        {
             strip_all(page);
+        } else if let Answer::Snapshot { response: SnapshotResponse::Counted { last, .. }, .. } = answer {
+            last.iter_mut().for_each(strip);
         } else if let Answer::WatchResponse(followed) = answer {
             followed.changes.iter_mut().for_each(|change| strip(&mut change.key));
             followed.page.iter_mut().for_each(strip_all);
         }
     }
 
-    /// Counts the pairs under the prefix.
-    pub(super) async fn count(&self) -> Result<u64> {
+    /// Counts the pairs under the prefix by reading them, which servers of every version support.
+    pub(super) async fn count_by_scan(&self) -> Result<u64> {
         let (clerk, mut next, mut pairs) = (self.with_one_cluster(), Some(Scan::prefix("")), 0);
         while let Some(scan) = next {
             let page = clerk.scan(scan.clone()).await?;

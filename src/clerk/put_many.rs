@@ -2,6 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -69,6 +70,7 @@ impl Clerk {
         let mut pairs = pairs.into_iter().map(|(key, value)| (copy(key), copy(value)));
         let (mut results, mut failed, mut next) = (Vec::new(), None, pairs.next());
         let (mut in_flight, mut keys, mut bytes) = (VecDeque::new(), HashSet::new(), 0);
+        let impatient = self.resolving(Duration::ZERO);
         loop {
             let has_room = failed.is_none() && in_flight.len() < IN_FLIGHT_MAX.0 && bytes < IN_FLIGHT_MAX.1;
             if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
@@ -85,7 +87,9 @@ impl Clerk {
             let result = match oldest.call {
                 Ok((guard, call)) => {
                     guard.keep();
-                    self.finish_write(call).await.and_then(written).and_then(|written| written.put())
+                    // After one timeout, each further put would wait out its own.
+                    let clerk = if failed.is_some() { &impatient } else { self };
+                    clerk.finish_write(call).await.and_then(written).and_then(|written| written.put())
                 }
                 Err(error) => Err(error),
             };

@@ -8,7 +8,7 @@ use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, Versioned};
 use crate::wire::client::{Answer, Query};
 
 impl Clerk {
-    /// A handle to the same client whose `get`, `get_many`, `scan`, `len`, `watch` and `mirror` use the consistency level
+    /// A handle to the same client whose reads, snapshots, watches and mirrors use the consistency level
     /// `reads`, so that any member may serve them. [`transact`](Self::transact) and locks always read the newest state.
     ///
     /// ```
@@ -107,6 +107,7 @@ impl Clerk {
     }
 
     /// A page of pairs in key order. Each page is linearizable by itself. [`Scan::next`] returns the scan for the next page.
+    /// [`pairs`](Self::pairs) does the paging, and a [`snapshot`](Self::snapshot) reads all pages from one state.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -146,7 +147,7 @@ impl Clerk {
     /// As [`get`](Self::get).
     pub async fn len(&self) -> Result<u64> {
         if !self.prefix.is_empty() {
-            return self.count().await;
+            return self.count_by_scan().await;
         }
         match self.read(Query::Len, self.reads).await? {
             Answer::Len { pairs, .. } => Ok(pairs),

@@ -9,7 +9,7 @@ use super::machine::{CallId, Machine};
 use super::{Clerk, Pending, Reads, unexpected};
 use crate::kv::{
     AbortReason, Aborted, COUNTED_MAX, Keys, Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Scan, Select,
-    Selected, Transacted, Transaction, Versioned, Wanted, WantedKey,
+    Selected, Transacted, Transaction, Versioned, Wanted, WantedKey, inserted_key,
 };
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
@@ -37,6 +37,37 @@ impl Clerk {
     /// aborted. [`Error::Unsupported`]: some members are too old.
     pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
         self.commit_by(Machine::transact, transaction).await
+    }
+
+    /// As [`commit`](Self::commit), but an unmet condition is an error. Returns the version of the keys that it stores.
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit), and [`Error::Unmet`].
+    #[doc(alias("batch", "txn"))]
+    pub async fn apply(&self, transaction: Transaction) -> Result<u64> {
+        match self.commit(transaction).await? {
+            Transacted::Done { version, .. } => Ok(version),
+            Transacted::Unmet { condition, current } => Err(Error::Unmet { condition, current }),
+        }
+    }
+
+    /// Stores `value` under a new key that sorts after all keys previously inserted with `prefix`, and returns that key.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let (first, second) = (map.insert("jobs/", "wash").await?, map.insert("jobs/", "dry").await?);
+    /// assert!(first < second);
+    /// assert_eq!(map.get(second).await?.ok_or("absent")?.value, "dry");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    #[doc(alias("push", "enqueue"))]
+    pub async fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes> {
+        let version = self.apply(Transaction::new().insert(&prefix, value)).await?;
+        Ok(inserted_key(prefix.as_ref(), version, 0))
     }
 
     /// Removes all of `keys`, however many, and returns their number. Not atomic: the keys are removed in ascending order, in
@@ -74,9 +105,10 @@ impl Clerk {
         }
     }
 
-    /// Commits the renewal of TTLs, ahead of this client's other writes.
+    /// Commits the renewal of TTLs, ahead of this client's other writes. An unknown outcome is not resolved: the next renewal
+    /// replaces it.
     pub(super) async fn renew(&self, transaction: Transaction) -> Result<Transacted> {
-        self.commit_by(Machine::renew, transaction).await
+        self.resolving(Duration::ZERO).commit_by(Machine::renew, transaction).await
     }
 
     async fn commit_by(
@@ -140,15 +172,9 @@ impl Clerk {
     pub(super) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
         let keys = select.wanted.keys().len();
         let bytes = select.memory() + (keys + 2 * select.conditions.len()) * self.prefix.len();
-        if keys.max(select.conditions.len()) > PARTS_MAX || bytes > REQUEST_MAX {
-            let words =
-                format!("more than {PARTS_MAX} keys, or {REQUEST_MAX} bytes of them, cannot be read at once");
-            return Err(Error::TooLarge(words));
-        }
+        check_read_size(keys.max(select.conditions.len()), bytes)?;
         match self.read(Query::Select(select), self.reads).await? {
-            Answer::Selected { selected: Selected::TooLong, .. } => Err(Error::TooLarge(format!(
-                "values of more than {SELECTED_BYTES_MAX} bytes together cannot be read at once"
-            ))),
+            Answer::Selected { selected: Selected::TooLong, .. } => Err(values_too_long()),
             Answer::Selected { index, selected } => Ok((index.0, selected)),
             other => Err(unexpected(&other)),
         }
@@ -176,6 +202,20 @@ impl Pending {
     pub async fn transacted(self, deadline: Duration) -> Result<Transacted> {
         self.ask_again(deadline).await.and_then(transacted)
     }
+}
+
+/// Refuses a read that would not fit into a request.
+pub(super) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
+    if keys > PARTS_MAX || bytes > REQUEST_MAX {
+        let words =
+            format!("more than {PARTS_MAX} keys, or {REQUEST_MAX} bytes of them, cannot be read at once");
+        return Err(Error::TooLarge(words));
+    }
+    Ok(())
+}
+
+pub(super) fn values_too_long() -> Error {
+    Error::TooLarge(format!("values of more than {SELECTED_BYTES_MAX} bytes together cannot be read at once"))
 }
 
 fn transacted(answer: Answer) -> Result<Transacted> {

@@ -32,6 +32,9 @@ pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYT
 pub use self::machine::StateMachine;
 pub use self::prefix::Prefixed;
 pub use self::query::history::{Effect, History, Observer};
+pub use self::query::read_snapshot::{
+    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshots, SnapshotRead, SnapshotRequest, SnapshotResponse,
+};
 pub use self::query::scan::{Keys, PAGE_BYTES, PAGE_PAIRS, Page, Pair, Scan};
 pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey, WithTtl};
 pub use self::query::watch::{Changed, Through, WatchRequest, WatchResponse};
@@ -44,5 +47,6 @@ pub use self::transaction::{
     AbortReason, Aborted, COUNTED_MAX, Condition, PARTS_MAX, Step, Transact, Transacted, Transaction,
     TransactionError,
 };
+pub(crate) use self::transaction::{inserted_key, sum};
 pub(crate) use self::write::{Change, Verb};
 pub use crate::codec::CodecError;

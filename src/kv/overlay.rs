@@ -10,7 +10,9 @@ use super::limits::{KEY_BYTES_MAX, Limits};
 use super::query::history::Observer;
 use super::query::scan::Keys;
 use super::store::pairs::Pairs;
-use super::transaction::{AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction};
+use super::transaction::{
+    AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction, inserted_key, sum,
+};
 
 /// The pending changes of the steps so far.
 struct Overlay<'a> {
@@ -117,12 +119,11 @@ impl<'a> Overlay<'a> {
                 if self.value(key).is_none() {
                     self.let_live(key, *life_ms);
                 }
-                self.number = self.number_of(key)?.checked_add(*by).ok_or(AbortReason::Overflow)?;
+                self.number = sum(self.value(key), *by)?;
                 self.store(key.clone(), self.number.to_string().into())
             }
             Step::Insert { prefix, value, life_ms } => {
-                let digits = format!("{:016x}{place:03x}", self.version);
-                let key = Bytes::from([&prefix[..], digits.as_bytes()].concat());
+                let key = inserted_key(prefix, self.version, place);
                 self.let_live(&key, *life_ms);
                 self.store(key, value.clone())
             }
@@ -154,13 +155,6 @@ impl<'a> Overlay<'a> {
             Some(changed) => changed.as_deref(),
             None => self.pairs.find(key).map(|found| found.value),
         }
-    }
-
-    fn number_of(&self, key: &[u8]) -> Result<i64, AbortReason> {
-        let Some(value) = self.value(key) else { return Ok(0) };
-        let text = std::str::from_utf8(value).map_err(|_| AbortReason::NoNumber)?;
-        // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
-        text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(AbortReason::NoNumber)
     }
 
     /// The total is limited too: repeated appends to one value could copy far more bytes than the transaction holds.

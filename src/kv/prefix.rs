@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::command::Command;
+use super::query::read_snapshot::{SnapshotRead, SnapshotRequest};
 use super::query::scan::{Keys, Scan};
 use super::query::select::{Select, Wanted};
 use super::query::watch::{Through, WatchRequest};
@@ -38,7 +39,7 @@ impl Prefixed for Keys {
 }
 
 /// The first key after all keys that start with `prefix`; `None` if there is none.
-fn end_of(prefix: &[u8]) -> Option<Bytes> {
+pub(super) fn end_of(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat().into())
 }
@@ -108,6 +109,21 @@ impl Prefixed for Select {
                 keys.iter_mut().for_each(|key| key.0.put_behind(prefix))
             }
             Wanted::Page(scan) => scan.put_behind(prefix),
+        }
+    }
+}
+
+impl Prefixed for SnapshotRequest {
+    fn put_behind(&mut self, prefix: &[u8]) {
+        match self {
+            Self::Open { .. } | Self::Close(_) => {}
+            Self::Read(_, SnapshotRead::Keys(keys)) => {
+                keys.iter_mut().for_each(|key| key.0.put_behind(prefix))
+            }
+            Self::Read(
+                _,
+                SnapshotRead::Page(scan) | SnapshotRead::PageBack(scan) | SnapshotRead::Count(scan),
+            ) => scan.put_behind(prefix),
         }
     }
 }

@@ -389,7 +389,7 @@ impl Transaction {
     }
 
     /// Stores `value` under a new key that sorts after all keys previously inserted with this prefix: `prefix`, then 19
-    /// hexadecimal digits (16 for the transaction's version, 3 for the step).
+    /// hexadecimal digits (16 for the transaction's version, 3 for the step). See [`inserted_keys`](Self::inserted_keys).
     #[must_use]
     pub fn insert(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: None })
@@ -419,9 +419,21 @@ impl Transaction {
         self.step(Step::Clear { keys })
     }
 
-    fn step(mut self, step: Step) -> Self {
+    pub(crate) fn step(mut self, step: Step) -> Self {
         self.steps.push(step);
         self
+    }
+
+    /// The keys that the insert steps create, in their order, if the transaction is committed at `version`.
+    pub fn inserted_keys(&self, version: u64) -> Vec<Bytes> {
+        let inserted = |(position, step): (usize, &Step)| {
+            if let Step::Insert { prefix, .. } = step {
+                Some(inserted_key(prefix, version, position))
+            } else {
+                None
+            }
+        };
+        self.steps.iter().enumerate().filter_map(inserted).collect()
     }
 
     /// The conditions and steps, for tests that model the map.
@@ -475,6 +487,19 @@ impl Transaction {
         let together = Some(counted().sum()).filter(|pairs| *pairs > COUNTED_TOGETHER_MAX);
         alone.or(together).map_or(Ok(()), |found| Err(TransactionError::Counted { found }))
     }
+}
+
+/// The key that an insert creates as step number `step` of the transaction at `version`.
+pub(crate) fn inserted_key(prefix: &[u8], version: u64, step: usize) -> Bytes {
+    [prefix, format!("{version:016x}{step:03x}").as_bytes()].concat().into()
+}
+
+/// The result of an add step on a key that holds `value`.
+pub(crate) fn sum(value: Option<&[u8]>, by: i64) -> Result<i64, AbortReason> {
+    let text = std::str::from_utf8(value.unwrap_or(b"0")).map_err(|_| AbortReason::NoNumber)?;
+    // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
+    let number = text.parse().ok().filter(|number: &i64| number.to_string() == text);
+    number.ok_or(AbortReason::NoNumber)?.checked_add(by).ok_or(AbortReason::Overflow)
 }
 
 /// Rounds up, so that a TTL is never shorter than requested.

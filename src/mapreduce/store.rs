@@ -162,6 +162,8 @@ fn passes(error: &crate::Error) -> bool {
         | crate::Error::Contended
         | crate::Error::DeadlineExceeded { .. }
         | crate::Error::Released
+        | crate::Error::SnapshotExpired
+        | crate::Error::Unmet { .. }
         | crate::Error::ClusterChanged
         | crate::Error::Connect(_)
         | crate::Error::RuntimeEnded

@@ -36,7 +36,8 @@ pub enum StartError {
     /// The log has this node's id, but belongs to another cluster than the certificate. Nothing was touched.
     #[error(
         "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: use the identity that this node was \
-         created with; if that is lost, any log can be opened without an identity, on loopback addresses", identity.display(), dir.display()
+         created with; if that is lost, any log can be opened without an identity, on loopback addresses; a single node that never \
+         had one needs a CA from `raftmap cert new-cluster --name {log}`", identity.display(), dir.display()
     )]
     OtherCluster {
         /// The identity's directory.
@@ -111,7 +112,17 @@ pub enum StartError {
     /// The network could not be started.
     #[error(transparent)]
     Network(#[from] raftmap_net::StartError),
-    /// The nodes of a local cluster started, but did not become ready.
+    /// [`Node::open`](crate::Node::open) was given the data directory of a member that needs other members.
+    #[error(
+        "{} is the data directory of a cluster member, which cannot run without a network: start it with its id and address",
+        dir.display()
+    )]
+    #[non_exhaustive]
+    NotAlone {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// The nodes started, but did not become ready.
     #[error("started, but not ready: {0}")]
     NotReady(String),
     /// The state recovered from disk is inconsistent.
@@ -143,6 +154,7 @@ impl StartError {
             | Self::Identity(_)
             | Self::WrongCertificate { .. }
             | Self::OutOfReach { .. }
+            | Self::NotAlone { .. }
             | Self::NoRuntime
             | Self::Network(_)
             | Self::NotReady(_) => false,

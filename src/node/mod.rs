@@ -73,6 +73,8 @@ pub struct Node {
     renewal: Renewal,
     ended: watch::Receiver<bool>,
     soft: watch::Receiver<SoftState>,
+    /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
+    is_offline: bool,
     /// Dropped after all fields above.
     _runtime: OwnRuntime,
 }
@@ -324,6 +326,10 @@ impl Node {
     /// # Errors
     /// The node had stopped by itself, for this reason.
     pub async fn shutdown(self) -> Result<(), Fault> {
+        if self.is_offline {
+            // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
+            let _expires_otherwise = self.clerk.close_session().await;
+        }
         let peers = lock(&self.peers).take();
         let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
         let fault = self.stopped().await;

@@ -44,7 +44,7 @@ use super::log::evicted::{Evicted, Unreadable};
 use super::log::sync_times::SyncTimes;
 use super::membership::{Membership, PeerEvent};
 use super::stop::{StopReason, chain};
-use crate::kv::StateMachine;
+use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
 use crate::wire::client::{Refusal, Response};
 
@@ -66,6 +66,8 @@ pub struct ReplicaConfig {
     pub round_writes: usize,
     /// Bytes of recent changes that are kept for watches. A quarter of that until the first watch request.
     pub history_bytes: usize,
+    /// The bounds of the read snapshots that are held for clients.
+    pub read_snapshots: ReadSnapshotLimits,
     /// Whether this node transfers leadership as soon as it can.
     pub no_lead: bool,
 }
@@ -83,6 +85,7 @@ pub struct Replica {
     payloads: Payloads,
     waiting: Waiting,
     watches: Watches,
+    read_snapshots: ReadSnapshots,
     member_requests: MemberRequests,
     accounting: Accounting,
     snapshot: SnapshotState,
@@ -160,6 +163,7 @@ impl Replica {
             map,
             membership,
             watches,
+            read_snapshots: ReadSnapshots::new(config.read_snapshots),
             member_requests: MemberRequests::default(),
             accounting: Accounting::default(),
             evicted: Evicted::new(sealed),
@@ -400,6 +404,7 @@ impl Replica {
             self.watches.refuse_all(self.map.applied().index.0, &self.not_leader(), host);
         }
         self.watches.tick(self.map.applied().index.0);
+        self.read_snapshots.expire(now);
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.tend_quota();

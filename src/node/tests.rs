@@ -308,6 +308,7 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
 fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> ReplicaConfig {
     ReplicaConfig {
         history_bytes: 4_096,
+        read_snapshots: crate::kv::ReadSnapshotLimits::default(),
         max_raft_state,
         log_follows_map: false,
         log_bytes_max: 1 << 20,

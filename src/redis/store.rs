@@ -142,6 +142,8 @@ impl From<Error> for Refusal {
             | Error::Contended
             | Error::DeadlineExceeded { .. }
             | Error::Released
+            | Error::SnapshotExpired
+            | Error::Unmet { .. }
             | Error::ClusterChanged
             | Error::Stopped => Self(format!("TRYAGAIN not done: {error}")),
         }

@@ -2,6 +2,7 @@
 
 mod finite;
 mod key;
+mod snapshot;
 mod views;
 
 use std::marker::PhantomData;
@@ -13,8 +14,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::key::MapKey;
+pub use self::snapshot::{TypedPairs, TypedSnapshot};
 pub use self::views::{TypedAttempt, TypedChange, TypedMirror};
-use crate::{Clerk, Error, Keys, Scan, Versioned};
+use crate::{Clerk, Error, Keys, Versioned};
 
 type Result<T, E = TypedError> = std::result::Result<T, E>;
 
@@ -80,6 +82,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         found(&key, self.clerk.get(&key).await?.as_ref())
     }
 
+    /// The value of `key` and its version.
+    pub async fn get_versioned(&self, key: &K) -> Result<Option<(V, u64)>> {
+        let key = self.key(key);
+        self.clerk.get(&key).await?.map(|found| Ok((decode(&key, &found.value)?, found.version))).transpose()
+    }
+
     /// Stores `value`, and returns its version.
     pub async fn put(&self, key: &K, value: &V) -> Result<u64> {
         let key = self.key(key);
@@ -98,20 +106,9 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(self.clerk.delete(self.key(key)).await?)
     }
 
-    /// The first `limit` pairs of a range, in ascending key order. They are read page by page, as by [`Clerk::scan`].
+    /// The first `limit` pairs of a range, in ascending key order. They are read page by page, as by [`Clerk::pairs`].
     pub async fn range(&self, range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>> {
-        let (mut next, mut pairs) =
-            (Some(Scan { keys: self.keys(range), after: None, limit: 0 }), Vec::new());
-        let clerk = self.clerk.with_one_cluster();
-        while let Some(mut scan) = next.filter(|_| pairs.len() < limit) {
-            scan.limit = u32::try_from(limit - pairs.len()).unwrap_or(u32::MAX);
-            let page = clerk.scan(scan.clone()).await?;
-            for pair in &page.pairs {
-                pairs.push(self.pair(&pair.key, &pair.value)?);
-            }
-            next = scan.next(&page);
-        }
-        Ok(pairs)
+        self.pairs(range).limit(limit).into_vec().await
     }
 
     /// The encoded `key`, for untyped calls and transactions on the client that created this map.

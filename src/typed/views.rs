@@ -3,13 +3,14 @@
 use std::ops::RangeBounds;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{MapKey, Result, TypedMap, encode, found};
-use crate::{Attempt, Change, Error, Keys, Mirror, Update};
+use crate::{Attempt, Change, Condition, Error, Keys, Mirror, Update};
 
 /// A [`TypedMap`] as one [`Attempt`] reads and writes it.
 #[derive(Debug)]
@@ -81,6 +82,38 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     pub fn put(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
         encode(&key, value).map(|json| self.attempt.put(&key, json))
+    }
+
+    /// As [`Attempt::put_for`].
+    pub fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<()> {
+        let key = self.map.key(key);
+        encode(&key, value).map(|json| self.attempt.put_for(&key, json, ttl))
+    }
+
+    /// As [`Attempt::replace`].
+    pub fn replace(&self, key: &K, value: &V) -> Result<()> {
+        let key = self.map.key(key);
+        encode(&key, value).map(|json| self.attempt.replace(&key, json))
+    }
+
+    /// As [`Attempt::touch`].
+    pub fn touch(&self, key: &K, ttl: Duration) {
+        self.attempt.touch(self.map.key(key), ttl);
+    }
+
+    /// As [`Attempt::keep`].
+    pub fn keep(&self, key: &K) {
+        self.attempt.keep(self.map.key(key));
+    }
+
+    /// As [`Attempt::clear`].
+    pub fn clear(&self, range: impl RangeBounds<K>) {
+        self.attempt.clear(self.map.keys(range));
+    }
+
+    /// As [`Attempt::when`].
+    pub fn when(&self, condition: Condition) {
+        self.attempt.when(condition);
     }
 
     /// As [`Attempt::delete`].

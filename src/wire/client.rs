@@ -18,8 +18,9 @@ pub use super::welcome::{ClientHello, NodeCluster, ServerHello, Welcome};
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
-    self, BATCH_WRITES_MAX, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId, Transact,
-    Transacted, Versioned, WatchRequest, WatchResponse, Write, WriteBatch,
+    self, BATCH_WRITES_MAX, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId,
+    SnapshotRequest, SnapshotResponse, Transact, Transacted, Versioned, WatchRequest, WatchResponse, Write,
+    WriteBatch,
 };
 use crate::raft::membership::request::{AdminError, AdminRequest};
 
@@ -138,7 +139,7 @@ impl Ask {
     /// Whether servers of version 0.2.0 and earlier cannot read it.
     pub fn is_since_0_3(&self) -> bool {
         if let Self::Read(query) | Self::Stale(query) | Self::ReadAt { query, .. } = self {
-            return matches!(query, Query::Entry { .. });
+            return matches!(query, Query::Entry { .. } | Query::Snapshot(_));
         }
         matches!(
             self,
@@ -175,6 +176,8 @@ pub enum Query {
         /// How many of its changes the client already has.
         skip: u32,
     },
+    /// Opens, reads or closes a read snapshot.
+    Snapshot(Box<SnapshotRequest>),
 }
 
 impl Prefixed for Query {
@@ -185,6 +188,7 @@ impl Prefixed for Query {
             Self::Len => {}
             Self::Select(select) => select.put_behind(prefix),
             Self::WatchRequest(watch) | Self::Entry { watch, .. } => watch.put_behind(prefix),
+            Self::Snapshot(request) => request.put_behind(prefix),
         }
     }
 }
@@ -198,6 +202,7 @@ impl Query {
             Self::Len => 0,
             Self::Select(select) => select.longest_key(),
             Self::WatchRequest(watch) | Self::Entry { watch, .. } => watch.longest_key(),
+            Self::Snapshot(request) => request.longest_key(),
         }
     }
 
@@ -208,6 +213,7 @@ impl Query {
             // Each has three keys at most.
             Self::Scan(_) | Self::WatchRequest(_) | Self::Entry { .. } | Self::Len => 3 * self.longest_key(),
             Self::Select(select) => select.memory(),
+            Self::Snapshot(request) => request.memory(),
         }
     }
 }
@@ -348,6 +354,13 @@ pub enum Answer {
     /// The same as one [`Answer::Written`] for each element, with consecutive ids from this response's id on. Only writes that
     /// came in a batch are answered so, but the responses need not be grouped as the requests were.
     WrittenBatch(#[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")] Vec<(Index, Reply)>),
+    /// The result of a [`Query::Snapshot`].
+    Snapshot {
+        /// The log index of the read snapshot's state.
+        index: Index,
+        /// What was done or found.
+        response: SnapshotResponse,
+    },
 }
 
 impl Answer {
@@ -359,6 +372,7 @@ impl Answer {
             | Self::Page { index, .. }
             | Self::Len { index, .. }
             | Self::Transacted { index, .. }
+            | Self::Snapshot { index, .. }
             | Self::Selected { index, .. } => Some(*index),
             Self::WrittenBatch(batch) => batch.iter().map(|(index, _)| *index).max(),
             Self::WatchResponse(followed) => Some(Index(followed.index)),

@@ -20,9 +20,9 @@ use super::hello::Hello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use super::peer::{self, Announcement};
 use crate::kv::{
-    AbortReason, Aborted, Changed, Command, Condition, Keys, Page, Pair, Reply, RequestId, Scan, Select,
-    Selected, SessionId, Through, Transact, Transacted, Transaction, Versioned, Wanted, WantedKey,
-    WatchRequest, WatchResponse, WithTtl, Write,
+    AbortReason, Aborted, Changed, Command, Condition, Keys, Page, Pair, ReadSnapshotId, Reply, RequestId,
+    Scan, Select, Selected, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse, Through, Transact,
+    Transacted, Transaction, Versioned, Wanted, WantedKey, WatchRequest, WatchResponse, WithTtl, Write,
 };
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
@@ -563,5 +563,37 @@ fn status() -> NodeStatus {
         pairs: 14,
         sessions: 15,
         no_space: true,
+    }
+}
+
+#[test]
+fn read_snapshots() {
+    let id = ReadSnapshotId { index: Index(6), token: 7 };
+    let scan = || Scan { keys: Keys::prefix("p"), after: Some("q".into()), limit: 9 };
+    for (request, golden) in [
+        (SnapshotRequest::Open { token: 7 }, "0007"),
+        (SnapshotRequest::Read(id, SnapshotRead::Keys(vec![WantedKey("k".into())])), "0106070001016b"),
+        (SnapshotRequest::Read(id, SnapshotRead::Page(scan())), "0106070100017001017109"),
+        (SnapshotRequest::Read(id, SnapshotRead::PageBack(scan())), "0106070200017001017109"),
+        (SnapshotRequest::Read(id, SnapshotRead::Count(scan())), "0106070300017001017109"),
+        (SnapshotRequest::Close(id), "020607"),
+    ] {
+        let ask = Ask::Read(Query::Snapshot(request.into()));
+        assert!(ask.is_since_0_3());
+        check_request(ask, &format!("050306{golden}"));
+    }
+    for (response, golden) in [
+        (SnapshotResponse::Opened, "00"),
+        (SnapshotResponse::TooMany, "01"),
+        (SnapshotResponse::Gone, "02"),
+        (
+            SnapshotResponse::Values(vec![Some(Versioned { value: "v".into(), version: 2 }), None]),
+            "03020101760200",
+        ),
+        (SnapshotResponse::TooLong, "04"),
+        (SnapshotResponse::Page(Page::default()), "050000"),
+        (SnapshotResponse::Counted { pairs: 3, last: Some("k".into()) }, "060301016b"),
+    ] {
+        check_response(Ok(Answer::Snapshot { index: Index(6), response }), &format!("05001406{golden}"));
     }
 }

@@ -3,6 +3,7 @@
 //! | file           | what it shows                                                      |
 //! |----------------|--------------------------------------------------------------------|
 //! | `embedded`     | the calls, and how a node starts and stops                         |
+//! | `blocking`     | the map without async and without a network                        |
 //! | `recipes`      | what applications build with the map, by many clients at once      |
 //! | `cluster_id`   | clients whose servers turn into another cluster                    |
 //! | `init`         | nodes that only join, and the call that bootstraps them            |
@@ -16,6 +17,7 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod blocking;
 #[cfg(feature = "redis")]
 mod cluster_id;
 mod embedded;

@@ -167,10 +167,13 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::Mirror",
             "crate::Update",
             "crate::Keys",
-            "crate::Scan",
+            "crate::Condition",
+            "crate::Snapshot",
             "crate::Versioned",
+            "crate::results",
         ],
     ),
+    ("src/blocking", &["crate"]),
     (
         "src/http",
         &[
@@ -384,6 +387,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
     ),
     (&["imbl"], &["src/kv", "src/clerk/watch/cursor.rs"]),
     (&["smallvec"], &["src/kv", "src/clerk"]),
+    (&["pollster"], &["src/blocking/runtime.rs"]),
     (&["csv", "dotenvy"], &["src/cli/commands/import"]),
     (&["hyper", "hyper_util", "http_body_util"], &["src/http"]),
     (&["prometheus"], &["src/node/monitor/prometheus_text.rs"]),

@@ -32,6 +32,9 @@ pub enum ConnectError {
     /// The identity's certificates and key do not match.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The background thread of a [blocking](crate::blocking) client could not be started.
+    #[error("cannot start the client's thread: raise the limits on threads and open files")]
+    Runtime(#[source] std::io::Error),
 }
 
 impl ConnectOptions {

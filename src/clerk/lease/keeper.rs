@@ -26,7 +26,8 @@ const AT_ONCE: usize = 128;
 /// The longest interval between checks of the clock, which may have jumped during a system suspend.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Holds locks, and renews them until the lease and the locks are dropped. One lease per process is enough.
+/// Holds locks and [keys](Self::claim), and renews them until the lease and the locks are dropped. One lease per process is
+/// enough.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -136,7 +137,7 @@ impl Lease {
     /// As [`Lock::release`](crate::Lock::release). The locks that were not released expire after the TTL.
     pub async fn release_all(&self) -> Result<()> {
         self.keeper.releases.fetch_add(1, Ordering::Relaxed);
-        drop(self.keeper.under_way.write().await);
+        self.settled().await;
         let (clerk, kept) = self.keeper.in_present_cluster();
         kept.iter().for_each(|(_, sure)| sure.end());
         let held = |(place, sure)| Held::new(self.keeper.clone(), clerk.clone(), place, sure);
@@ -145,6 +146,11 @@ impl Lease {
             held.release().await?;
         }
         Ok(())
+    }
+
+    /// Waits for the inserts and removals that run in the background.
+    pub(crate) async fn settled(&self) {
+        drop(self.keeper.under_way.write().await);
     }
 }
 
@@ -160,16 +166,26 @@ impl Keeper {
         value: &[u8],
         condition: Option<Condition>,
     ) -> Result<Option<Held>> {
+        let (insert, line) =
+            (condition.into_iter().fold(line.join(value, self.ttl), Transaction::when), line.clone());
+        self.store(insert, move |version| line.place(version)).await
+    }
+
+    /// Commits `insert`, and starts renewing the key that it stores. `place` names that key, given the commit's version. `None`:
+    /// a condition was not met.
+    pub(in crate::clerk) async fn store(
+        self: &Arc<Self>,
+        insert: Transaction,
+        place: impl FnOnce(u64) -> Place + Send + 'static,
+    ) -> Result<Option<Held>> {
         if self.kept().len() >= KEYS_MAX {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }
-        let insert = condition.into_iter().fold(line.join(value, self.ttl), Transaction::when);
-        let (keeper, line, under_way) =
-            (self.clone(), line.clone(), self.under_way.clone().read_owned().await);
+        let (keeper, under_way) = (self.clone(), self.under_way.clone().read_owned().await);
         // A separate task: otherwise the key of a cancelled caller would stay in the queue until it expires.
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
-            if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(&line, insert).await) {
+            if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(insert, place).await) {
                 let _goes_by_itself = unwanted.release().await;
             }
             drop(under_way);
@@ -177,7 +193,11 @@ impl Keeper {
         waiting.await.unwrap_or(Err(Error::RuntimeEnded))
     }
 
-    async fn take_place(self: &Arc<Self>, line: &Line, insert: Transaction) -> Result<Option<Held>> {
+    async fn take_place(
+        self: &Arc<Self>,
+        insert: Transaction,
+        place: impl FnOnce(u64) -> Place,
+    ) -> Result<Option<Held>> {
         let sent = clock::now();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
@@ -189,7 +209,7 @@ impl Keeper {
             }
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
-        let place = line.place(version);
+        let place = place(version);
         let sure = Arc::new(Sure(watch::Sender::new(Some(sure_until(sent, self.ttl)))));
         self.kept().insert((clerk.cluster_changes(), place.clone()), sure.clone());
         Ok(Some(Held::new(self.clone(), clerk, place, sure)))
@@ -306,7 +326,7 @@ impl Held {
     }
 
     /// Stops renewing the key. Returns false if that had stopped already.
-    fn forget(&self) -> bool {
+    pub(super) fn forget(&self) -> bool {
         let kept = (self.clerk.cluster_changes(), self.place.clone());
         self.keeper.kept().remove(&kept).is_some()
     }

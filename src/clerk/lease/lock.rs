@@ -7,8 +7,8 @@ use super::queue::{Line, Place, Turn};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::Cursor;
 use crate::clerk::watch::stream::PAUSE;
-use crate::clerk::{Clerk, Reads, unexpected};
-use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Versioned};
+use crate::clerk::{Clerk, Reads, copy, unexpected};
+use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Transaction, Versioned};
 use crate::wire::client::{Answer, Query};
 
 /// The most permits of a semaphore.
@@ -40,6 +40,7 @@ const PERMITS_MAX: u32 = 1_000;
 /// lock.release().await?;
 /// # Ok(()) }
 /// ```
+#[doc(alias("mutex"))]
 #[derive(Debug)]
 pub struct Lock {
     held: Held,
@@ -90,12 +91,36 @@ impl Lease {
     }
 
     /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the winner's
-    /// `value`, an address for example, with [`Clerk::holder`].
+    /// `value`, an address for example, with [`Clerk::holder`], and follow it with [`Clerk::observe`].
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock> {
         self.stand_in_line(name.as_ref(), value.as_ref(), 1).await
+    }
+
+    /// Stores `value` under `key` if that is absent, and ties the key to this lease. `None`: the key exists. The key is held
+    /// like a lock, and removed when the lock is released or the lease expires. A put or delete of the key loses the
+    /// lock, and nobody else may change its TTL.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
+    /// let claim = lease.claim("shards/7", "worker-a").await?.ok_or("taken")?;
+    /// assert!(lease.claim("shards/7", "worker-b").await?.is_none());
+    /// claim.release().await?;
+    /// assert!(map.get("shards/7").await?.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Clerk::commit`].
+    #[doc(alias("ephemeral", "attach"))]
+    pub async fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
+        let key = copy(key);
+        let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
+        Ok(self.keeper.store(store, |version| Place { key, version }).await?.map(|held| Lock { held }))
     }
 
     async fn stand_in_line(&self, name: &[u8], value: &[u8], permits: u32) -> Result<Lock> {
@@ -182,12 +207,22 @@ impl Lock {
         self.held.left()
     }
 
+    /// Whether [`valid_for`](Self::valid_for) is above zero. Like [`lost`](Self::lost), this is no safety guarantee.
+    pub fn is_held(&self) -> bool {
+        self.held.is_sure()
+    }
+
     /// Releases the lock, and returns once other clients can acquire it. Dropping the lock does the same in the background.
     ///
     /// # Errors
     /// As [`Clerk::commit`]. The lock then becomes free when the lease's TTL runs out.
     pub async fn release(self) -> Result<()> {
         self.held.release().await
+    }
+
+    /// As [`release`](Self::release), unless the lock is released already, or its key is known to be gone.
+    pub(crate) async fn release_if_renewed(&self) -> Result<()> {
+        if self.held.forget() { self.held.release().await } else { Ok(()) }
     }
 }
 

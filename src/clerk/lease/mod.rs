@@ -1,5 +1,6 @@
 //! Leases, and what is built on them: locks, semaphores, elections and registrations.
 
+pub(super) mod election;
 pub(super) mod keeper;
 pub(super) mod lock;
 pub mod queue;

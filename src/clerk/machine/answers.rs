@@ -104,6 +104,9 @@ impl Machine {
         if answer == Answer::Closed {
             return self.closed(id);
         }
+        if let Some(call) = self.calls.get(id) {
+            self.holders.answered(&call.what, server, &answer);
+        }
         let index = answer.index().unwrap_or_default();
         if let Some(Call { what: What::Stale { seen, .. }, .. }) = self.calls.get(id)
             && index < *seen

@@ -151,7 +151,10 @@ impl Call {
         match &self.what {
             What::Write { change: Change::Transaction(_), .. } | What::ReadAt { .. } => true,
             What::Read { query, .. } | What::Stale { query, .. } => {
-                matches!(query, Query::Select(_) | Query::WatchRequest(_) | Query::Entry { .. })
+                matches!(
+                    query,
+                    Query::Select(_) | Query::WatchRequest(_) | Query::Entry { .. } | Query::Snapshot(_)
+                )
             }
             What::Write { change: Change::Command(_), .. } | What::Close(_) | What::NodeInfo(_) => false,
         }

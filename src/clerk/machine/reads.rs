@@ -41,6 +41,10 @@ impl Machine {
                 let first = if reads == Reads::Newest { First::Leader } else { First::Nearest };
                 What::ReadAt { at_least: Index(watch.after), query, first }
             }
+            // Its state is fixed, so it needs no quorum.
+            (Query::Snapshot(request), _) if request.id().is_some() => {
+                What::ReadAt { at_least: Index(0), query, first: First::Leader }
+            }
             (_, Reads::Newest) => What::Read { query, begun: now },
             (_, Reads::Within(age)) if !is_within(age) => What::Read { query, begun: now },
             (_, Reads::Own | Reads::Within(_)) | (Query::WatchRequest(_), Reads::Any) => {

@@ -188,7 +188,12 @@ impl Servers {
 
     /// Whether the current server is connected.
     pub fn current_is_up(&self) -> bool {
-        self.list.get(self.current).is_some_and(|server| server.link == Link::Up)
+        self.is_up(self.current())
+    }
+
+    /// Whether the server is connected.
+    pub fn is_up(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.link == Link::Up)
     }
 
     /// Whether the current server has responded recently.

@@ -167,6 +167,8 @@ impl Clerk {
             | Error::PermissionDenied { .. }
             | Error::Connect(_)
             | Error::Released
+            | Error::SnapshotExpired
+            | Error::Unmet { .. }
             | Error::ClusterChanged => true,
             Error::NotConnected { .. } if self.shared.is_refused_by_all() => true,
             Error::Unknown(_)

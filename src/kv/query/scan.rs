@@ -1,10 +1,15 @@
 //! Paginated scans in key order. Each page comes from one state of the map; the next page may see a later state.
 
+use std::ops::{Bound, RangeBounds};
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::codec::{self, octets, optional_octets};
+use crate::kv::prefix::end_of;
 use crate::kv::snapshot::format::StoredPair;
+use crate::kv::store::page::Page as StoredPage;
 use crate::kv::store::pairs::Pairs;
 
 /// The maximum number of pairs in a page, whatever the request's limit.
@@ -88,6 +93,28 @@ impl Keys {
         Self::Prefix(Bytes::copy_from_slice(prefix.as_ref()))
     }
 
+    /// All keys.
+    pub fn all() -> Self {
+        Self::prefix("")
+    }
+
+    /// The keys within `bounds`, such as `"a".."c"` or `"m"..`.
+    pub fn range<K: AsRef<[u8]>>(bounds: impl RangeBounds<K>) -> Self {
+        let (same, next) =
+            (|key: &K| key.as_ref().to_vec().into(), |key: &K| [key.as_ref(), &[0]].concat().into());
+        let start = match bounds.start_bound() {
+            Bound::Included(key) => same(key),
+            Bound::Excluded(key) => next(key),
+            Bound::Unbounded => Bytes::new(),
+        };
+        let end = match bounds.end_bound() {
+            Bound::Included(key) => Some(next(key)),
+            Bound::Excluded(key) => Some(same(key)),
+            Bound::Unbounded => None,
+        };
+        Self::Range { start, end }
+    }
+
     /// Whether `key` is in the range.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         key.as_ref() >= self.first() && self.holds(key.as_ref())
@@ -143,27 +170,47 @@ impl Pairs {
         pairs.skip_while(|pair| pair.key < keys.first()).take_while(|pair| keys.holds(pair.key))
     }
 
-    pub(in crate::kv) fn scan(&self, scan: &Scan) -> Page {
-        let limit = scan.limit.clamp(1, PAGE_PAIRS) as usize;
-        let first = scan.keys.first();
-        let after = scan.after.as_deref();
+    /// The pairs that remain of a scan, each with the page that stores it.
+    pub(in crate::kv) fn ascending<'a>(&'a self, scan: &'a Scan) -> impl Iterator<Item = Located<'a>> {
+        let (first, after) = (scan.keys.first(), scan.after.as_deref());
         let start = after.map_or(first, |after| after.max(first));
-        let mut page = Page::default();
-        let mut bytes = 0;
         let pairs = self.tree.pages_from(start).flat_map(|page| page.pairs().map(move |pair| (page, pair)));
-        let pairs = pairs.skip_while(|(_, pair)| pair.key < start || Some(pair.key) == after);
-        for (from, pair) in pairs.take_while(|(_, pair)| scan.keys.holds(pair.key)) {
-            bytes += pair.key.len() as u64 + pair.value.len() as u64;
-            page.more = page.pairs.len() == limit || (bytes > PAGE_BYTES && !page.pairs.is_empty());
-            if page.more {
-                break;
-            }
-            page.pairs.push(Pair {
-                key: Bytes::copy_from_slice(pair.key),
-                value: from.value(pair),
-                version: pair.version,
-            });
-        }
-        page
+        let pairs = pairs.skip_while(move |(_, pair)| pair.key < start || Some(pair.key) == after);
+        pairs.take_while(|(_, pair)| scan.keys.holds(pair.key))
     }
+
+    pub(in crate::kv) fn scan(&self, scan: &Scan) -> Page {
+        fill_page(self.ascending(scan), scan.limit)
+    }
+
+    /// A page in descending key order, of the keys below `scan.after`.
+    pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> Page {
+        let end = match &scan.keys {
+            Keys::Prefix(prefix) => end_of(prefix),
+            Keys::Range { end, .. } => end.clone(),
+        };
+        let end = end.iter().chain(&scan.after).min().map(|end| &end[..]);
+        let pairs = self.tree.pages_back_from(end).flat_map(|page| {
+            let pairs: SmallVec<[_; 8]> = page.pairs().map(|pair| (page, pair)).collect();
+            pairs.into_iter().rev()
+        });
+        let pairs = pairs.skip_while(|(_, pair)| end.is_some_and(|end| pair.key >= end));
+        fill_page(pairs.take_while(|(_, pair)| pair.key >= scan.keys.first()), scan.limit)
+    }
+}
+
+type Located<'a> = (&'a StoredPage, StoredPair<'a>);
+
+fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
+    let (limit, mut page, mut bytes) = (limit.clamp(1, PAGE_PAIRS) as usize, Page::default(), 0);
+    for (from, pair) in pairs {
+        bytes += pair.key.len() as u64 + pair.value.len() as u64;
+        page.more = page.pairs.len() == limit || (bytes > PAGE_BYTES && !page.pairs.is_empty());
+        if page.more {
+            break;
+        }
+        let key = Bytes::copy_from_slice(pair.key);
+        page.pairs.push(Pair { key, value: from.value(pair), version: pair.version });
+    }
+    page
 }

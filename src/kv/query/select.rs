@@ -9,7 +9,7 @@ use super::scan::{Page, Scan};
 use crate::codec::{self, octets};
 use crate::kv::command::LogTime;
 use crate::kv::machine::StateMachine;
-use crate::kv::store::pairs::Versioned;
+use crate::kv::store::pairs::{Pairs, Versioned};
 use crate::kv::transaction::{Condition, PARTS_MAX};
 
 /// The maximum total size of the values in one response: 2 MiB.
@@ -134,14 +134,20 @@ impl StateMachine {
         match &select.wanted {
             Wanted::Page(scan) => Selected::Page(self.scan(scan)),
             Wanted::Keys(keys) => {
-                self.each(keys, |_, found| found).map_or(Selected::TooLong, Selected::Values)
+                self.pairs.each(keys, |_, found| found).map_or(Selected::TooLong, Selected::Values)
             }
-            Wanted::Ttls(keys) => self.each(keys, with_ttl).map_or(Selected::TooLong, Selected::Ttls),
+            Wanted::Ttls(keys) => self.pairs.each(keys, with_ttl).map_or(Selected::TooLong, Selected::Ttls),
         }
     }
+}
 
+impl Pairs {
     /// Maps each key's value through `tell`; `None` if the values exceed [`SELECTED_BYTES_MAX`] in total.
-    fn each<T>(&self, keys: &[WantedKey], tell: impl Fn(&[u8], Versioned) -> T) -> Option<Vec<Option<T>>> {
+    pub(super) fn each<T>(
+        &self,
+        keys: &[WantedKey],
+        tell: impl Fn(&[u8], Versioned) -> T,
+    ) -> Option<Vec<Option<T>>> {
         let mut bytes = 0;
         let one = |WantedKey(key): &WantedKey| {
             let found = self.get(key);

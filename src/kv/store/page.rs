@@ -15,6 +15,8 @@ use crate::kv::snapshot::format::{Pairs, StoredPair};
 pub(in crate::kv) const PAGE_BYTES: usize = 1_000;
 
 const CACHE_LINE_BYTES: usize = 64;
+/// The reference counts of a page, and the allocator's own header.
+const ALLOCATION_BYTES: usize = 32;
 
 /// Pair records in ascending key order.
 #[derive(Clone, Debug, Default)]
@@ -49,6 +51,11 @@ impl Page {
     /// The reference count.
     pub(in crate::kv) fn holders(&self) -> usize {
         Arc::strong_count(&self.0)
+    }
+
+    /// The bytes that stay allocated if this page is replaced.
+    pub(in crate::kv) fn memory_if_shared(&self) -> u64 {
+        if self.holders() > 1 { (self.0.len() + ALLOCATION_BYTES) as u64 } else { 0 }
     }
 
     /// Reads each cache line; of a long pair only the start, from which the processor reads ahead by itself. The result means

@@ -46,6 +46,11 @@ pub(super) fn between(below: &[u8], from: &[u8]) -> Key {
 }
 
 impl Separators {
+    /// The bytes of its allocations, without those of long keys.
+    pub(super) fn memory(&self) -> usize {
+        size_of_val(&self.tails[..])
+    }
+
     pub(super) fn of(keys: &[Key]) -> Self {
         let ends = keys.first().zip(keys.last());
         let prefix = ends.map(|(first, last)| Key::copy(&first[..common_length(first, last)]));

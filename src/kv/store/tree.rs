@@ -23,6 +23,27 @@ pub const PREFETCH_KEYS: usize = 16;
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Tree {
     root: Arc<Branch>,
+    pub(in crate::kv) retained: Retained,
+}
+
+/// Counts the memory that writes leave to read snapshots.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::kv) struct Retained {
+    /// The log index of the newest read snapshot, if there is one.
+    pub(in crate::kv) newest: Option<u64>,
+    /// Bytes of the pages and branches that were replaced while a read snapshot may have held them. No snapshot keeps more alive
+    /// than this number has grown since it was opened.
+    pub(in crate::kv) bytes: u64,
+    /// Whether a read snapshot may hold the page of the current write. If not, none holds a branch above it either.
+    is_page_held: bool,
+}
+
+impl Retained {
+    fn replacing(&mut self, bytes: impl FnOnce() -> u64) {
+        if self.is_page_held {
+            self.bytes += bytes();
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -41,7 +62,7 @@ enum Child {
 
 impl Default for Tree {
     fn default() -> Self {
-        Self { root: Branch::new(&[], Vec::new()) }
+        Self { root: Branch::new(&[], Vec::new()), retained: Retained::default() }
     }
 }
 
@@ -52,7 +73,7 @@ impl Tree {
         while level.len() > 1 {
             level = branches(level.into_iter().map(|(from, branch)| (from, Child::Branch(branch))));
         }
-        level.pop().map(|(_, root)| Self { root }).unwrap_or_default()
+        level.pop().map(|(_, root)| Self { root, retained: Retained::default() }).unwrap_or_default()
     }
 
     /// The page that would hold `key`.
@@ -87,7 +108,8 @@ impl Tree {
 
     /// Stores a pair and returns the old value's length, if any.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
-        let replaced = Arc::make_mut(&mut self.root).put(pair);
+        self.begin_write(pair.key);
+        let replaced = writable(&mut self.root, &mut self.retained).put(pair, &mut self.retained);
         if self.root.children.len() > WIDTH {
             let (separator, right) = Arc::make_mut(&mut self.root).split();
             self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
@@ -98,8 +120,16 @@ impl Tree {
 
     /// Removes `key` if it exists.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
-        Arc::make_mut(&mut self.root).remove(key);
+        self.begin_write(key);
+        writable(&mut self.root, &mut self.retained).remove(key, &mut self.retained);
         self.lower();
+    }
+
+    /// A page with a version above a read snapshot's index was written after that snapshot, which so does not hold it.
+    fn begin_write(&mut self, key: &[u8]) {
+        let is_older =
+            |index| self.page(key).is_none_or(|page| page.pairs().all(|pair| pair.version <= index));
+        self.retained.is_page_held = self.retained.newest.is_some_and(is_older);
     }
 
     /// Drops the levels at the top that have a single child.
@@ -121,6 +151,30 @@ impl Tree {
             way.push(later.iter());
             branch = below;
         }
+    }
+
+    /// The pages in descending order, starting with the one that would hold `key`, or with the last.
+    pub(in crate::kv) fn pages_back_from(&self, key: Option<&[u8]>) -> impl Iterator<Item = &Page> + use<'_> {
+        let (mut way, mut branch) = (Vec::new(), &self.root);
+        loop {
+            let through = key.and_then(|key| branch.children.get(..=branch.separators.place(key)));
+            let rest = through.unwrap_or(&branch.children);
+            let [earlier @ .., Child::Branch(below)] = rest else {
+                way.push(rest.iter());
+                break;
+            };
+            way.push(earlier.iter());
+            branch = below;
+        }
+        iter::from_fn(move || {
+            loop {
+                match way.last_mut()?.next_back() {
+                    Some(Child::Branch(branch)) => way.push(branch.children.iter()),
+                    Some(Child::Page(page)) => return Some(page),
+                    None => _ = way.pop(),
+                }
+            }
+        })
     }
 
     /// All pages in order. The iterator keeps none that it has passed.
@@ -152,6 +206,12 @@ impl Tree {
     }
 }
 
+/// The branch, copied first if a clone of the tree holds it too.
+fn writable<'a>(branch: &'a mut Arc<Branch>, retained: &mut Retained) -> &'a mut Branch {
+    retained.replacing(|| if Arc::strong_count(branch) > 1 { branch.memory() } else { 0 });
+    Arc::make_mut(branch)
+}
+
 /// Performs the reads behind `values`, although nothing needs them.
 fn touch(values: impl Iterator<Item = usize>) {
     black_box(values.fold(0, |sum, value| sum ^ value));
@@ -177,13 +237,18 @@ impl Branch {
         self.children.get(self.separators.place(key))
     }
 
+    /// Its approximate size in bytes, without its children's.
+    fn memory(&self) -> u64 {
+        (size_of::<Self>() + size_of_val(&self.children[..]) + self.separators.memory()) as u64
+    }
+
     /// Returns the old value's length. The caller splits a branch that has become too wide.
-    fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
+    fn put(&mut self, pair: StoredPair<'_>, retained: &mut Retained) -> Option<usize> {
         let at = self.separators.place(pair.key);
         let replaced = match self.children.get_mut(at) {
             Some(Child::Branch(below)) => {
-                let below = Arc::make_mut(below);
-                let replaced = below.put(pair);
+                let below = writable(below, retained);
+                let replaced = below.put(pair, retained);
                 if below.children.len() > WIDTH {
                     let (separator, right) = below.split();
                     self.insert_after(at, &separator, right);
@@ -191,6 +256,7 @@ impl Branch {
                 replaced
             }
             Some(Child::Page(page)) => {
+                retained.replacing(|| page.memory_if_shared());
                 let (replaced, more) = page.put(pair);
                 for (at, right) in (at..).zip(more.into_iter().flatten()) {
                     if let Child::Page(left) = &self.children[at] {
@@ -202,23 +268,26 @@ impl Branch {
             }
             None => {
                 self.children = vec![Child::Page(Page::default())];
-                return self.put(pair);
+                return self.put(pair, retained);
             }
         };
         if replaced.is_some_and(|length| length > pair.value.len()) {
-            self.mend(at);
+            self.mend(at, retained);
         }
         replaced
     }
 
-    fn remove(&mut self, key: &[u8]) {
+    fn remove(&mut self, key: &[u8], retained: &mut Retained) {
         let at = self.separators.place(key);
         match self.children.get_mut(at) {
-            Some(Child::Branch(below)) => Arc::make_mut(below).remove(key),
-            Some(Child::Page(page)) => page.remove(key),
+            Some(Child::Branch(below)) => writable(below, retained).remove(key, retained),
+            Some(Child::Page(page)) => {
+                retained.replacing(|| page.memory_if_shared());
+                page.remove(key);
+            }
             None => return,
         }
-        self.mend(at);
+        self.mend(at, retained);
     }
 
     /// Keeps the left half, and returns the right half with the separator between them.
@@ -231,7 +300,7 @@ impl Branch {
     }
 
     /// Removes the child at `at` if it has become empty, and merges it with a neighbour if it has become small.
-    fn mend(&mut self, at: usize) {
+    fn mend(&mut self, at: usize, retained: &mut Retained) {
         let (fill, limit) = self.children[at].fill();
         if fill == 0 {
             return self.remove_child(at);
@@ -245,6 +314,8 @@ impl Branch {
             _ if fits(at + 1) => at,
             _ => return,
         };
+        // The neighbour may be held, whatever the page of this write is.
+        retained.bytes += self.children[left..=left + 1].iter().map(Child::memory_if_shared).sum::<u64>();
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
             (Child::Page(one), Child::Page(next)) => Child::Page(one.join(next)),
             (Child::Branch(one), Child::Branch(next)) => {
@@ -301,6 +372,14 @@ impl Child {
         match self {
             Self::Branch(branch) => Arc::strong_count(branch),
             Self::Page(page) => page.holders(),
+        }
+    }
+
+    fn memory_if_shared(&self) -> u64 {
+        match self {
+            Self::Branch(branch) if self.holders() > 1 => branch.memory(),
+            Self::Branch(_) => 0,
+            Self::Page(page) => page.memory_if_shared(),
         }
     }
 

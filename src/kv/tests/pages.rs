@@ -22,6 +22,14 @@ fn check(pairs: &Pairs, model: &Model) {
         page.pairs().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)))
     });
     assert!(stored.eq(model.clone()));
+
+    let (mut next, mut descending) = (Some(Scan { limit: 37, ..Scan::prefix("") }), Vec::new());
+    while let Some(scan) = next {
+        let page = pairs.scan_back(&scan);
+        next = scan.next(&page);
+        descending.extend(page.pairs.into_iter().map(|pair| pair.key));
+    }
+    assert!(descending.iter().eq(model.keys().rev()));
 }
 
 /// The key of a number, in one of six families.

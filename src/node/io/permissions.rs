@@ -104,6 +104,11 @@ impl Limited<'_> {
                 })
             }
             Query::WatchRequest(watch) | Query::Entry { watch, .. } => self.range(&watch.keys, Access::Read),
+            Query::Snapshot(request) => {
+                let (keys, scan) = request.reads();
+                keys.iter().try_for_each(|key| self.key(&key.0, Access::Read))?;
+                scan.map_or(Ok(()), |scan| self.range(&scan.keys, Access::Read))
+            }
         }
     }
 
@@ -153,7 +158,7 @@ fn denied(key: &[u8], is_range: bool, access: Access) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::{DiskId, NodeId};
+    use raftmap_storage::types::{DiskId, Index, NodeId};
 
     use super::*;
     use crate::raft::membership::request::Joiner;
@@ -197,6 +202,21 @@ mod tests {
         }));
         let askers = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
         assert_eq!(askers.map(|role| may_ask(&role, &join)), [true, false, false]);
+    }
+
+    #[test]
+    fn a_read_snapshot_shows_a_restricted_client_its_own_prefix_alone() {
+        use crate::kv::{ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, WantedKey};
+        let (role, id) =
+            (Role::Client("app?v=1&read=a/".into()), ReadSnapshotId { index: Index(1), token: 1 });
+        for (prefix, may) in [("a/", true), ("", false), ("b/", false)] {
+            let scans = [SnapshotRead::Page, SnapshotRead::PageBack, SnapshotRead::Count]
+                .map(|read| read(Scan::prefix(prefix)));
+            for read in scans.into_iter().chain([SnapshotRead::Keys(vec![WantedKey(prefix.into())])]) {
+                let ask = Ask::Stale(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
+                assert_eq!(may_ask(&role, &ask), may, "{ask:?}");
+            }
+        }
     }
 
     fn may_ask(role: &Role, ask: &Ask) -> bool {

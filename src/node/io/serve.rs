@@ -12,7 +12,7 @@ use super::clients::ReplyTo;
 use super::inbox::{Inbox, Lane, Refused};
 use super::permissions::Permissions;
 use super::reachability::Reachability;
-use crate::kv::Owner;
+use crate::kv::{Owner, SnapshotResponse};
 use crate::node::replica::{ClientId, Input};
 use crate::node::shared::{Shared, lock};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
@@ -152,6 +152,8 @@ impl Remote {
 /// Whether this responds to a read. Only those responses are large, and safe to request again.
 fn may_be_asked_again(response: &Response) -> bool {
     match &response.body {
+        // A repeated request would open a second one.
+        Ok(Answer::Snapshot { response, .. }) => *response != SnapshotResponse::Opened,
         Ok(
             Answer::Got { .. }
             | Answer::Page { .. }

@@ -7,7 +7,7 @@ use raftmap_storage::types::Index;
 use super::pending::ReadWaiter;
 use super::watches::Source;
 use super::{Asker, ClientId, Host, Replica, Timed};
-use crate::kv::{PAGE_BYTES, PREFETCH_KEYS, Through};
+use crate::kv::{PAGE_BYTES, PREFETCH_KEYS, SnapshotRequest, Through};
 use crate::node::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
@@ -79,6 +79,7 @@ impl Replica {
 
     pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl Host) {
         let applied = self.map.applied().index;
+        self.read_snapshots.keep_within_memory(&mut self.map);
         self.waiting.applied(applied);
         if applied >= self.found {
             self.waiting.found_is_applied();
@@ -133,6 +134,11 @@ impl Replica {
                 2 * PAGE_COST,
                 Answer::WatchResponse(Box::new(self.map.watch_entry(self.watches.history(), &watch, skip))),
             ),
+            Query::Snapshot(request) => {
+                let cost = if matches!(*request, SnapshotRequest::Read(..)) { PAGE_COST } else { 1 };
+                let (index, response) = self.read_snapshots.serve(now, &mut self.map, &request);
+                (cost, Answer::Snapshot { index, response })
+            }
         };
         host.timed(Timed::Read, now.saturating_sub(arrived));
         responses.push((client, Response { id, body: Ok(answer) }));

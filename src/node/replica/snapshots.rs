@@ -293,6 +293,7 @@ impl Replica {
             )));
         };
         self.watches.skip_to(self.map.applied().index.0, snapshot.position.index.0);
+        self.read_snapshots.clear();
         let old = std::mem::replace(&mut self.map, arrived.map);
         host.start(Job::Discard { map: old });
         self.snapshot.latest = Some(snapshot);

@@ -29,7 +29,9 @@ impl Counts {
             Ask::Transact(_) => &mut self.transactions,
             Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => match query {
                 Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
-                Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) => &mut self.reads,
+                Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Snapshot(_) => {
+                    &mut self.reads
+                }
             },
             _ => &mut self.others,
         } += 1;
@@ -99,6 +101,8 @@ impl Replica {
             ("raft_regressions", self.regressions.0),
             ("map_followers_now", self.watches.len() as u64),
             ("map_lives_now", self.map.ttls_len() as u64),
+            ("map_read_snapshots_now", self.read_snapshots.count() as u64),
+            ("map_read_snapshot_bytes_now", self.read_snapshots.bytes(&self.map)),
             ("map_history_since", self.watches.history().since()),
         ];
         let own = own

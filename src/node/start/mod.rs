@@ -2,6 +2,7 @@
 
 pub(super) mod assemble;
 pub(super) mod memory;
+mod offline;
 pub mod open;
 pub(super) mod preflight;
 pub(super) mod repair;

@@ -16,7 +16,7 @@ use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
 
 use super::{memory, repair};
 use crate::config::{NodeConfig, TICK, ticks};
-use crate::kv::{Limits, StateMachine};
+use crate::kv::{Limits, ReadSnapshotLimits, StateMachine};
 use crate::node::StartError;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::{Found, Membership, Own, Settings};
@@ -56,6 +56,8 @@ pub struct Sizes {
     pub round_writes: usize,
     /// Bytes of recent changes that are kept for watches.
     pub history_bytes: usize,
+    /// The bounds of the read snapshots that are held for clients.
+    pub read_snapshots: ReadSnapshotLimits,
 }
 
 impl Sizes {
@@ -74,6 +76,7 @@ impl Sizes {
             waiting: 65_536,
             round_writes: 16,
             history_bytes: 16 << 20,
+            read_snapshots: ReadSnapshotLimits::default(),
         }
     }
 
@@ -83,6 +86,10 @@ impl Sizes {
         Self {
             uncommitted_bytes: memory::queue_bytes(uncommitted, memory) as u64,
             history_bytes: memory::queue_bytes(self.history_bytes, memory),
+            read_snapshots: ReadSnapshotLimits {
+                bytes: memory::queue_bytes(self.read_snapshots.bytes, memory),
+                ..self.read_snapshots
+            },
             ..self
         }
     }
@@ -258,6 +265,7 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
         waiting_max: sizes.waiting,
         round_writes: sizes.round_writes,
         history_bytes: sizes.history_bytes,
+        read_snapshots: sizes.read_snapshots,
         no_lead: options.no_lead,
     }
 }

@@ -1,8 +1,11 @@
 //! What people build with the map, by many clients at once.
 
+mod attempts;
 mod edges;
 mod following;
+mod leases;
 mod mistakes;
+mod snapshots;
 #[cfg(feature = "json")]
 mod typed;
 

@@ -46,6 +46,7 @@ pub mod seeds;
 pub mod setup;
 pub mod shadow;
 pub mod shrink;
+mod snapshot_reader;
 pub mod soak;
 pub mod speed;
 pub mod tally;

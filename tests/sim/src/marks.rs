@@ -97,6 +97,8 @@ pub const RARE: &[&str] = &[
     "a clerk was told who the members are",
     "a client was sure of a second permit",
     "a client was sure of the lock",
+    "a read snapshot showed what had changed since",
+    "a read snapshot was gone",
     "a client was told that its cluster has changed",
     "a cluster id was proposed at level 1",
     "a cluster of init acknowledged a write",

@@ -14,6 +14,7 @@ use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
 use crate::dice::Dice;
 use crate::model::Model;
+use crate::snapshot_reader::SnapshotReader;
 use crate::world::{Event, World};
 
 const ACCOUNTS: [&str; 3] = ["r/bank/a", "r/bank/b", "r/bank/c"];
@@ -30,6 +31,7 @@ pub enum Recipe {
     Cache,
     Lock,
     Read,
+    Snapshot,
 }
 
 #[derive(Clone, Debug)]
@@ -67,6 +69,7 @@ pub struct Recipes {
     /// To be committed next, by what was read.
     transfer: Option<Transaction>,
     standing: Option<Standing>,
+    reader: SnapshotReader,
     /// Kept apart from what the clerk remembers.
     pub seen: u64,
 }
@@ -83,7 +86,16 @@ fn line() -> Line {
 impl Default for Recipes {
     fn default() -> Self {
         let (mirror, cursor) = (MirrorState::new(followed()), Cursor { keys: Keys::prefix("r/"), after: 0 });
-        Self { open: BTreeMap::new(), mirror, told: None, cursor, transfer: None, standing: None, seen: 0 }
+        Self {
+            open: BTreeMap::new(),
+            mirror,
+            told: None,
+            cursor,
+            transfer: None,
+            standing: None,
+            reader: SnapshotReader::default(),
+            seen: 0,
+        }
     }
 }
 
@@ -117,6 +129,7 @@ impl Recipes {
                 }
                 (Some(Standing { place, .. }), _) => Asked::Commit(place.renew(Transaction::new(), TTL)),
             },
+            Recipe::Snapshot => Asked::Read(Query::Snapshot(self.reader.next(dice).into()), reads),
             Recipe::Read => Asked::Read(
                 Query::Get { key: "reg-0".into() },
                 dice.pick(&[Reads::Own, Reads::Within(WITHIN)]),
@@ -197,8 +210,15 @@ impl World {
     pub fn begin_recipes(&mut self, at: usize) {
         self.clients[at].recipes = Recipes::default();
         if self.model.is_some() {
-            let all =
-                [Recipe::Follow, Recipe::Watch, Recipe::Transfer, Recipe::Cache, Recipe::Lock, Recipe::Read];
+            let all = [
+                Recipe::Follow,
+                Recipe::Watch,
+                Recipe::Transfer,
+                Recipe::Cache,
+                Recipe::Lock,
+                Recipe::Read,
+                Recipe::Snapshot,
+            ];
             all.into_iter().for_each(|recipe| self.cook_later(at, recipe));
         }
     }
@@ -239,8 +259,10 @@ impl World {
 
     /// A read is as new as it was asked to be.
     fn check_age(&self, open: &Open, index: u64) {
-        let Asked::Read(Query::Get { .. } | Query::Select(_) | Query::Scan(_), reads) = &open.asked else {
-            return;
+        let reads = match &open.asked {
+            Asked::Read(Query::Get { .. } | Query::Select(_) | Query::Scan(_), reads) => reads,
+            Asked::Read(Query::Snapshot(request), reads) if request.id().is_none() => reads,
+            _ => return,
         };
         assert!(index >= open.seen, "{open:?} is answered from {index}");
         let age = match *reads {
@@ -272,6 +294,10 @@ impl World {
             (Answer::Selected { index, selected: Selected::Values(found) }, _) => {
                 assert_eq!(found, ACCOUNTS.map(|key| model.get(key.as_bytes(), index.0).cloned()));
                 own.plan_transfer(&found, &mut client.dice);
+            }
+            (Answer::Snapshot { index, response }, Asked::Read(Query::Snapshot(request), _)) => {
+                let reached = own.reader.take(model, &request, index, response);
+                reached.into_iter().for_each(|mark| self.trace.sometimes(mark));
             }
             (Answer::Got { index, found }, _) => assert_eq!(found.as_ref(), model.get(b"reg-0", index.0)),
             (Answer::Page { page, .. }, _) => {

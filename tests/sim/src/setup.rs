@@ -254,6 +254,11 @@ impl Setup {
             (faults.harm, faults.directory, faults.members) = (false, false, true);
             (setup.recipes, setup.restores) = (dice.below(2) == 0, dice.below(4) == 0);
             setup.sizes.history_bytes = dice.pick(&[1_000, 20_000, 1 << 20]);
+            let (limits, mut limits_dice) =
+                (&mut setup.sizes.read_snapshots, Dice::new(seed, "read snapshots"));
+            limits.count = limits_dice.pick(&[2, 4_096]);
+            limits.lifetime = millis(limits_dice.pick(&[2_000, 300_000]));
+            limits.bytes = limits_dice.pick(&[4_000, 1 << 20]);
             faults.guests = dice.below(2) == 0;
             // A lost disk is given ten seconds to come back.
             setup.safety = setup.safety.max(millis(Dice::new(seed, "members").between(6_000, 16_000)));

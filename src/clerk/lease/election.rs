@@ -1,0 +1,82 @@
+//! Observes who holds a lock, or leads an election, without taking part.
+
+use bytes::Bytes;
+
+use super::queue::Line;
+use crate::clerk::error::Result;
+use crate::clerk::watch::cursor::Cursor;
+use crate::clerk::watch::stream::PAUSE;
+use crate::clerk::{Clerk, Reads, copy};
+use crate::kv::Versioned;
+
+/// An observer of an election or a lock: see [`Clerk::observe`].
+#[derive(Debug)]
+pub struct Election {
+    clerk: Clerk,
+    name: Bytes,
+    holder: Option<Versioned>,
+}
+
+impl Clerk {
+    /// Observes the election or lock `name`. Changes are noticed as by a watch, without polling.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let mut primary = map.observe("primary").await?;
+    /// assert!(primary.holder().is_none());
+    /// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
+    /// let _elected = lease.campaign("primary", "10.0.0.7:80").await?;
+    /// assert_eq!(primary.changed().await?.ok_or("nobody")?.value, "10.0.0.7:80");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<Election> {
+        let name = copy(name);
+        Ok(Election { holder: self.holder(&name).await?, clerk: self.with_reads(Reads::Newest), name })
+    }
+}
+
+impl Election {
+    /// The holder's value and fencing token, as of [`Clerk::observe`] or the latest [`changed`](Self::changed). Sends no request.
+    pub fn holder(&self) -> Option<&Versioned> {
+        self.holder.as_ref()
+    }
+
+    /// Waits until the holder differs from [`holder`](Self::holder), without a time limit, and returns the new one. `None`: there
+    /// is no holder now. A holder that came and went in between may be skipped. Cancel-safe.
+    ///
+    /// # Errors
+    /// As [`Watch::next`](crate::Watch::next). An outage is not an error.
+    pub async fn changed(&mut self) -> Result<Option<Versioned>> {
+        loop {
+            match self.next_holder().await {
+                Ok(holder) => {
+                    self.holder.clone_from(&holder);
+                    return Ok(holder);
+                }
+                Err(error) if self.clerk.is_final(&error) && !self.clerk.outlives(&error) => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot read the holder of a lock");
+                    tokio::time::sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn next_holder(&self) -> Result<Option<Versioned>> {
+        let clerk = self.clerk.with_one_cluster();
+        loop {
+            // The index comes first, so that no change falls between the read and the watch.
+            let (after, holder) = (clerk.read_index().await?, clerk.holder(&self.name).await?);
+            if holder != self.holder {
+                return Ok(holder);
+            }
+            clerk.changes_after(Cursor { keys: Line::of(&self.name).keys(), after }).await?;
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! A stream of pairs that fetches its pages as they are needed.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_core::Stream;
+
+use super::error::Result;
+use super::{Clerk, Snapshot};
+use crate::kv::{Keys, PAGE_PAIRS, Page, Pair, Scan, SnapshotRead};
+
+/// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
+const FIRST_PAGE_PAIRS: u32 = 64;
+
+/// The pairs of a range, from [`Clerk::pairs`] or a [`Snapshot`]. Holds one page at a time, and ends after the first error.
+#[must_use = "nothing is read until the stream is polled"]
+pub struct Pairs {
+    source: Source,
+    /// The scan of the page that is fetched next. `None`: there is none.
+    scan: Option<Scan>,
+    fetching: Option<Pin<Box<dyn Future<Output = Result<Page>> + Send>>>,
+    page: std::vec::IntoIter<Pair>,
+    /// How many more pairs the caller wants.
+    wanted: usize,
+}
+
+#[derive(Clone)]
+pub(super) enum Source {
+    Map(Clerk),
+    Snapshot(Snapshot, fn(Scan) -> SnapshotRead),
+}
+
+impl Clerk {
+    /// The pairs of a range in ascending key order, read page by page. Each page is linearizable by itself, so the stream may
+    /// see writes that happen meanwhile. A [`snapshot`](Self::snapshot) reads all pages from one state, in either direction.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// map.put_many([("user/ada", "1"), ("user/bob", "2")]).await?;
+    /// let mut users = map.pairs(raftmap::Keys::prefix("user/"));
+    /// while let Some(pair) = users.next().await.transpose()? {
+    ///     assert!(pair.key.starts_with(b"user/"));
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("iter", "range"))]
+    pub fn pairs(&self, keys: Keys) -> Pairs {
+        Pairs::new(Source::Map(self.with_one_cluster()), keys)
+    }
+}
+
+impl Pairs {
+    pub(super) fn new(source: Source, keys: Keys) -> Self {
+        let scan = Some(Scan { keys, after: None, limit: FIRST_PAGE_PAIRS });
+        Self { source, scan, fetching: None, page: Vec::new().into_iter(), wanted: usize::MAX }
+    }
+
+    /// Ends the stream after this many more pairs, and fetches no more than those.
+    pub fn limit(self, pairs: usize) -> Self {
+        Self { wanted: pairs, ..self }
+    }
+
+    /// The next pair, or `None` at the end. Cancel-safe: dropping the future loses nothing.
+    ///
+    /// # Errors
+    /// As [`Clerk::scan`] or [`Snapshot::get`]. The deadline applies to each page.
+    pub async fn next(&mut self) -> Option<Result<Pair>> {
+        std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Reads all remaining pairs into memory.
+    ///
+    /// # Errors
+    /// As [`next`](Self::next).
+    pub async fn into_vec(mut self) -> Result<Vec<Pair>> {
+        let mut pairs = Vec::new();
+        while let Some(pair) = self.next().await {
+            pairs.push(pair?);
+        }
+        Ok(pairs)
+    }
+}
+
+impl Source {
+    async fn page(self, scan: Scan) -> Result<Page> {
+        match self {
+            Self::Map(clerk) => clerk.scan(scan).await,
+            Self::Snapshot(snapshot, read) => snapshot.page(read(scan)).await,
+        }
+    }
+}
+
+impl Stream for Pairs {
+    type Item = Result<Pair>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { source, scan, fetching, page, wanted } = self.get_mut();
+        while *wanted > 0 {
+            if let Some(pair) = page.next() {
+                *wanted -= 1;
+                return Poll::Ready(Some(Ok(pair)));
+            }
+            let Some(next) = scan.as_mut() else { break };
+            next.limit = next.limit.min(u32::try_from(*wanted).unwrap_or(u32::MAX));
+            let fetch = fetching.get_or_insert_with(|| Box::pin(source.clone().page(next.clone())));
+            let fetched = ready!(fetch.as_mut().poll(context));
+            *fetching = None;
+            let (asked, fetched) = (scan.take(), fetched?);
+            let rest = asked.and_then(|asked| asked.next(&fetched));
+            *scan = rest.map(|rest| Scan { limit: PAGE_PAIRS.min(4 * rest.limit), ..rest });
+            *page = fetched.pairs.into_iter();
+        }
+        Poll::Ready(None)
+    }
+}
+
+impl fmt::Debug for Pairs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pairs").field("scan", &self.scan).finish_non_exhaustive()
+    }
+}

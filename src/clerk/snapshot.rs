@@ -1,0 +1,174 @@
+//! Read snapshots: any number of reads from one state of the map, which a member holds.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::error::{Error, Limit, Result};
+use super::pairs::{Pairs, Source};
+use super::transactions::{check_read_size, values_too_long};
+use super::{Clerk, copy, random, unexpected};
+use crate::kv::{
+    Keys, Page, ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey,
+};
+use crate::wire::client::{Answer, Query};
+
+/// The map at one point in time: see [`Clerk::snapshot`]. Cheap to clone. Dropping the last clone releases the state.
+///
+/// Its calls need no quorum. They fail with [`Error::SnapshotExpired`] after five minutes, once later writes have replaced too
+/// much of its data, or if the member that holds it has stopped or is disconnected.
+#[doc(alias("ReadTransaction", "revision"))]
+#[derive(Clone, Debug)]
+pub struct Snapshot {
+    open: Arc<Open>,
+    /// The prefix of this handle's keys.
+    prefix: Bytes,
+}
+
+#[derive(Debug)]
+struct Open {
+    /// Bound to the cluster whose log the index belongs to.
+    clerk: Clerk,
+    id: ReadSnapshotId,
+}
+
+impl Clerk {
+    /// Opens a read snapshot of the map, as fresh as a [`get`](Self::get). One member holds the state, and nothing is copied.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// use raftmap::Keys;
+    ///
+    /// map.put_many([("log/1", "start"), ("log/2", "stop")]).await?;
+    /// let snapshot = map.snapshot().await?;
+    /// map.delete("log/2").await?; // the snapshot does not see this
+    /// assert_eq!(snapshot.count(Keys::prefix("log/")).await?, 2);
+    /// let last = snapshot.range_back(Keys::prefix("log/")).next().await.ok_or("empty")??;
+    /// assert_eq!(last.value, "stop");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
+    pub async fn snapshot(&self) -> Result<Snapshot> {
+        let (clerk, token) = (self.with_one_cluster(), random());
+        match clerk.read(Query::Snapshot(SnapshotRequest::Open { token }.into()), self.reads).await? {
+            Answer::Snapshot { index, response: SnapshotResponse::Opened } => Ok(Snapshot {
+                open: Arc::new(Open { clerk, id: ReadSnapshotId { index, token } }),
+                prefix: self.prefix.clone(),
+            }),
+            Answer::Snapshot { response: SnapshotResponse::TooMany, .. } => {
+                Err(Error::busy(Limit::Snapshots))
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The number of pairs in a range, at one point in time. The member counts them, and sends none.
+    ///
+    /// # Errors
+    /// As [`snapshot`](Self::snapshot) and [`Snapshot::count`].
+    pub async fn count(&self, keys: Keys) -> Result<u64> {
+        self.snapshot().await?.count(keys).await
+    }
+}
+
+impl Snapshot {
+    /// The snapshot reflects the log up to this index, and nothing later. A [watch](Clerk::watch) after this index continues
+    /// from the snapshot without a gap.
+    pub fn index(&self) -> u64 {
+        self.open.id.index.0
+    }
+
+    /// The value of `key` and its version, or `None` if it is absent.
+    ///
+    /// # Errors
+    /// [`Error::SnapshotExpired`], or the member did not respond before the client's deadline.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
+        Ok(self.get_many([key]).await?.pop().flatten())
+    }
+
+    /// As [`get`](Self::get) for up to 1,024 keys, in one round trip.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get). [`Error::TooLarge`]: too many keys, or values of more than 2 MiB in total.
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Option<Versioned>>> {
+        match self
+            .read(SnapshotRead::Keys(keys.into_iter().map(|key| WantedKey(copy(key))).collect()))
+            .await?
+        {
+            Answer::Snapshot { response: SnapshotResponse::Values(values), .. } => Ok(values),
+            Answer::Snapshot { response: SnapshotResponse::TooLong, .. } => Err(values_too_long()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The pairs of a range in ascending key order, read page by page.
+    pub fn range(&self, keys: Keys) -> Pairs {
+        Pairs::new(Source::Snapshot(self.clone(), SnapshotRead::Page), keys)
+    }
+
+    /// The pairs of a range in descending key order, read page by page.
+    #[doc(alias("rev", "reverse", "last"))]
+    pub fn range_back(&self, keys: Keys) -> Pairs {
+        Pairs::new(Source::Snapshot(self.clone(), SnapshotRead::PageBack), keys)
+    }
+
+    /// The number of pairs in a range. The member counts them, 50,000 per request, and sends none.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn count(&self, keys: Keys) -> Result<u64> {
+        let (mut scan, mut count) = (Scan { keys, after: None, limit: u32::MAX }, 0_u64);
+        loop {
+            match self.read(SnapshotRead::Count(scan.clone())).await? {
+                Answer::Snapshot { response: SnapshotResponse::Counted { pairs, last }, .. } => {
+                    (count, scan.after) = (count.saturating_add(pairs), last)
+                }
+                other => return Err(unexpected(&other)),
+            }
+            if scan.after.is_none() {
+                return Ok(count);
+            }
+        }
+    }
+
+    /// A handle to this snapshot whose keys are under the prefix of `clerk`.
+    #[cfg(feature = "json")]
+    pub(crate) fn within_prefix_of(&self, clerk: &Clerk) -> Self {
+        Self { prefix: clerk.prefix.clone(), ..self.clone() }
+    }
+
+    pub(super) async fn page(&self, read: SnapshotRead) -> Result<Page> {
+        match self.read(read).await? {
+            Answer::Snapshot { response: SnapshotResponse::Page(page), .. } => Ok(page),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn read(&self, read: SnapshotRead) -> Result<Answer> {
+        let clerk = Clerk { prefix: self.prefix.clone(), ..self.open.clerk.clone() };
+        let request = SnapshotRequest::Read(self.open.id, read);
+        let keys = request.reads().0.len();
+        check_read_size(keys, request.memory() + keys * clerk.prefix.len())?;
+        match clerk.read(Query::Snapshot(request.into()), clerk.reads).await {
+            // A member that is too old for read snapshots is asked only once the holder is disconnected.
+            Ok(Answer::Snapshot { response: SnapshotResponse::Gone, .. }) | Err(Error::Unsupported(_)) => {
+                Err(Error::SnapshotExpired)
+            }
+            result => result,
+        }
+    }
+}
+
+impl Drop for Open {
+    /// Sends the request without waiting. If it is lost, the snapshot expires.
+    fn drop(&mut self) {
+        let (close, reads) = (Query::Snapshot(SnapshotRequest::Close(self.id).into()), self.clerk.reads);
+        let _unawaited = self.clerk.begin(|machine, now, deadline| machine.read(now, deadline, close, reads));
+    }
+}

@@ -1,0 +1,111 @@
+//! The buffered writes of one attempt of a transaction, and what its own reads see of them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+use super::error::{Error, Result};
+use crate::kv::{Aborted, Step, Versioned, inserted_key, sum};
+
+/// The steps on ranges are committed first. That equals the caller's order, because a clear drops the earlier steps in its range.
+#[derive(Debug, Default)]
+pub(super) struct WriteSet {
+    /// The clears and inserts, in order.
+    on_ranges: Vec<Step>,
+    /// The steps on each key, in order, from its latest put or delete on.
+    on_keys: BTreeMap<Bytes, Vec<Step>>,
+    /// The version of the commit.
+    version: Arc<OnceLock<u64>>,
+}
+
+/// The key that [`Attempt::insert`](crate::Attempt::insert) creates.
+#[derive(Clone, Debug)]
+pub struct InsertedKey {
+    prefix: Bytes,
+    step: usize,
+    version: Arc<OnceLock<u64>>,
+}
+
+impl InsertedKey {
+    /// The key. `None` unless its attempt has committed.
+    pub fn get(&self) -> Option<Bytes> {
+        Some(inserted_key(&self.prefix, *self.version.get()?, self.step))
+    }
+}
+
+impl WriteSet {
+    pub(super) fn push(&mut self, step: Step) {
+        match &step {
+            Step::Put { key, .. } | Step::Delete { key } => _ = self.on_keys.insert(key.clone(), vec![step]),
+            Step::Append { key, .. }
+            | Step::Add { key, .. }
+            | Step::Touch { key, .. }
+            | Step::Replace { key, .. } => self.on_keys.entry(key.clone()).or_default().push(step),
+            Step::Insert { .. } => self.on_ranges.push(step),
+            Step::Clear { keys } => {
+                self.on_keys.retain(|key, _| !keys.contains(key));
+                self.on_ranges.push(step);
+            }
+        }
+    }
+
+    /// The key of the insert that was pushed last. `prefix` is as the caller gave it.
+    pub(super) fn last_inserted(&self, prefix: Bytes) -> InsertedKey {
+        InsertedKey { prefix, step: self.on_ranges.len().saturating_sub(1), version: self.version.clone() }
+    }
+
+    pub(super) fn committed(&self, version: u64) {
+        self.version.get_or_init(|| version);
+    }
+
+    /// All steps, in the order of the commit.
+    pub(super) fn steps(&self) -> impl Iterator<Item = Step> {
+        self.on_ranges.iter().chain(self.on_keys.values().flatten()).cloned()
+    }
+
+    /// The keys that have steps of their own.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.on_keys.keys()
+    }
+
+    /// Whether the new value of `key` does not depend on the stored one.
+    pub(super) fn overwrites(&self, key: &Bytes) -> bool {
+        let overwrites =
+            |step: &Step| matches!(step, Step::Put { .. } | Step::Delete { .. } | Step::Replace { .. });
+        self.clears(key) || self.on_keys.get(key).is_some_and(|steps| steps.iter().any(overwrites))
+    }
+
+    fn clears(&self, key: &Bytes) -> bool {
+        self.on_ranges.iter().any(|step| matches!(step, Step::Clear { keys } if keys.contains(key)))
+    }
+
+    /// The value of `key` after these writes, given the `stored` one. A written value has version 0.
+    ///
+    /// # Errors
+    /// [`Error::Undone`]: an addition would abort the commit.
+    pub(super) fn value(&self, key: &Bytes, stored: Option<Versioned>) -> Result<Option<Versioned>> {
+        let mut found = stored.filter(|_| !self.clears(key));
+        for (position, step) in self.on_keys.get(key).into_iter().flatten().enumerate() {
+            let old = found.as_ref().map(|found| &found.value[..]);
+            let new = match step {
+                Step::Put { value, .. } | Step::Replace { value, .. } => Some(value.clone()),
+                Step::Append { value, .. } => Some([old.unwrap_or_default(), value].concat().into()),
+                Step::Add { by, .. } => {
+                    let aborted =
+                        |why| Error::Undone(Aborted { step: self.steps_before(key) + position, why });
+                    Some(sum(old, *by).map_err(aborted)?.to_string().into())
+                }
+                Step::Delete { .. } => None,
+                Step::Touch { .. } | Step::Insert { .. } | Step::Clear { .. } => continue,
+            };
+            found = new.map(|value| Versioned { value, version: 0 });
+        }
+        Ok(found)
+    }
+
+    fn steps_before(&self, key: &Bytes) -> usize {
+        self.on_ranges.len()
+            + self.on_keys.range::<Bytes, _>(..key).map(|(_, steps)| steps.len()).sum::<usize>()
+    }
+}

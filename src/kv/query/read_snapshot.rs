@@ -1,0 +1,227 @@
+//! Read snapshots: past states of the map that one member holds for its clients. They are not replicated state.
+//!
+//! A read snapshot shares its pages with the map, so it takes memory only as writes replace them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftmap_storage::types::Index;
+use serde::{Deserialize, Serialize};
+
+use super::scan::{PAGE_PAIRS, Page, Scan};
+use super::select::WantedKey;
+use crate::codec::{self, optional_octets};
+use crate::kv::machine::StateMachine;
+use crate::kv::store::pairs::{Pairs, Versioned};
+use crate::kv::transaction::PARTS_MAX;
+
+/// The most pairs that one request counts.
+const COUNT_PAIRS: u32 = 5 * PAGE_PAIRS;
+
+/// Names a read snapshot. A retried [`SnapshotRequest::Open`] may find a later state, and never replaces the earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ReadSnapshotId {
+    /// The log index of its state.
+    pub index: Index,
+    /// A random number from its client, so that no client closes another's snapshot of the same state.
+    pub token: u64,
+}
+
+/// A request about a read snapshot. Each may be repeated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotRequest {
+    /// Holds the applied state, whose index is in the response.
+    Open {
+        /// See [`ReadSnapshotId::token`].
+        token: u64,
+    },
+    /// Reads from a held state.
+    Read(ReadSnapshotId, SnapshotRead),
+    /// Releases a held state.
+    Close(ReadSnapshotId),
+}
+
+/// The data that one request reads from a read snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotRead {
+    /// The values of some keys.
+    Keys(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<WantedKey>),
+    /// A page in ascending key order.
+    Page(Scan),
+    /// A page in descending key order, of the keys below the scan's `after`.
+    PageBack(Scan),
+    /// The number of pairs, up to the scan's limit.
+    Count(Scan),
+}
+
+/// The result of a [`SnapshotRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotResponse {
+    /// The state is held.
+    Opened,
+    /// The member holds as many read snapshots as it may.
+    TooMany,
+    /// The member does not hold the read snapshot, or no longer.
+    Gone,
+    /// The values of the keys, in request order.
+    Values(#[serde(deserialize_with = "codec::at_most::<PARTS_MAX, _, _>")] Vec<Option<Versioned>>),
+    /// The values have more bytes than one response holds.
+    TooLong,
+    /// The pairs.
+    Page(Page),
+    /// A part of a count.
+    Counted {
+        /// The pairs that this request counted.
+        pairs: u64,
+        /// The last key that was counted, if the range has more.
+        #[serde(with = "optional_octets")]
+        last: Option<Bytes>,
+    },
+}
+
+/// The bounds of one member's read snapshots.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadSnapshotLimits {
+    /// How many are held at once. Further ones are refused.
+    pub count: usize,
+    /// How long each is held.
+    pub lifetime: Duration,
+    /// The memory that all of them keep alive. Beyond it the oldest expire.
+    pub bytes: usize,
+}
+
+impl Default for ReadSnapshotLimits {
+    fn default() -> Self {
+        Self { count: 4_096, lifetime: Duration::from_secs(300), bytes: 256 << 20 }
+    }
+}
+
+/// One member's read snapshots, oldest state first.
+#[derive(Debug)]
+pub struct ReadSnapshots {
+    limits: ReadSnapshotLimits,
+    /// Each state with its expiry time, by the member's clock.
+    held: BTreeMap<ReadSnapshotId, (Pairs, Duration)>,
+}
+
+impl SnapshotRequest {
+    /// The read snapshot that it needs.
+    pub fn id(&self) -> Option<ReadSnapshotId> {
+        match self {
+            Self::Open { .. } => None,
+            Self::Read(id, _) | Self::Close(id) => Some(*id),
+        }
+    }
+
+    /// The keys that it lists, and the range that it scans.
+    pub fn reads(&self) -> (&[WantedKey], Option<&Scan>) {
+        match self {
+            Self::Open { .. } | Self::Close(_) => (&[], None),
+            Self::Read(_, SnapshotRead::Keys(keys)) => (keys, None),
+            Self::Read(
+                _,
+                SnapshotRead::Page(scan) | SnapshotRead::PageBack(scan) | SnapshotRead::Count(scan),
+            ) => (&[], Some(scan)),
+        }
+    }
+
+    /// The length of the longest key in the request.
+    pub fn longest_key(&self) -> usize {
+        let (keys, scan) = self.reads();
+        keys.iter().map(|key| key.0.len()).chain(scan.map(Scan::longest_key)).max().unwrap_or_default()
+    }
+
+    /// The approximate memory use in bytes.
+    pub fn memory(&self) -> usize {
+        let (keys, scan) = self.reads();
+        keys.iter()
+            .map(|key| size_of_val(key) + key.0.len())
+            .chain(scan.map(|scan| 3 * scan.longest_key()))
+            .sum()
+    }
+}
+
+impl ReadSnapshots {
+    /// Holds none yet.
+    pub fn new(limits: ReadSnapshotLimits) -> Self {
+        Self { limits, held: BTreeMap::new() }
+    }
+
+    /// How many are held.
+    pub fn count(&self) -> usize {
+        self.held.len()
+    }
+
+    /// An upper bound of the memory that they keep alive beside `map`, in bytes.
+    pub fn bytes(&self, map: &StateMachine) -> u64 {
+        let oldest = self.held.values().next();
+        oldest.map_or(0, |(pairs, _)| map.pairs.tree.retained.bytes.saturating_sub(pairs.tree.retained.bytes))
+    }
+
+    /// Serves a request at the member whose applied state is `map`. Also returns the index of the state that it is about.
+    pub fn serve(
+        &mut self,
+        now: Duration,
+        map: &mut StateMachine,
+        request: &SnapshotRequest,
+    ) -> (Index, SnapshotResponse) {
+        match request {
+            SnapshotRequest::Open { .. } if self.held.len() >= self.limits.count => {
+                (map.applied_index(), SnapshotResponse::TooMany)
+            }
+            SnapshotRequest::Open { token } => {
+                let id = ReadSnapshotId { index: map.applied_index(), token: *token };
+                let pairs = Pairs { tree: map.pairs.tree.clone(), ..Pairs::default() };
+                map.pairs.tree.retained.newest = Some(id.index.0);
+                self.held.insert(id, (pairs, now.saturating_add(self.limits.lifetime)));
+                (id.index, SnapshotResponse::Opened)
+            }
+            SnapshotRequest::Read(id, read) => {
+                (id.index, self.held.get(id).map_or(SnapshotResponse::Gone, |(pairs, _)| pairs.read(read)))
+            }
+            SnapshotRequest::Close(id) => {
+                self.held.remove(id);
+                self.keep_within_memory(map);
+                (id.index, SnapshotResponse::Gone)
+            }
+        }
+    }
+
+    /// Releases those whose lifetime is over.
+    pub fn expire(&mut self, now: Duration) {
+        self.held.retain(|_, (_, until)| now < *until);
+    }
+
+    /// Releases the oldest while the writes to `map` have left them more memory than they may keep.
+    pub fn keep_within_memory(&mut self, map: &mut StateMachine) {
+        while self.bytes(map) > self.limits.bytes as u64 {
+            self.held.pop_first();
+        }
+        map.pairs.tree.retained.newest = self.held.keys().next_back().map(|id| id.index.0);
+    }
+
+    /// Releases all, because the map is replaced: each would keep the whole old map alive.
+    pub fn clear(&mut self) {
+        self.held.clear();
+    }
+}
+
+impl Pairs {
+    fn read(&self, read: &SnapshotRead) -> SnapshotResponse {
+        match read {
+            SnapshotRead::Keys(keys) => {
+                self.each(keys, |_, found| found).map_or(SnapshotResponse::TooLong, SnapshotResponse::Values)
+            }
+            SnapshotRead::Page(scan) => SnapshotResponse::Page(self.scan(scan)),
+            SnapshotRead::PageBack(scan) => SnapshotResponse::Page(self.scan_back(scan)),
+            SnapshotRead::Count(scan) => {
+                let mut keys = self.ascending(scan).map(|(_, pair)| pair.key);
+                let counted = (1..=scan.limit.clamp(1, COUNT_PAIRS)).zip(&mut keys).last();
+                let last =
+                    counted.filter(|_| keys.next().is_some()).map(|(_, key)| Bytes::copy_from_slice(key));
+                SnapshotResponse::Counted { pairs: counted.map_or(0, |(pairs, _)| pairs.into()), last }
+            }
+        }
+    }
+}

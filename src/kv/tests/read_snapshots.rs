@@ -1,0 +1,90 @@
+//! The bounds of read snapshots. The simulator holds their contents against its model.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftmap_storage::random::SplitMix64;
+
+use super::*;
+use crate::kv::{
+    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshots, SnapshotRead, SnapshotRequest, SnapshotResponse,
+};
+
+const LIMITS: ReadSnapshotLimits =
+    ReadSnapshotLimits { count: 2, lifetime: Duration::from_secs(10), bytes: 50_000 };
+
+fn map_of(pairs: u64) -> StateMachine {
+    let mut map = StateMachine::new(Limits::default());
+    (0..pairs).for_each(|key| map.pairs.put(&key.to_be_bytes(), &[0; 100], 0));
+    map
+}
+
+fn open(held: &mut ReadSnapshots, map: &mut StateMachine, second: u64) -> SnapshotResponse {
+    held.serve(Duration::from_secs(second), map, &SnapshotRequest::Open { token: second }).1
+}
+
+fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool {
+    let read =
+        SnapshotRequest::Read(ReadSnapshotId { index: Index(0), token }, SnapshotRead::Keys(Vec::new()));
+    held.serve(Duration::ZERO, map, &read).1 != SnapshotResponse::Gone
+}
+
+#[test]
+fn their_number_and_their_lifetime_are_bounded() {
+    let (mut map, held) = (map_of(1), &mut ReadSnapshots::new(LIMITS));
+    let opened = [1, 2, 3].map(|second| open(held, &mut map, second));
+    assert_eq!(opened, [SnapshotResponse::Opened, SnapshotResponse::Opened, SnapshotResponse::TooMany]);
+    held.expire(Duration::from_secs(11));
+    assert_eq!([1, 2, 3].map(|token| is_held(held, &mut map, token)), [false, true, false]);
+}
+
+#[test]
+fn a_hot_key_costs_one_page_and_many_keys_end_the_oldest() {
+    let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
+    let mut write = |held: &mut ReadSnapshots, keys: &mut dyn Iterator<Item = u64>, token| {
+        open(held, &mut map, token);
+        keys.for_each(|key| map.pairs.put(&key.to_be_bytes(), &[1; 100], 2));
+        held.keep_within_memory(&mut map);
+        [1, 2].map(|token| is_held(held, &mut map, token))
+    };
+    assert_eq!(write(held, &mut (0..100_000).map(|turn| turn % 200), 1), [true, false]);
+    assert_eq!(write(held, &mut (200..400), 2), [false, true]);
+}
+
+#[test]
+fn the_memory_that_is_counted_covers_every_page_that_is_kept_alive() {
+    for seed in 0..20 {
+        let (mut random, mut map, mut held) = (SplitMix64(seed), map_of(3_000), ReadSnapshots::new(LIMITS));
+        // Every second page is half empty, and will be merged with a neighbour although no write touches it.
+        let width = map.pairs.tree.pages_from(&[]).next().map_or(1, |page| page.pairs().count() as u64);
+        let is_touched = |key: &u64| (key / width).is_multiple_of(2);
+        for key in (0..3_000).filter(|key| !is_touched(key) && key % width >= width / 2) {
+            map.pairs.delete(&key.to_be_bytes());
+        }
+        open(&mut held, &mut map, 1);
+        let old = map.pairs.tree.clone();
+        for key in (0..3_000).filter(|key| is_touched(key) && key % width > 0) {
+            match random.draw() % 64 {
+                0 => map.pairs.put(&key.to_be_bytes(), &vec![2; (random.draw() % 1_500) as usize], 2),
+                _ => _ = map.pairs.delete(&key.to_be_bytes()),
+            }
+        }
+        let live: BTreeSet<_> = map.pairs.tree.pages_from(&[]).map(|page| page.records().as_ptr()).collect();
+        let kept =
+            old.pages_from(&[]).map(|page| page.records()).filter(|page| !live.contains(&page.as_ptr()));
+        let (kept, counted) = (kept.map(<[u8]>::len).sum::<usize>() as u64, held.bytes(&map));
+        assert!((kept..2 * kept).contains(&counted), "seed {seed}: {kept} bytes are kept, {counted} counted");
+    }
+}
+
+#[test]
+fn other_holders_of_newer_pages_cost_a_read_snapshot_nothing() {
+    let (mut map, held) = (map_of(1_000), &mut ReadSnapshots::new(LIMITS));
+    open(held, &mut map, 1);
+    let counted = [1, 2, 3].map(|version| {
+        let _image = map.image();
+        map.pairs.put(&7_u64.to_be_bytes(), &[1; 100], version);
+        held.bytes(&map)
+    });
+    assert!(counted[0] > 0 && counted[2] == counted[0], "{counted:?}");
+}

@@ -1,0 +1,66 @@
+//! A single node without a network: no socket, and no certificate on disk.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftmap_net::{Authority, Port, Role};
+use raftmap_storage::OpenError;
+use raftmap_storage::os::OsFs;
+use raftmap_storage::types::{ClusterId, NodeId};
+use tokio::runtime::Handle;
+
+use super::assemble::{self, Network};
+use super::open::Opened;
+use crate::config::NodeConfig;
+use crate::node::stop::chain;
+use crate::node::{Node, NodeOptions, StartError, open_off_the_runtime};
+
+const ID: u64 = 1;
+/// How long the node may take to apply its log.
+const READY: Duration = Duration::from_secs(60);
+
+impl Node {
+    /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket. Its data
+    /// directory is that of node 1, so it can later be [started](Self::start) as the first member of a cluster.
+    ///
+    /// TTLs and leases stand still while the map is closed.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// let map = raftmap::Node::open(dir.path()).await?;
+    /// map.put("color", "green").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`start`](Self::start). [`StartError::NotAlone`]: the directory belongs to a cluster with other members.
+    ///
+    /// # Panics
+    /// If the runtime was built without its time driver, before anything is touched.
+    pub async fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
+        let dir = dir.into();
+        let options = NodeOptions::of(NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into()));
+        options.validate()?;
+        Handle::try_current().map_err(|_| StartError::NoRuntime)?;
+        drop(tokio::time::sleep(Duration::ZERO));
+        let identity = Authority::new()?.issue(&Role::Node(ID))?;
+        let is_alone = |opened: &Opened<OsFs>| {
+            opened.replica.raft().configuration().named().map(|(id, _)| *id).eq([NodeId(ID)])
+        };
+        let opened = match open_off_the_runtime(&OsFs, &options, ClusterId(identity.cluster().0)).await {
+            Ok(opened) if is_alone(&opened) => opened,
+            Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
+                return Err(StartError::NotAlone { dir });
+            }
+            Err(error) => return Err(error),
+        };
+        let mut node = assemble::run(OsFs, options, Network { port: Port::offline(), identity }, opened)?;
+        node.is_offline = true;
+        let ready = node.wait_ready(READY).await;
+        ready.map_err(|error| {
+            StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))
+        })?;
+        Ok(node)
+    }
+}

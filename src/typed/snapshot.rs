@@ -1,0 +1,114 @@
+//! Typed maps in read snapshots, and streams of their pairs.
+
+use std::ops::RangeBounds;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_core::Stream;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{MapKey, Result, TypedMap, found};
+use crate::Snapshot;
+use crate::results::Pairs;
+
+/// A [`TypedMap`] at one point in time. Each call works and fails like the same call of [`Snapshot`].
+#[derive(Debug)]
+pub struct TypedSnapshot<K, V> {
+    map: TypedMap<K, V>,
+    snapshot: Snapshot,
+}
+
+/// As [`Pairs`], for a [`TypedMap`]. A pair that does not match the types yields its own error, and the stream continues.
+#[derive(Debug)]
+#[must_use = "nothing is read until the stream is polled"]
+pub struct TypedPairs<K, V> {
+    map: TypedMap<K, V>,
+    pairs: Pairs,
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
+    /// As [`Clerk::pairs`](crate::Clerk::pairs).
+    pub fn pairs(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
+        TypedPairs { map: self.clone(), pairs: self.clerk.pairs(self.keys(range)) }
+    }
+
+    /// As [`Clerk::snapshot`](crate::Clerk::snapshot).
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let scores = map.typed::<u32, String>("scores");
+    /// scores.put(&70, &"ada".into()).await?;
+    /// scores.put(&900, &"bob".into()).await?;
+    /// let best = scores.snapshot().await?.range_back(..).limit(1).into_vec().await?;
+    /// assert_eq!(best, [(900, "bob".to_owned())]);
+    /// # Ok(()) }
+    /// ```
+    pub async fn snapshot(&self) -> Result<TypedSnapshot<K, V>> {
+        Ok(self.at(&self.clerk.snapshot().await?))
+    }
+
+    /// This map in `snapshot`, to read several maps at one point in time. The snapshot must come from this map's client.
+    pub fn at(&self, snapshot: &Snapshot) -> TypedSnapshot<K, V> {
+        TypedSnapshot { map: self.clone(), snapshot: snapshot.within_prefix_of(&self.clerk) }
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
+    /// As [`Snapshot::index`].
+    pub fn index(&self) -> u64 {
+        self.snapshot.index()
+    }
+
+    /// As [`Snapshot::get`].
+    pub async fn get(&self, key: &K) -> Result<Option<V>> {
+        let key = self.map.key(key);
+        found(&key, self.snapshot.get(&key).await?.as_ref())
+    }
+
+    /// As [`Snapshot::range`].
+    pub fn range(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
+        TypedPairs { map: self.map.clone(), pairs: self.snapshot.range(self.map.keys(range)) }
+    }
+
+    /// As [`Snapshot::range_back`].
+    pub fn range_back(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
+        TypedPairs { map: self.map.clone(), pairs: self.snapshot.range_back(self.map.keys(range)) }
+    }
+
+    /// As [`Snapshot::count`].
+    pub async fn count(&self, range: impl RangeBounds<K>) -> Result<u64> {
+        Ok(self.snapshot.count(self.map.keys(range)).await?)
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
+    /// As [`Pairs::limit`].
+    pub fn limit(self, pairs: usize) -> Self {
+        Self { pairs: self.pairs.limit(pairs), ..self }
+    }
+
+    /// As [`Pairs::next`].
+    pub async fn next(&mut self) -> Option<Result<(K, V)>> {
+        std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// As [`Pairs::into_vec`].
+    pub async fn into_vec(mut self) -> Result<Vec<(K, V)>> {
+        let mut pairs = Vec::new();
+        while let Some(pair) = self.next().await {
+            pairs.push(pair?);
+        }
+        Ok(pairs)
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedPairs<K, V> {
+    type Item = Result<(K, V)>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let pair = ready!(Pin::new(&mut self.pairs).poll_next(context)?);
+        Poll::Ready(pair.map(|pair| self.map.pair(&pair.key, &pair.value)))
+    }
+}

@@ -1,0 +1,116 @@
+//! The map without async and without a network, and its way into a cluster.
+
+use std::time::{Duration, Instant};
+
+use raftmap::blocking::Map;
+use raftmap::errors::StartError;
+use raftmap::net::{Authority, ClusterId, Role};
+use raftmap::results::Event;
+use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, NodeOptions, free_addresses};
+
+#[test]
+fn threads_share_a_map_that_is_closed_by_its_last_handle() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap().with_deadline(Duration::from_secs(30));
+    let count = |t: &raftmap::blocking::Attempt| {
+        let old = t.get("count")?.map_or(0, |found| found.value.len());
+        t.put("count", vec![0; old + 1]);
+        Ok::<_, Error>(())
+    };
+    std::thread::scope(|scope| {
+        (0..4).for_each(|_| _ = scope.spawn(|| (0..10).for_each(|_| map.transact(count).unwrap())))
+    });
+    let lock = map.lease(Duration::from_secs(3_600)).unwrap().lock("job").unwrap();
+    let mut pairs = map.pairs(Keys::all());
+    drop(map);
+    assert_eq!(pairs.next().unwrap().unwrap().value.len(), 40);
+    drop((pairs, lock));
+
+    let map = Map::open(dir.path()).unwrap();
+    assert_eq!(map.len().unwrap(), 1, "the lock is released");
+    let clone = map.clone();
+    map.close().unwrap();
+    assert!(matches!(clone.get("count"), Err(Error::Stopped)));
+    let node = clone.block_on(Node::open(dir.path())).unwrap();
+    assert_eq!(clone.block_on(node.node_status()).unwrap().sessions, 0, "the session is closed");
+}
+
+#[test]
+fn leases_and_watches_go_on_between_calls() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    let lease = map.lease(Duration::from_secs(2)).unwrap();
+    let (lock, mut watch) = (lease.lock("job").unwrap(), map.watch(Keys::prefix("w/"), None).unwrap());
+    let mirror = map.mirror(Keys::prefix("w/")).unwrap();
+    assert_eq!(watch.next_timeout(Duration::from_millis(10)).unwrap(), None);
+    let version = map.put("w/a", "1").unwrap();
+    std::thread::sleep(Duration::from_secs(3));
+    assert_eq!(mirror.view().len(), 1);
+    assert_eq!(map.holder("job").unwrap().unwrap().version, lock.token());
+    assert!(lease.lock_timeout("job", Duration::from_millis(50)).unwrap().is_none());
+    assert_eq!(map.count(Keys::prefix("job/")).unwrap(), 1, "the waiter has left");
+    assert!(matches!(watch.next(), Some(Ok(Event::Changes { index, .. })) if index == version));
+}
+
+/// More calls than a task's cooperative budget allows.
+#[tokio::test]
+async fn blocking_calls_work_within_an_async_task() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    (0..300).for_each(|_| assert!(map.get("key").unwrap().is_none()));
+}
+
+#[test]
+fn the_directory_becomes_the_first_member_of_a_cluster_with_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, addresses) = (|name: &str| dir.path().join(name), free_addresses(2).unwrap());
+    Map::open(path("1")).unwrap().put("color", "green").unwrap();
+    let config = |authority: &Authority, id: u64, identity: &str| {
+        authority.issue_to(&Role::Node(id), &path(identity)).unwrap();
+        NodeConfig {
+            identity: Some(path(identity)),
+            ..NodeConfig::new(id, path(&id.to_string()), addresses[&id])
+        }
+    };
+    let refused = Map::start(config(&Authority::new().unwrap(), 1, "foreign")).unwrap_err();
+    let StartError::OtherCluster { log, .. } = &refused else { panic!("{refused}") };
+    assert!(refused.to_string().ends_with(&format!("--name {log}`")), "{refused}");
+
+    let authority = Authority::named(ClusterId(log.0)).unwrap();
+    let first = Map::start(config(&authority, 1, "node-1")).unwrap();
+    let second =
+        Map::start(NodeOptions::of(config(&authority, 2, "node-2")).join([addresses[&1].into()])).unwrap();
+    let client =
+        Map::connect(&[addresses[&2].into()], &ConnectOptions { identity: Some(path("node-2")) }).unwrap();
+    let begun = Instant::now();
+    while client.with_deadline(Duration::from_secs(30)).transfer_leadership(Some(2)).is_err() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", first.members());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    assert_eq!(second.get_stale("color").unwrap().unwrap().value, "green");
+    second.transfer_leadership(Some(1)).unwrap();
+    assert_eq!(client.get("color").unwrap().unwrap().value, "green");
+
+    drop((client, first, second));
+    for member in ["1", "2"] {
+        assert!(matches!(Map::open(path(member)), Err(StartError::NotAlone { .. })));
+    }
+}
+
+#[cfg(feature = "json")]
+#[test]
+fn typed_maps_share_a_snapshot_whatever_their_prefixes() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    let scores = map.within("game/").typed::<i32, String>("scores");
+    [3, -1, 256].iter().for_each(|score| _ = scores.put(score, &score.to_string()).unwrap());
+    let then = scores.at(&map.snapshot().unwrap());
+    let clear = |t: &raftmap::blocking::TypedAttempt<_, _>| {
+        t.clear(..);
+        Ok::<_, Error>(())
+    };
+    scores.transact(clear).unwrap();
+    assert_eq!(then.range_back(..=3).map(|pair| pair.unwrap().0).collect::<Vec<_>>(), [3, -1]);
+    assert_eq!((then.count(0..).unwrap(), then.get(&256).unwrap()), (2, Some("256".into())));
+    assert_eq!(scores.pairs(..).count(), 0);
+}

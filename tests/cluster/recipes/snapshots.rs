@@ -1,0 +1,110 @@
+//! Read snapshots and streams of pairs, over real connections.
+
+use std::time::Duration;
+
+use raftmap::{Error, Keys, Node, Pair, Reads};
+
+use super::following::{Cluster, soon};
+
+fn keys(pairs: Vec<Pair>) -> Vec<String> {
+    pairs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into()).collect()
+}
+
+async fn held(node: &Node) -> u64 {
+    node.metrics().await.unwrap().counters["map_read_snapshots_now"]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_pages_show_one_state_in_both_directions() {
+    let cluster = Cluster::of(3).await;
+    let (whole, all): (_, Vec<_>) =
+        (cluster.clerk(), (0..700).map(|number| format!("{number:03}")).collect());
+    whole.put_many([("a", "before the prefix"), ("c", "after it")]).await.unwrap();
+    let map = whole.within("b/");
+    map.put_many(all.iter().map(|key| (key, "old"))).await.unwrap();
+    assert_eq!(keys(map.pairs(Keys::all()).into_vec().await.unwrap()), all);
+
+    let snapshot = map.snapshot().await.unwrap();
+    let mut ascending = snapshot.range(Keys::all());
+    assert_eq!(ascending.next().await.unwrap().unwrap().key, "000");
+    map.delete_all(Keys::range("100"..)).await.unwrap();
+    map.put("050", "new").await.unwrap();
+    assert_eq!(keys(ascending.into_vec().await.unwrap()), all[1..]);
+    assert!(keys(snapshot.range_back(Keys::all()).into_vec().await.unwrap()).iter().eq(all.iter().rev()));
+    assert_eq!(
+        keys(snapshot.range_back(Keys::range(..="300")).limit(2).into_vec().await.unwrap()),
+        ["300", "299"]
+    );
+    assert_eq!(snapshot.get("050").await.unwrap().unwrap().value, "old");
+    assert_eq!(
+        (snapshot.count(Keys::all()).await.unwrap(), map.count(Keys::all()).await.unwrap()),
+        (700, 100)
+    );
+    assert!(matches!(snapshot.get_many((0..1_025).map(|_| "k")).await, Err(Error::TooLarge(_))));
+
+    drop(snapshot);
+    for node in cluster.nodes.values() {
+        soon(async {
+            while held(node).await > 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_stays_with_its_member_and_ends_with_it() {
+    let mut cluster = Cluster::of(3).await;
+    let map = cluster.clerk();
+    map.put("key", "old").await.unwrap();
+    let snapshot = map.snapshot().await.unwrap();
+    let mut holder = 0;
+    for (id, node) in &cluster.nodes {
+        holder += id * held(node).await;
+    }
+    map.transfer_leadership(Some(holder % 3 + 1)).await.unwrap();
+    map.put("key", "new").await.unwrap();
+    assert_eq!(snapshot.get("key").await.unwrap().unwrap().value, "old");
+
+    cluster.crash(holder);
+    let mut pairs = snapshot.range(Keys::all());
+    assert!(matches!(pairs.next().await, Some(Err(Error::SnapshotExpired))));
+    assert!(pairs.next().await.is_none());
+
+    // A member's own snapshot needs no quorum.
+    let (_, survivor) = cluster.nodes.pop_first().unwrap();
+    cluster.nodes.clear();
+    let own = survivor.with_reads(Reads::Any).snapshot().await.unwrap();
+    assert_eq!(own.count(Keys::all()).await.unwrap(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_that_keeps_too_much_memory_expires() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = raftmap::NodeConfig::new(1, dir.path(), raftmap::free_addresses(1).unwrap()[&1]);
+    // A thirty-second of that is for read snapshots.
+    let map = Node::start(raftmap::NodeOptions::of(config).memory(128 << 20)).await.unwrap();
+    let map = map.with_deadline(Duration::from_secs(30));
+    let write = async |keys: std::ops::Range<u8>| {
+        map.put_many(keys.map(|key| ([key], vec![key; 1 << 20]))).await.unwrap()
+    };
+    write(0..6).await;
+    let snapshot = map.snapshot().await.unwrap();
+    write(0..3).await;
+    assert_eq!(snapshot.count(Keys::all()).await.unwrap(), 6);
+    write(3..6).await;
+    assert!(matches!(snapshot.count(Keys::all()).await, Err(Error::SnapshotExpired)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_count_goes_on_over_several_requests() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path()).await.unwrap();
+    let map = node.within("p/").with_deadline(Duration::from_secs(30));
+    for thousand in 0..51_u8 {
+        let pairs = (0..1_000_u16).map(|number| [&[thousand][..], &number.to_be_bytes()].concat());
+        map.apply(pairs.fold(raftmap::Transaction::new(), |all, key| all.put(key, ""))).await.unwrap();
+    }
+    assert_eq!(map.count(Keys::all()).await.unwrap(), 51_000);
+}

@@ -1,0 +1,37 @@
+//! A map that is opened by its path alone has no socket. In a process of its own, because other tests open sockets.
+
+#![cfg(target_os = "linux")]
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::path::PathBuf;
+
+/// The inodes of this process's TCP and UDP sockets.
+fn sockets() -> Result<BTreeSet<String>, Box<dyn Error>> {
+    let files: Vec<PathBuf> =
+        std::fs::read_dir("/proc/self/fd")?.flatten().flat_map(|file| file.path().read_link()).collect();
+    let tables = ["tcp", "tcp6", "udp", "udp6"]
+        .map(|table| std::fs::read_to_string(format!("/proc/self/net/{table}")));
+    let inodes = tables
+        .iter()
+        .flatten()
+        .flat_map(|table| table.lines())
+        .filter_map(|line| line.split_whitespace().nth(9));
+    Ok(inodes.filter(|inode| files.contains(&format!("socket:[{inode}]").into())).map(Into::into).collect())
+}
+
+#[test]
+fn nothing_listens() -> Result<(), Box<dyn Error>> {
+    let (dir, inherited) = (tempfile::tempdir()?, sockets()?);
+    let map = raftmap::blocking::Map::open(dir.path())?;
+    map.put("key", "value")?;
+    map.members()?;
+    assert_eq!(sockets()?, inherited);
+    map.close()?;
+
+    let config = raftmap::NodeConfig::new(1, dir.path(), raftmap::free_addresses(1)?[&1]);
+    let listening = raftmap::blocking::Map::start(config)?;
+    assert_eq!(listening.get("key")?.ok_or("lost")?.value, "value");
+    assert_ne!(sockets()?, inherited);
+    Ok(())
+}

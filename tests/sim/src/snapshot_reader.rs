@@ -1,0 +1,97 @@
+//! A client's reads from read snapshots. Each answer is held against the model at the snapshot's index.
+
+use raftmap::kv::{ReadSnapshotId, SnapshotRead, SnapshotRequest, SnapshotResponse, WantedKey};
+use raftmap::storage::types::Index;
+use raftmap::{Keys, Page, Pair, Scan};
+
+use crate::dice::Dice;
+use crate::model::Model;
+
+const KEYS: [&str; 6] = ["r", "r/bank/a", "r/bank/c", "r/cache/2", "reg-0", "s"];
+
+/// The read snapshot that one client has open.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotReader(Option<ReadSnapshotId>);
+
+impl SnapshotReader {
+    pub(crate) fn next(&mut self, dice: &mut Dice) -> SnapshotRequest {
+        let Some(id) = self.0 else { return SnapshotRequest::Open { token: dice.below(1 << 40) } };
+        let keys = match dice.below(3) {
+            0 => Keys::prefix(dice.pick(&["r", "r/", "r/bank/"])),
+            1 => Keys::range(dice.pick(&KEYS)..dice.pick(&KEYS)),
+            _ => Keys::range(dice.pick(&KEYS)..),
+        };
+        let after = (dice.below(2) == 0).then(|| dice.pick(&KEYS).into());
+        let scan = Scan { keys, after, limit: dice.between(1, 6) as u32 };
+        let read = match dice.below(9) {
+            0 => return SnapshotRequest::Close(id),
+            1 | 2 => SnapshotRead::Keys(KEYS.map(|key| WantedKey(key.into())).into()),
+            3 | 4 => SnapshotRead::Page(scan),
+            5 | 6 => SnapshotRead::PageBack(scan),
+            _ => SnapshotRead::Count(scan),
+        };
+        SnapshotRequest::Read(id, read)
+    }
+
+    /// Returns the mark that the answer has reached, if any.
+    pub(crate) fn take(
+        &mut self,
+        model: &Model,
+        request: &SnapshotRequest,
+        index: Index,
+        response: SnapshotResponse,
+    ) -> Option<&'static str> {
+        match (request, response) {
+            (SnapshotRequest::Open { token }, SnapshotResponse::Opened) => {
+                self.0 = Some(ReadSnapshotId { index, token: *token });
+                None
+            }
+            (SnapshotRequest::Open { .. }, SnapshotResponse::TooMany) => None,
+            (_, SnapshotResponse::Gone) => {
+                self.0 = None;
+                matches!(request, SnapshotRequest::Read(..)).then_some("a read snapshot was gone")
+            }
+            (SnapshotRequest::Read(id, read), response) => {
+                assert_eq!(response, expected(model, read, id.index.0), "{request:?}");
+                (response != expected(model, read, model.index()))
+                    .then_some("a read snapshot showed what had changed since")
+            }
+            other => panic!("an answer to another question: {other:?}"),
+        }
+    }
+}
+
+fn expected(model: &Model, read: &SnapshotRead, index: u64) -> SnapshotResponse {
+    let page = |scan: &Scan, is_back: bool| {
+        let mut pairs = model.pairs(&scan.keys, index);
+        pairs.retain(|(key, _)| {
+            scan.after.as_ref().is_none_or(|after| if is_back { *key < after } else { *key > after })
+        });
+        if is_back {
+            pairs.reverse();
+        }
+        let pair = |(key, found): &(&raftmap::Bytes, &raftmap::Versioned)| Pair {
+            key: (*key).clone(),
+            value: found.value.clone(),
+            version: found.version,
+        };
+        Page {
+            more: pairs.len() > scan.limit as usize,
+            pairs: pairs.iter().take(scan.limit as usize).map(pair).collect(),
+        }
+    };
+    match read {
+        SnapshotRead::Keys(keys) => {
+            SnapshotResponse::Values(keys.iter().map(|key| model.get(&key.0, index).cloned()).collect())
+        }
+        SnapshotRead::Page(scan) => SnapshotResponse::Page(page(scan, false)),
+        SnapshotRead::PageBack(scan) => SnapshotResponse::Page(page(scan, true)),
+        SnapshotRead::Count(scan) => {
+            let Page { pairs, more } = page(scan, false);
+            SnapshotResponse::Counted {
+                pairs: pairs.len() as u64,
+                last: pairs.last().filter(|_| more).map(|pair| pair.key.clone()),
+            }
+        }
+    }
+}
