@@ -46,6 +46,34 @@ fn each_program_does_what_it_says() {
 }
 
 #[test]
+fn a_killed_workers_job_is_given_to_another() {
+    let map = Alone::start(&[]);
+    let first = map.example("queue");
+    first.says("working on wash");
+    drop(first);
+    let (second, _third) = (map.example("queue"), map.example("queue"));
+    second.says("working on");
+    let done =
+        map.call(&["watch", "queue/done/", "--after", "0", "--limit", "9", "--timeout", "30s"]).code(0);
+    let mut results: Vec<_> =
+        done.text().lines().map(|line| line.split('\t').skip(2).collect::<Vec<_>>()).collect();
+    results.sort();
+    results.dedup();
+    assert_eq!(results.iter().map(|result| result[1]).filter(|result| *result == "WASH").count(), 3);
+    assert_eq!(results.len(), 9, "a job was finished twice");
+}
+
+#[test]
+fn the_user_store_keeps_addresses_unique_and_pages_consistent() {
+    let map = Alone::start(&[]);
+    let users = map.example("users");
+    users.says("Adam saved: false");
+    let page = users.says("second page:");
+    assert!(page.contains("Cy") && !page.contains("Di"), "{page}");
+    users.says("3 users");
+}
+
+#[test]
 fn changes_are_printed_and_reads_are_chosen() {
     let map = Alone::start(&[]);
     let version = map.call(&["put", "w/a", "one\ttwo", "--json"]).code(0).json()["version"].clone();
