@@ -1,14 +1,17 @@
-//! The command table: each command's arity and handler. A command on keys has a row here and a function in `strings`.
+//! The command table: each command's arity, keys and handler. A command on keys has a row here and a function in `strings`.
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 
+use self::Kind::{Local, Read, Write};
+use super::channels::{self, Topic};
 use super::draft::Draft;
-use super::events::Topic;
-use super::expiry::Unit;
-use super::resp::{Outcome, Refusal, Reply, WORD_BYTES, refusal, upper};
-use super::{server_info, strings};
+use super::expiry::{self, Unit};
+use super::resp::{Outcome, Refusal, WORD_BYTES, number, refusal, upper};
+use super::{command_info, float, server_info, strings};
 
 /// Applies a command to a draft. The command's arity has been checked.
 pub(super) type Run = fn(&mut Draft, &Command) -> Outcome;
@@ -16,8 +19,15 @@ pub(super) type Run = fn(&mut Draft, &Command) -> Outcome;
 /// Selects a command's handler.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
-    /// Works on specific keys or on none, and is allowed inside `MULTI`.
-    Drafted(Run),
+    /// Reads specific keys.
+    Read(Run),
+    /// May write specific keys, or publish.
+    Write(Run),
+    /// Needs neither the cluster nor the connection's state.
+    Local(fn(&Command) -> Outcome),
+    /// `EVAL` and its variants.
+    Eval,
+    Script,
     Dbsize,
     Keys,
     Scan,
@@ -29,6 +39,12 @@ pub(super) enum Kind {
     Discard,
     Subscribe(Topic),
     Unsubscribe(Topic),
+    Ping,
+    Info,
+    Role,
+    Sentinel,
+    Select,
+    Config,
     Auth,
     Hello,
     Client,
@@ -36,93 +52,171 @@ pub(super) enum Kind {
     Quit,
 }
 
+/// Which arguments are keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeysAt {
+    None,
+    First,
+    FirstTwo,
+    All,
+    /// Keys alternate with values.
+    Pairs,
+    /// The second argument is the number of keys that follow it.
+    Counted,
+}
+
+/// A command's name, the number of its arguments, its keys and its handler.
+pub(super) type Row = (&'static str, RangeInclusive<usize>, KeysAt, Kind);
+
 /// A known command with a valid number of arguments.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Command {
     /// In upper case.
-    pub(super) name: String,
+    pub(super) name: &'static str,
     pub(super) args: Vec<Bytes>,
     pub(super) kind: Kind,
+    keys: KeysAt,
 }
 
 const ANY: usize = usize::MAX;
 
-fn row(name: &str) -> Option<(RangeInclusive<usize>, Kind)> {
-    use Kind::Drafted;
-    Some(match name {
-        "GET" => (1..=1, Drafted(strings::get)),
-        "MGET" => (1..=ANY, Drafted(strings::mget)),
-        "STRLEN" => (1..=1, Drafted(strings::strlen)),
-        "GETRANGE" => (3..=3, Drafted(strings::getrange)),
-        "EXISTS" => (1..=ANY, Drafted(strings::exists)),
-        "TYPE" => (1..=1, Drafted(strings::kind)),
-        "SET" => (2..=ANY, Drafted(strings::set)),
-        "SETNX" => (2..=2, Drafted(strings::msetnx)),
-        "SETEX" => (3..=3, Drafted(|draft, command| strings::setex(draft, command, Unit::Ex))),
-        "PSETEX" => (3..=3, Drafted(|draft, command| strings::setex(draft, command, Unit::Px))),
-        "MSET" => (2..=ANY, Drafted(strings::mset)),
-        "MSETNX" => (2..=ANY, Drafted(strings::msetnx)),
-        "GETSET" => (2..=2, Drafted(strings::getset)),
-        "GETDEL" => (1..=1, Drafted(strings::getdel)),
-        "GETEX" => (1..=ANY, Drafted(strings::getex)),
-        "APPEND" => (2..=2, Drafted(strings::append)),
-        "SETRANGE" => (3..=3, Drafted(strings::setrange)),
-        "INCR" | "DECR" => (1..=1, Drafted(strings::add)),
-        "INCRBY" | "DECRBY" => (2..=2, Drafted(strings::add)),
-        "DEL" | "UNLINK" => (1..=ANY, Drafted(strings::del)),
-        "DELEX" => (1..=3, Drafted(strings::delex)),
-        "DELIFEQ" => (2..=2, Drafted(strings::delifeq)),
-        "RENAME" => (2..=2, Drafted(strings::rename)),
-        "RENAMENX" => (2..=2, Drafted(strings::renamenx)),
-        "COPY" => (2..=ANY, Drafted(strings::copy)),
-        "EXPIRE" => (2..=ANY, Drafted(|draft, command| strings::expire(draft, command, Unit::Ex))),
-        "PEXPIRE" => (2..=ANY, Drafted(|draft, command| strings::expire(draft, command, Unit::Px))),
-        "EXPIREAT" => (2..=ANY, Drafted(|draft, command| strings::expire(draft, command, Unit::ExAt))),
-        "PEXPIREAT" => (2..=ANY, Drafted(|draft, command| strings::expire(draft, command, Unit::PxAt))),
-        "PERSIST" => (1..=1, Drafted(strings::persist)),
-        "TTL" => (1..=1, Drafted(|draft, command| strings::ttl(draft, command, Unit::Ex))),
-        "PTTL" => (1..=1, Drafted(|draft, command| strings::ttl(draft, command, Unit::Px))),
-        "PING" => (0..=1, Drafted(server_info::ping)),
-        "ECHO" => (1..=1, Drafted(server_info::ping)),
-        "SELECT" => (1..=1, Drafted(server_info::select)),
-        "CONFIG" => (1..=ANY, Drafted(server_info::config)),
-        "INFO" => (0..=ANY, Drafted(server_info::info)),
-        "COMMAND" => (0..=ANY, Drafted(|_, _| Ok(Reply::Array(Vec::new())))),
-        "DBSIZE" => (0..=0, Kind::Dbsize),
-        "KEYS" => (1..=1, Kind::Keys),
-        "SCAN" => (1..=ANY, Kind::Scan),
-        "FLUSHDB" | "FLUSHALL" => (0..=1, Kind::Flush),
-        "WATCH" => (1..=ANY, Kind::Watch),
-        "UNWATCH" => (0..=0, Kind::Unwatch),
-        "MULTI" => (0..=0, Kind::Multi),
-        "EXEC" => (0..=0, Kind::Exec),
-        "DISCARD" => (0..=0, Kind::Discard),
-        "SUBSCRIBE" => (1..=ANY, Kind::Subscribe(Topic::Channel)),
-        "PSUBSCRIBE" => (1..=ANY, Kind::Subscribe(Topic::Pattern)),
-        "UNSUBSCRIBE" => (0..=ANY, Kind::Unsubscribe(Topic::Channel)),
-        "PUNSUBSCRIBE" => (0..=ANY, Kind::Unsubscribe(Topic::Pattern)),
-        "AUTH" => (1..=2, Kind::Auth),
-        "HELLO" => (0..=ANY, Kind::Hello),
-        "CLIENT" => (1..=ANY, Kind::Client),
-        "RESET" => (0..=0, Kind::Reset),
-        // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
-        "QUIT" | "POST" | "HOST:" => (0..=ANY, Kind::Quit),
-        _ => return None,
-    })
+pub(super) static TABLE: &[Row] = &[
+    ("GET", 1..=1, KeysAt::First, Read(strings::get)),
+    ("MGET", 1..=ANY, KeysAt::All, Read(strings::mget)),
+    ("STRLEN", 1..=1, KeysAt::First, Read(strings::strlen)),
+    ("GETRANGE", 3..=3, KeysAt::First, Read(strings::getrange)),
+    ("EXISTS", 1..=ANY, KeysAt::All, Read(strings::exists)),
+    ("TYPE", 1..=1, KeysAt::First, Read(strings::kind)),
+    ("SET", 2..=ANY, KeysAt::First, Write(strings::set)),
+    ("SETNX", 2..=2, KeysAt::First, Write(strings::msetnx)),
+    ("SETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, Unit::Ex))),
+    ("PSETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, Unit::Px))),
+    ("MSET", 2..=ANY, KeysAt::Pairs, Write(strings::mset)),
+    ("MSETNX", 2..=ANY, KeysAt::Pairs, Write(strings::msetnx)),
+    ("GETSET", 2..=2, KeysAt::First, Write(strings::getset)),
+    ("GETDEL", 1..=1, KeysAt::First, Write(strings::getdel)),
+    ("GETEX", 1..=ANY, KeysAt::First, Write(strings::getex)),
+    ("APPEND", 2..=2, KeysAt::First, Write(strings::append)),
+    ("SETRANGE", 3..=3, KeysAt::First, Write(strings::setrange)),
+    ("INCR", 1..=1, KeysAt::First, Write(strings::add)),
+    ("DECR", 1..=1, KeysAt::First, Write(strings::add)),
+    ("INCRBY", 2..=2, KeysAt::First, Write(strings::add)),
+    ("DECRBY", 2..=2, KeysAt::First, Write(strings::add)),
+    ("INCRBYFLOAT", 2..=2, KeysAt::First, Write(float::add)),
+    ("DEL", 1..=ANY, KeysAt::All, Write(strings::del)),
+    ("UNLINK", 1..=ANY, KeysAt::All, Write(strings::del)),
+    ("DELEX", 1..=3, KeysAt::First, Write(strings::delex)),
+    ("DELIFEQ", 2..=2, KeysAt::First, Write(strings::delifeq)),
+    ("RENAME", 2..=2, KeysAt::FirstTwo, Write(strings::rename)),
+    ("RENAMENX", 2..=2, KeysAt::FirstTwo, Write(strings::renamenx)),
+    ("COPY", 2..=ANY, KeysAt::FirstTwo, Write(strings::copy)),
+    ("EXPIRE", 2..=ANY, KeysAt::First, Write(|draft, command| strings::expire(draft, command, Unit::Ex))),
+    ("PEXPIRE", 2..=ANY, KeysAt::First, Write(|draft, command| strings::expire(draft, command, Unit::Px))),
+    ("EXPIREAT", 2..=ANY, KeysAt::First, Write(|draft, command| strings::expire(draft, command, Unit::ExAt))),
+    (
+        "PEXPIREAT",
+        2..=ANY,
+        KeysAt::First,
+        Write(|draft, command| strings::expire(draft, command, Unit::PxAt)),
+    ),
+    ("PERSIST", 1..=1, KeysAt::First, Write(strings::persist)),
+    ("TTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::Ex))),
+    ("PTTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::Px))),
+    ("EXPIRETIME", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::ExAt))),
+    ("PEXPIRETIME", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::PxAt))),
+    ("PUBLISH", 2..=2, KeysAt::None, Write(channels::publish)),
+    ("EVAL", 2..=ANY, KeysAt::Counted, Kind::Eval),
+    ("EVAL_RO", 2..=ANY, KeysAt::Counted, Kind::Eval),
+    ("EVALSHA", 2..=ANY, KeysAt::Counted, Kind::Eval),
+    ("EVALSHA_RO", 2..=ANY, KeysAt::Counted, Kind::Eval),
+    ("SCRIPT", 1..=ANY, KeysAt::None, Kind::Script),
+    ("ECHO", 1..=1, KeysAt::None, Local(server_info::ping)),
+    ("TIME", 0..=0, KeysAt::None, Local(expiry::time)),
+    ("COMMAND", 0..=ANY, KeysAt::None, Local(command_info::command)),
+    ("PING", 0..=1, KeysAt::None, Kind::Ping),
+    ("INFO", 0..=ANY, KeysAt::None, Kind::Info),
+    ("ROLE", 0..=0, KeysAt::None, Kind::Role),
+    ("SENTINEL", 1..=ANY, KeysAt::None, Kind::Sentinel),
+    ("SELECT", 1..=1, KeysAt::None, Kind::Select),
+    ("CONFIG", 1..=ANY, KeysAt::None, Kind::Config),
+    ("DBSIZE", 0..=0, KeysAt::None, Kind::Dbsize),
+    ("KEYS", 1..=1, KeysAt::None, Kind::Keys),
+    ("SCAN", 1..=ANY, KeysAt::None, Kind::Scan),
+    ("FLUSHDB", 0..=1, KeysAt::None, Kind::Flush),
+    ("FLUSHALL", 0..=1, KeysAt::None, Kind::Flush),
+    ("WATCH", 1..=ANY, KeysAt::All, Kind::Watch),
+    ("UNWATCH", 0..=0, KeysAt::None, Kind::Unwatch),
+    ("MULTI", 0..=0, KeysAt::None, Kind::Multi),
+    // With arguments it is refused by its handler, which also ends the transaction.
+    ("EXEC", 0..=ANY, KeysAt::None, Kind::Exec),
+    ("DISCARD", 0..=0, KeysAt::None, Kind::Discard),
+    ("SUBSCRIBE", 1..=ANY, KeysAt::None, Kind::Subscribe(Topic::Channel)),
+    ("PSUBSCRIBE", 1..=ANY, KeysAt::None, Kind::Subscribe(Topic::Pattern)),
+    ("UNSUBSCRIBE", 0..=ANY, KeysAt::None, Kind::Unsubscribe(Topic::Channel)),
+    ("PUNSUBSCRIBE", 0..=ANY, KeysAt::None, Kind::Unsubscribe(Topic::Pattern)),
+    ("AUTH", 1..=2, KeysAt::None, Kind::Auth),
+    ("HELLO", 0..=ANY, KeysAt::None, Kind::Hello),
+    ("CLIENT", 1..=ANY, KeysAt::None, Kind::Client),
+    ("RESET", 0..=0, KeysAt::None, Kind::Reset),
+    ("QUIT", 0..=ANY, KeysAt::None, Kind::Quit),
+];
+
+/// The row of an upper-case name.
+pub(super) fn row(name: &str) -> Option<&'static Row> {
+    static BY_NAME: LazyLock<HashMap<&str, &Row>> =
+        LazyLock::new(|| TABLE.iter().map(|row| (row.0, row)).collect());
+    BY_NAME.get(name).copied()
+}
+
+impl Kind {
+    /// Whether the command is evaluated on a draft, and so can share a transaction with others.
+    pub(super) fn is_drafted(self) -> bool {
+        matches!(self, Read(_) | Write(_) | Self::Eval)
+    }
+
+    pub(super) fn needs_lua(self) -> bool {
+        matches!(self, Self::Eval | Self::Script)
+    }
 }
 
 impl Command {
     pub(super) fn of(words: Vec<Bytes>) -> Result<Self, Refusal> {
         let mut words = words.into_iter();
         let name = upper(&words.next().unwrap_or_default());
-        let (arity, kind) = row(&name).ok_or_else(|| unknown(&name))?;
-        let command = Self { name, args: words.collect(), kind };
+        // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
+        let name = if name == "POST" || name == "HOST:" { "QUIT" } else { &name };
+        let (name, arity, keys, kind) = row(name).ok_or_else(|| unknown(name))?;
+        let command = Self { name, args: words.collect(), kind: *kind, keys: *keys };
         if arity.contains(&command.args.len()) { Ok(command) } else { Err(command.miscounted()) }
+    }
+
+    /// The same command with other arguments.
+    pub(super) fn with_args(&self, args: &[Bytes]) -> Self {
+        Self { args: args.to_vec(), ..*self }
     }
 
     /// The first arguments, and the rest.
     pub(super) fn first<const N: usize>(&self) -> Result<(&[Bytes; N], &[Bytes]), Refusal> {
         self.args.split_first_chunk().ok_or_else(|| self.miscounted())
+    }
+
+    /// The arguments that are keys.
+    pub(super) fn keys(&self) -> Result<Vec<Bytes>, Refusal> {
+        let args = self.args.iter().cloned();
+        Ok(match self.keys {
+            KeysAt::None => Vec::new(),
+            KeysAt::First => args.take(1).collect(),
+            KeysAt::FirstTwo => args.take(2).collect(),
+            KeysAt::All => args.collect(),
+            KeysAt::Pairs => args.step_by(2).collect(),
+            KeysAt::Counted => {
+                let ([_, count], rest) = self.first()?;
+                let count = usize::try_from(number(count)?)
+                    .map_err(|_| refusal("Number of keys can't be negative"))?;
+                let too_few = || refusal("Number of keys can't be greater than number of args");
+                rest.get(..count).ok_or_else(too_few)?.to_vec()
+            }
+        })
     }
 
     pub(super) fn miscounted(&self) -> Refusal {
@@ -137,10 +231,7 @@ impl Command {
 
 fn unknown(name: &str) -> Refusal {
     let why = match name {
-        "EVAL" | "EVALSHA" | "SCRIPT" | "FCALL" | "FUNCTION" => {
-            "raftmap runs no scripts; take a lock by SET key token NX PX ms, release it by DELEX key IFEQ token"
-        }
-        "PUBLISH" => "raftmap's only channels are those of keyspace events",
+        "FCALL" | "FUNCTION" => "raftmap has no functions, use EVAL",
         _ => "raftmap holds strings",
     };
     refusal(format!("unknown command '{name}': {why}"))

@@ -19,8 +19,12 @@ use super::session::Session;
 const READ_BYTES: usize = 16 << 10;
 /// How long a client has to read one batch of replies before the next batch is produced.
 const READER_PAUSE: Duration = Duration::from_millis(50);
+/// How long replies are held back while the rest of a pipeline is refused.
+const REFUSING_MAX: Duration = Duration::from_millis(100);
 /// How long a closing connection waits for the client to read its last replies.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a closed connection discards what the client still sends.
+const LINGER: Duration = Duration::from_secs(2);
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send {}
 
@@ -51,11 +55,11 @@ pub(super) async fn serve(
                 unsent = false;
             }
             () = sleep(if unsent { READER_PAUSE } else { Duration::ZERO }), if has_more => {
-                has_more = session.take(&mut parser, &mut input).await;
+                has_more = take(&mut session, &mut parser, &mut input, &mut reader).await?;
             }
             read = reader.read_buf(&mut input), if !has_more => match read? {
                 0 => break,
-                _ => has_more = session.take(&mut parser, &mut input).await,
+                _ => has_more = take(&mut session, &mut parser, &mut input, &mut reader).await?,
             },
             event = session.subscriptions.next() => session.announce(event),
         }
@@ -68,7 +72,37 @@ pub(super) async fn serve(
         writer.write_all(&session.output).await?;
         writer.shutdown().await
     };
-    timeout(CLOSE_TIMEOUT, close).await?
+    timeout(CLOSE_TIMEOUT, close).await??;
+    if !input.is_empty() {
+        // Closing a socket with unread input resets it, and a client that is still sending would never see the reason.
+        let _ended = timeout(LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
+    }
+    Ok(())
+}
+
+/// Executes the commands in `input`, and returns whether more may remain. After a timeout it goes on with the input that has
+/// already arrived, which belongs to the same pipeline.
+async fn take(
+    session: &mut Session,
+    parser: &mut Parser,
+    input: &mut BytesMut,
+    reader: &mut (impl AsyncRead + Unpin),
+) -> io::Result<bool> {
+    let mut has_more = session.take(parser, input).await;
+    // No reply leaves meanwhile, so what arrives is not yet the client's reaction to the timeout.
+    let flush_at = Instant::now() + REFUSING_MAX;
+    while session.is_open() && session.is_late() {
+        if Instant::now() > flush_at {
+            return Ok(true);
+        }
+        input.reserve(READ_BYTES);
+        if !has_more && timeout(Duration::ZERO, reader.read_buf(input)).await.unwrap_or(Ok(0))? == 0 {
+            session.end_pipeline();
+            break;
+        }
+        has_more = session.take(parser, input).await;
+    }
+    Ok(has_more)
 }
 
 /// Writes all of `output`. Cancel safe.

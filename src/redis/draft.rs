@@ -4,11 +4,16 @@
 //! them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{Condition, Transaction, WithTtl};
+use super::commands::{Command, Kind};
+use super::database::Database;
+use super::resp::{OK, Reply};
+use super::{channels, server_info};
+use crate::{Condition, Error, Transaction, WithTtl};
 
 /// The most bytes that the commands of one draft may read and write in total.
 const HANDLED_MAX: usize = 16 << 20;
@@ -22,19 +27,53 @@ pub(super) enum Life {
 }
 
 /// The keys read so far, and the pending writes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Draft {
+    pub(super) database: Arc<Database>,
     read: BTreeMap<Bytes, Option<WithTtl>>,
     /// `None`: removed.
     written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
+    /// Encoded messages.
+    published: Vec<Bytes>,
     /// Keys that were accessed but not read yet. While there are any, the draft's results are invalid.
     pub(super) lacks: BTreeSet<Bytes>,
     handled: usize,
 }
 
+/// A draft's pending writes at one moment.
+pub(super) struct Savepoint {
+    written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
+    published: usize,
+}
+
 impl Draft {
-    pub(super) fn new(read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
-        Self { read, ..Self::default() }
+    pub(super) fn new(database: Arc<Database>, read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
+        let (written, published, lacks) = Default::default();
+        Self { database, read, written, published, lacks, handled: 0 }
+    }
+
+    /// Evaluates a command that is not a script.
+    pub(super) fn run(&mut self, command: &Command) -> crate::Result<Reply> {
+        let outcome = match command.kind {
+            Kind::Read(run) | Kind::Write(run) => run(self, command),
+            Kind::Local(run) => run(command),
+            Kind::Ping => server_info::ping(command),
+            // The session answers a transaction's other commands, after the commit.
+            _ => Ok(OK),
+        };
+        // The replies of `COMMAND` are large, and come from no key.
+        let unread =
+            if let (Kind::Local(_), Ok(reply)) = (command.kind, &outcome) { reply.memory() } else { 0 };
+        self.charge(unread).map(|()| outcome.into())
+    }
+
+    /// Counts `bytes` as handled. Fails if the draft is over its limit.
+    pub(super) fn charge(&mut self, bytes: usize) -> crate::Result<()> {
+        self.handled += bytes;
+        match self.handled {
+            ..=HANDLED_MAX => Ok(()),
+            _ => Err(Error::TooLarge("these commands read and write more than 16 MiB".into())),
+        }
     }
 
     fn stored(&mut self, key: &Bytes) -> Option<&WithTtl> {
@@ -88,24 +127,44 @@ impl Draft {
         Some(value)
     }
 
+    pub(super) fn publish(&mut self, message: Bytes) {
+        self.handled += message.len();
+        self.published.push(message);
+    }
+
+    pub(super) fn savepoint(&self) -> Savepoint {
+        Savepoint { written: self.written.clone(), published: self.published.len() }
+    }
+
+    pub(super) fn roll_back(&mut self, to: Savepoint) {
+        self.written = to.written;
+        self.published.truncate(to.published);
+    }
+
     pub(super) fn writes(&self) -> bool {
-        !self.written.is_empty()
+        !self.written.is_empty() || !self.published.is_empty()
     }
 
-    pub(super) fn is_too_large(&self) -> bool {
-        self.handled > HANDLED_MAX
-    }
-
-    pub(super) fn transaction(self) -> Transaction {
+    /// The transaction's keys include the database's prefix.
+    pub(super) fn transaction(self) -> crate::Result<Transaction> {
+        if self.written.contains_key(&Bytes::new()) {
+            return Err(Error::TooLarge("a key cannot be empty".into()));
+        }
+        let database = &self.database;
         let at = |(key, found): (Bytes, Option<WithTtl>)| {
-            Condition::at(key, found.map_or(0, |living| living.found.version))
+            Condition::at(database.full_key(&key), found.map_or(0, |living| living.found.version))
         };
         let unchanged = self.read.into_iter().map(at).fold(Transaction::new(), Transaction::when);
-        self.written.into_iter().fold(unchanged, |all, (key, written)| match written {
+        let written = self.written.into_iter().map(|(key, written)| (database.full_key(&key), written));
+        let all = written.fold(unchanged, |all, (key, written)| match written {
             None => all.delete(key),
             Some((value, Life::Forever)) => all.put(key, value),
             Some((value, Life::For(ttl))) => all.put_for(key, value, ttl),
             Some((value, Life::AsItIs)) => all.replace(key, value),
+        });
+        Ok(match self.published.is_empty() {
+            true => all,
+            false => all.put_for(&database.messages, self.published.concat(), channels::TTL),
         })
     }
 }

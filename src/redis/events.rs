@@ -1,9 +1,11 @@
-//! Subscriptions to keyspace events: a watch whose changes are published on Redis's keyspace notification channels.
+//! One connection's subscriptions. Keyspace events are a watch of database 0, and messages a watch of the key that carries them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::channels::{self, Audience, Topic};
 use super::glob::Glob;
 use super::resp::{Refusal, Reply, refusal};
 use crate::{Change, Clerk, Event, Keys, Watch};
@@ -13,26 +15,25 @@ const BY_EVENT: &[u8] = b"__keyevent@0__:";
 /// The most channels and patterns per connection.
 const TOPICS_MAX: usize = 1_024;
 
-/// Whether a subscription names a channel or a pattern.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Topic {
-    Channel,
-    Pattern,
-}
-
 /// The subscriptions of one connection.
-#[derive(Default)]
 pub(super) struct Subscriptions {
     topics: BTreeMap<(Topic, Bytes), Glob>,
-    /// Set while there are subscriptions.
-    watch: Option<Watch>,
+    audience: Arc<Audience>,
+    /// Each watch starts with the first subscription that needs it, and ends with the last subscription of all.
+    events: Option<Watch>,
+    messages: Option<Watch>,
 }
 
 impl Subscriptions {
+    pub(super) fn new(audience: Arc<Audience>) -> Self {
+        Self { topics: BTreeMap::new(), audience, events: None, messages: None }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.topics.is_empty()
     }
 
+    /// `clerk` is that of database 0.
     pub(super) async fn add(
         &mut self,
         clerk: &Clerk,
@@ -43,11 +44,20 @@ impl Subscriptions {
             return Err(refusal(format!("a connection has {TOPICS_MAX} subscriptions at most")));
         }
         let patterns = names.iter().map(|name| checked(topic, name)).collect::<Result<Vec<_>, _>>()?;
-        if self.watch.is_none() {
-            self.watch = Some(clerk.watch(Keys::prefix(""), None).await?);
+        let mut events = None;
+        if self.events.is_none()
+            && names.iter().zip(&patterns).any(|(name, glob)| gets_events(topic, name, glob))
+        {
+            events = Some(clerk.watch(Keys::prefix(""), None).await?);
         }
+        if self.messages.is_none() && !names.iter().all(|name| channels::is_reserved(name)) {
+            self.messages = Some(clerk.watch(Keys::prefix(channels::KEY), None).await?);
+        }
+        self.events = self.events.take().or(events);
         let add = |(name, pattern): (&Bytes, Glob)| {
-            self.topics.insert((topic, name.clone()), pattern);
+            if self.topics.insert((topic, name.clone()), pattern).is_none() {
+                self.audience.join((topic, name.clone()));
+            }
             self.confirmation(topic, "subscribe", Some(name.clone()))
         };
         Ok(names.iter().zip(patterns).map(add).collect())
@@ -62,8 +72,12 @@ impl Subscriptions {
             return vec![self.confirmation(topic, "unsubscribe", None)];
         }
         let remove = |name: Bytes| {
-            self.topics.remove(&(topic, name.clone()));
-            self.watch.take_if(|_| self.topics.is_empty());
+            if self.topics.remove(&(topic, name.clone())).is_some() {
+                self.audience.leave((topic, name.clone()));
+            }
+            if self.topics.is_empty() {
+                (self.events, self.messages) = (None, None);
+            }
             self.confirmation(topic, "unsubscribe", Some(name))
         };
         names.into_iter().map(remove).collect()
@@ -74,48 +88,75 @@ impl Subscriptions {
         Reply::Push(vec![Reply::text(verb), Reply::value(name), Reply::count(self.topics.len())])
     }
 
-    /// The changes of the next log entry, or `None` if events were missed. Never returns without subscriptions.
-    pub(super) async fn next(&mut self) -> Option<Vec<Change>> {
-        let Some(watch) = &mut self.watch else { return std::future::pending().await };
-        match watch.next().await.ok()? {
-            Event::Changes { changes, .. } => Some(changes),
-            Event::Gap { .. } => None,
+    /// The channels and payloads of the next log entry, or `None` if some were missed. Never returns without subscriptions.
+    pub(super) async fn next(&mut self) -> Option<Vec<[Bytes; 2]>> {
+        let carries_messages = |change: &&Change| change.key == channels::KEY;
+        tokio::select! {
+            changes = changes(&mut self.events) => {
+                Some(changes?.iter().filter(|change| !carries_messages(change)).flat_map(events).collect())
+            }
+            changes = changes(&mut self.messages) => {
+                let changes = changes?;
+                let stored = changes.iter().filter(carries_messages).filter_map(|change| change.now.as_ref());
+                Some(stored.flat_map(|now| channels::decode(&now.value)).collect())
+            }
         }
     }
 
-    pub(super) fn messages(&self, change: &Change) -> Vec<Reply> {
-        let event = Bytes::from(match change.now {
-            Some(_) => "set",
-            None if change.expired => "expired",
-            None => "del",
-        });
-        let mut messages = Vec::new();
-        for (family, name, payload) in [(BY_KEY, &change.key, &event), (BY_EVENT, &event, &change.key)] {
-            let channel = Bytes::from([family, name].concat());
-            for ((topic, own), pattern) in &self.topics {
-                let head = match topic {
-                    Topic::Channel if *own == channel => vec!["message".into()],
-                    Topic::Pattern if pattern.matches(&channel) => vec!["pmessage".into(), own.clone()],
-                    Topic::Channel | Topic::Pattern => continue,
-                };
-                let words = head.into_iter().chain([channel.clone(), payload.clone()]);
-                messages.push(Reply::Push(words.map(Reply::Bulk).collect()));
-            }
-        }
-        messages
+    /// One push for each subscription that matches the channel.
+    pub(super) fn pushes(&self, [channel, payload]: &[Bytes; 2]) -> Vec<Reply> {
+        let push = |((topic, own), pattern): (&(Topic, Bytes), &Glob)| {
+            let head = match topic {
+                Topic::Channel if own == channel => vec!["message".into()],
+                Topic::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
+                Topic::Channel | Topic::Pattern => return None,
+            };
+            let words = head.into_iter().chain([channel.clone(), payload.clone()]);
+            Some(Reply::Push(words.map(Reply::Bulk).collect()))
+        };
+        self.topics.iter().filter_map(push).collect()
     }
+}
+
+impl Drop for Subscriptions {
+    fn drop(&mut self) {
+        std::mem::take(&mut self.topics).into_keys().for_each(|topic| self.audience.leave(topic));
+    }
+}
+
+async fn changes(watch: &mut Option<Watch>) -> Option<Vec<Change>> {
+    let Some(watch) = watch else { return std::future::pending().await };
+    match watch.next().await.ok()? {
+        Event::Changes { changes, .. } => Some(changes),
+        Event::Gap { .. } => None,
+    }
+}
+
+/// The channels and payloads of a change's two keyspace events.
+fn events(change: &Change) -> [[Bytes; 2]; 2] {
+    let event = Bytes::from(match change.now {
+        Some(_) => "set",
+        None if change.expired => "expired",
+        None => "del",
+    });
+    [(BY_KEY, &change.key, &event), (BY_EVENT, &event, &change.key)]
+        .map(|(family, name, payload)| [[family, name].concat().into(), payload.clone()])
+}
+
+fn gets_events(topic: Topic, name: &[u8], pattern: &Glob) -> bool {
+    let fits = |family: &[u8]| {
+        name.starts_with(family) || topic == Topic::Pattern && family.starts_with(pattern.prefix())
+    };
+    fits(BY_KEY) || fits(BY_EVENT)
 }
 
 /// Rejects a channel or pattern that can never receive a message.
 fn checked(topic: Topic, name: &Bytes) -> Result<Glob, Refusal> {
     let pattern = Glob::new(name)?;
-    let fits = |family: &[u8]| {
-        name.starts_with(family) || topic == Topic::Pattern && family.starts_with(pattern.prefix())
-    };
-    match fits(BY_KEY) || fits(BY_EVENT) {
+    match !channels::is_reserved(name) || gets_events(topic, name, &pattern) {
         true => Ok(pattern),
         false => Err(refusal(
-            "raftmap's only channels are __keyspace@0__:KEY and __keyevent@0__:set, del, expired",
+            "raftmap's only keyspace events are __keyspace@0__:KEY and __keyevent@0__:set, del, expired",
         )),
     }
 }

@@ -1,10 +1,10 @@
-//! TTL and expiry time arguments. This is the only place in raftmap that uses the calendar time: this node's clock converts a
-//! client's absolute expiry time into a TTL.
+//! TTLs, expiry times and `TIME`. This is the only place in raftmap that uses the calendar time: this node's clock converts
+//! between a client's absolute expiry time and a TTL.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::commands::Command;
-use super::resp::{Refusal, number, refusal};
+use super::resp::{Outcome, Refusal, Reply, number, refusal};
 
 /// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ impl Unit {
         all.into_iter().find(|(name, _)| *name == option).map(|(_, unit)| unit)
     }
 
-    pub(super) fn milliseconds(self) -> u16 {
+    fn milliseconds(self) -> u16 {
         match self {
             Self::Ex | Self::ExAt => 1_000,
             Self::Px | Self::PxAt => 1,
@@ -30,7 +30,7 @@ impl Unit {
 
     /// The duration until `time`, or zero if it has passed.
     pub(super) fn until(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
-        let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(i64::MAX);
+        let now = i64::try_from(now().as_millis()).unwrap_or(i64::MAX);
         let from = match self {
             Self::Ex | Self::Px => now,
             Self::ExAt | Self::PxAt => 0,
@@ -41,10 +41,30 @@ impl Unit {
         Ok(Duration::from_millis(u64::try_from(left).unwrap_or(0)))
     }
 
+    /// The inverse of `until`, rounded to the unit.
+    pub(super) fn express(self, left: Duration) -> u128 {
+        let time = match self {
+            Self::Ex | Self::Px => left,
+            Self::ExAt | Self::PxAt => now().saturating_add(left),
+        };
+        let unit = u128::from(self.milliseconds());
+        (time.as_millis() + unit / 2) / unit
+    }
+
     /// Like `until`, but rejects a `time` that is not positive.
     pub(super) fn positive(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
         if number(time)? > 0 { self.until(time, command) } else { Err(invalid(command)) }
     }
+}
+
+pub(super) fn time(_: &Command) -> Outcome {
+    let now = now();
+    let parts = [now.as_secs(), now.subsec_micros().into()];
+    Ok(Reply::Array(parts.map(|part| Reply::text(part.to_string())).into()))
+}
+
+fn now() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 fn invalid(command: &Command) -> Refusal {

@@ -1,48 +1,22 @@
 //! Commands over all keys. They read page by page, not at one point in time.
 
-use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, PoisonError};
-
-use bytes::Bytes;
-
+use super::channels;
 use super::commands::Command;
+use super::cursors::Cursors;
 use super::glob::Glob;
-use super::resp::{OK, Outcome, Refusal, Reply, integer, number, refusal, syntax, upper};
+use super::resp::{OK, Outcome, Reply, number, refusal, syntax, upper};
+use super::store::halfway;
 use crate::{Clerk, Keys, Page, Scan, Transaction};
 
-/// The number of most recent `SCAN` cursors that a listener remembers.
-const CURSORS_MAX: usize = 4_096;
 /// The most keys that `KEYS` returns.
 const KEYS_MAX: usize = 10_000;
 /// Keys that one transaction removes.
 const FLUSHED_AT_ONCE: u32 = 512;
 
-/// Maps numeric `SCAN` cursors to the keys to resume after: the oldest cursor's number, and the keys in cursor order.
-pub(super) struct Cursors(Mutex<(u64, VecDeque<Bytes>)>);
-
-impl Cursors {
-    /// Numbering starts at random, so that another node's cursor is rejected. Cursors fit in 53 bits, which every language can
-    /// represent.
-    pub(super) fn new() -> Self {
-        Self(Mutex::new((1 + (RandomState::new().hash_one(()) >> 12), VecDeque::new())))
-    }
-
-    fn add(&self, after: Bytes) -> u64 {
-        let (first, keys) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if keys.len() == CURSORS_MAX {
-            keys.pop_front();
-            *first += 1;
-        }
-        keys.push_back(after);
-        *first + keys.len() as u64 - 1
-    }
-
-    fn find(&self, cursor: &[u8]) -> Option<Bytes> {
-        let (first, keys) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = u64::try_from(integer(cursor)?).ok()?.checked_sub(*first)?;
-        keys.get(usize::try_from(place).ok()?).cloned()
-    }
+/// The number of keys, without that of published messages.
+pub(super) async fn size(clerk: &Clerk) -> crate::Result<u64> {
+    let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::KEY))?;
+    Ok(all.saturating_sub(hidden.is_some().into()))
 }
 
 pub(super) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) -> Outcome {
@@ -82,14 +56,17 @@ pub(super) async fn keys(clerk: &Clerk, command: &Command) -> Outcome {
 }
 
 fn matching(page: Page, pattern: &Glob) -> impl Iterator<Item = Reply> {
-    page.pairs.into_iter().map(|pair| pair.key).filter(|key| pattern.matches(key)).map(Reply::Bulk)
+    page.pairs
+        .into_iter()
+        .map(|pair| pair.key)
+        .filter(|key| key != channels::KEY && pattern.matches(key))
+        .map(Reply::Bulk)
 }
 
 pub(super) async fn flush(clerk: &Clerk, command: &Command) -> Outcome {
     if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper(option).as_str())) {
         return Err(syntax());
     }
-    let halfway = |error: crate::Error| refusal(format!("some keys may be left: {}", Refusal::from(error).0));
     let clerk = clerk.with_one_cluster();
     let mut next = Some(Scan { limit: FLUSHED_AT_ONCE, ..Scan::prefix("") });
     while let Some(scan) = next {

@@ -1,5 +1,6 @@
-//! A listener for the Redis protocol, so that every language has a client. It supports **strings only**: no lists, hashes, sets,
-//! streams or scripts. Each command is linearizable on any node, and a write is acknowledged once a quorum has it on disk.
+//! A listener for the Redis protocol, so that every language has a client. It supports **strings only**: no lists, hashes, sets
+//! or streams. Lua scripts need the feature `redis-scripts`. Each command is linearizable on any node, and a write is
+//! acknowledged once a quorum has it on disk.
 //!
 //! Exactly-once semantics do not extend to this protocol: a command that a client resends after a timeout may be applied twice.
 //!
@@ -13,32 +14,55 @@
 //! # Ok(()) }
 //! ```
 
-// | file         | purpose                                        |
-// |--------------|------------------------------------------------|
-// | `resp`       | command parsing and reply encoding             |
-// | `connection` | one connection's I/O loop                      |
-// | `places`     | connection limits                              |
-// | `session`    | per-connection state: login, `WATCH`, `MULTI`  |
-// | `commands`   | the command table                              |
-// | `strings`    | the commands on keys                           |
-// | `expiry`     | TTL and expiry time arguments                  |
-// | `draft`      | evaluates commands against keys that were read |
-// | `store`      | reads those keys, and commits the draft        |
-// | `keyspace`   | commands over all keys                         |
-// | `events`     | keyspace event subscriptions                   |
-// | `about`      | server information for connecting clients      |
-// | `glob`       | key and channel patterns                       |
+// | file               | purpose                                                   |
+// |--------------------|-----------------------------------------------------------|
+// | `resp`             | command parsing and reply encoding                        |
+// | `connection`       | one connection's I/O loop                                 |
+// | `connection_limit` | connection limits                                         |
+// | `session`          | per-connection state: login, pipelines, `WATCH`, `MULTI`  |
+// | `commands`         | the command table                                         |
+// | `command_info`     | `COMMAND`                                                 |
+// | `strings`, `float` | the commands on keys                                      |
+// | `expiry`           | TTLs and calendar times                                   |
+// | `scripts`          | Lua scripts                                               |
+// | `draft`            | evaluates commands against keys that were read            |
+// | `store`            | reads those keys, and commits the draft                   |
+// | `database`         | the prefixes of numbered databases                        |
+// | `keyspace`         | commands over all keys                                    |
+// | `cursors`          | the cursors of `SCAN`                                     |
+// | `channels`         | `PUBLISH`                                                 |
+// | `events`           | subscriptions to messages and keyspace events             |
+// | `server_info`      | server information for connecting clients                 |
+// | `health`           | whether a quorum is reachable                             |
+// | `sentinel`         | `SENTINEL`                                                |
+// | `glob`             | key and channel patterns                                  |
 
+#![cfg_attr(
+    not(feature = "redis-scripts"),
+    allow(dead_code, reason = "parts of drafts and replies serve only scripts")
+)]
+
+mod channels;
+mod command_info;
 mod commands;
 mod connection;
 mod connection_limit;
+mod cursors;
+mod database;
 mod draft;
 mod events;
 mod expiry;
+mod float;
 mod glob;
+mod health;
 mod keyspace;
+#[cfg(not(feature = "redis-scripts"))]
+mod no_scripts;
 #[doc(hidden)]
 pub mod resp;
+#[cfg(feature = "redis-scripts")]
+mod scripts;
+mod sentinel;
 mod server_info;
 mod session;
 mod store;
@@ -57,10 +81,17 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use self::connection_limit::{Place, Places};
-use self::keyspace::Cursors;
+use self::cursors::Cursors;
+use self::database::Database;
+use self::health::Health;
+#[cfg(not(feature = "redis-scripts"))]
+use self::no_scripts::Scripts;
+#[cfg(feature = "redis-scripts")]
+use self::scripts::Scripts;
+use self::sentinel::Endpoint;
 use self::session::Session;
 use self::store::Store;
-use crate::Clerk;
+use crate::{Address, Clerk};
 
 /// The timeout of the TLS handshake, and separately of authentication.
 const LOGIN: Duration = Duration::from_secs(10);
@@ -77,6 +108,14 @@ pub struct Options {
     pub tls: Option<PathBuf>,
     /// A file whose first line is the password of the user `default`.
     pub password_file: Option<PathBuf>,
+    /// The key prefix of each database, from database 0: up to 16, none of which begins with another. Clients neither see nor
+    /// flush other keys. Empty by default: database 0 is the only one, and has all keys.
+    pub prefixes: Vec<String>,
+    /// The address that `SENTINEL` gives to clients. By default, the one at which their connection arrived.
+    pub advertise: Option<Address>,
+    /// Whether clients may run Lua scripts. True by default.
+    #[cfg(feature = "redis-scripts")]
+    pub scripts: bool,
 }
 
 /// Why the listener could not start.
@@ -101,6 +140,13 @@ pub enum ListenError {
         path: PathBuf,
         /// The cause.
         source: io::Error,
+    },
+    /// [`Options::prefixes`] has too many prefixes, an empty or overlong one, or two that overlap.
+    #[error("invalid prefixes for the Redis databases: {why}")]
+    #[non_exhaustive]
+    Prefixes {
+        /// The rule that they break.
+        why: String,
     },
     /// The address cannot be bound. Choose another one, or stop the process that uses it.
     #[error("cannot listen for Redis clients on {address}")]
@@ -129,14 +175,25 @@ struct Access {
 /// What all connections share.
 struct Server {
     access: Access,
-    store: Store,
+    /// One for each database; never empty.
+    stores: Vec<Store>,
     cursors: Cursors,
+    health: Health,
+    advertised: Option<Endpoint>,
 }
 
 impl Options {
     /// Options without TLS or a password: any client that reaches `address` has full access.
     pub fn new(address: SocketAddr) -> Self {
-        Self { address, tls: None, password_file: None }
+        Self {
+            address,
+            tls: None,
+            password_file: None,
+            prefixes: Vec::new(),
+            advertise: None,
+            #[cfg(feature = "redis-scripts")]
+            scripts: true,
+        }
     }
 
     /// Checks the options and reads their files, without binding the address.
@@ -144,7 +201,7 @@ impl Options {
     /// # Errors
     /// As [`listen`].
     pub fn validate(&self) -> Result<(), ListenError> {
-        self.access().map(drop)
+        Database::all(&self.prefixes).and(self.access()).map(drop)
     }
 
     fn access(&self) -> Result<Access, ListenError> {
@@ -176,7 +233,15 @@ fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
 /// # Errors
 /// See [`ListenError`].
 pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, ListenError> {
-    let server = Server { access: options.access()?, store: Store::new(clerk), cursors: Cursors::new() };
+    let scripts = Scripts::new(options).map(Arc::new);
+    let databases = Database::all(&options.prefixes)?.into_iter();
+    let server = Server {
+        access: options.access()?,
+        stores: databases.map(|database| Store::new(clerk, database, scripts.clone())).collect(),
+        cursors: Cursors::new(),
+        health: Health::new(clerk),
+        advertised: options.advertise.as_ref().and_then(Endpoint::of),
+    };
     let unbound = |source| ListenError::Bind { address: options.address, source };
     let socket = TcpListener::bind(options.address).await.map_err(unbound)?;
     let address = socket.local_addr().map_err(unbound)?;
@@ -222,11 +287,12 @@ async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, place: Place) {
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
+        let own = server.advertised.clone().unwrap_or(stream.local_addr()?.into());
         let stream: Pin<Box<dyn connection::Stream>> = match &server.access.tls {
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
-        connection::serve(stream, Session::new(server.clone(), id), place).await
+        connection::serve(stream, Session::new(server.clone(), id, own), place).await
     };
     let ended = tokio::select! {
         ended = served => ended,

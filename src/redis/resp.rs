@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 /// The overhead charged for each word (command name or argument), in addition to its length.
 pub const WORD_BYTES: usize = 32;
 /// The longest line: an inline command, or a length header.
-const LINE_MAX: usize = 16 << 10;
+const LINE_MAX: usize = 64 << 10;
 
 /// A protocol error, after which the rest of the connection's input cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,9 +31,10 @@ impl Parser {
     /// # Errors
     /// See [`Malformed`].
     pub fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Vec<Bytes>>, Malformed> {
+        let line_max = LINE_MAX.min(bytes_max);
         while self.missing > 0 || self.words.is_empty() {
-            let Some(end) = input.iter().take(LINE_MAX).position(|byte| *byte == b'\n') else {
-                return if input.len() < LINE_MAX {
+            let Some(end) = input.iter().take(line_max).position(|byte| *byte == b'\n') else {
+                return if input.len() < line_max {
                     Ok(None)
                 } else {
                     Err(Malformed("too big inline request"))
@@ -80,14 +81,21 @@ fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
         (word, line) = match line {
             [] => return Some(words),
             [quote @ (b'"' | b'\''), rest @ ..] => quoted(*quote, rest)?,
-            _ => {
-                let (word, rest) =
-                    line.split_at(line.iter().position(u8::is_ascii_whitespace).unwrap_or(line.len()));
-                (word.to_vec(), rest)
-            }
+            _ => bare(line),
         };
         words.push(word.into());
     }
+}
+
+/// A word that does not begin with a quote. It may end with a quoted part; any other quote in it stands for itself.
+fn bare(line: &[u8]) -> (Vec<u8>, &[u8]) {
+    let end = line.iter().position(u8::is_ascii_whitespace).unwrap_or(line.len());
+    if let Some(at) = line[..end].iter().position(|byte| b"\"'".contains(byte))
+        && let Some((tail, rest)) = quoted(line[at], &line[at + 1..])
+    {
+        return ([&line[..at], &tail].concat(), rest);
+    }
+    (line[..end].to_vec(), &line[end..])
 }
 
 fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
@@ -101,6 +109,8 @@ fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
             (b'"', [b'\\', b'n', rest @ ..]) => (b'\n', rest),
             (b'"', [b'\\', b'r', rest @ ..]) => (b'\r', rest),
             (b'"', [b'\\', b't', rest @ ..]) => (b'\t', rest),
+            (b'"', [b'\\', b'a', rest @ ..]) => (0x07, rest),
+            (b'"', [b'\\', b'b', rest @ ..]) => (0x08, rest),
             (_, [b'\\', byte, rest @ ..]) if quote == b'"' || *byte == quote => (*byte, rest),
             (_, [byte, rest @ ..]) if *byte == quote => {
                 return rest.first().is_none_or(u8::is_ascii_whitespace).then_some((word, rest));
@@ -128,6 +138,8 @@ pub(super) enum Version {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Status(&'static str),
+    /// A status that a script has made.
+    ScriptStatus(String),
     Error(Refusal),
     Integer(i64),
     Bulk(Bytes),
@@ -182,10 +194,24 @@ impl Reply {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
+    /// The reply's approximate memory usage in bytes.
+    pub(super) fn memory(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Status(_) | Self::Integer(_) | Self::Nil | Self::NilArray => 0,
+                Self::ScriptStatus(words) | Self::Error(Refusal(words)) => words.len(),
+                Self::Bulk(bytes) => bytes.len(),
+                Self::Array(items) | Self::Map(items) | Self::Push(items) => {
+                    items.iter().map(Self::memory).sum()
+                }
+            }
+    }
+
     pub(super) fn write(&self, version: Version, out: &mut BytesMut) {
         let mut line = |kind: char, words: &dyn Display| _ = write!(out, "{kind}{words}\r\n");
         match (self, version) {
             (Self::Status(words), _) => line('+', words),
+            (Self::ScriptStatus(words), _) => line('+', &words.replace(['\r', '\n'], " ")),
             (Self::Error(Refusal(words)), _) => line('-', &words.replace(['\r', '\n'], " ")),
             (Self::Integer(number), _) => line(':', number),
             (Self::Nil | Self::NilArray, Version::Three) => line('_', &""),

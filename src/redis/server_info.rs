@@ -1,50 +1,75 @@
 //! Server information that clients request when they connect.
 
 use super::commands::Command;
-use super::draft::Draft;
 use super::glob::Glob;
-use super::resp::{OK, Outcome, Reply, Version, number, refusal, upper};
+use super::keyspace;
+use super::resp::{Outcome, Reply, Version, refusal, upper};
+use super::store::Store;
 
 /// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
 const LIKE: &str = "7.0.0";
 
-/// The `CONFIG GET` values: the settings of a Redis server with equivalent behaviour.
-const SETTINGS: [(&str, &str); 7] = [
-    ("appendfsync", "always"),
-    ("appendonly", "yes"),
-    ("databases", "1"),
-    ("maxmemory", "0"),
-    ("maxmemory-policy", "noeviction"),
-    ("notify-keyspace-events", "g$xKE"),
-    ("save", ""),
-];
-
-pub(super) fn ping(_: &mut Draft, command: &Command) -> Outcome {
+pub(super) fn ping(command: &Command) -> Outcome {
     Ok(command.args.first().cloned().map_or(Reply::Status("PONG"), Reply::Bulk))
 }
 
-pub(super) fn select(_: &mut Draft, command: &Command) -> Outcome {
-    let ([database], _) = command.first()?;
-    if number(database)? == 0 { Ok(OK) } else { Err(refusal("DB index is out of range")) }
-}
-
-pub(super) fn config(_: &mut Draft, command: &Command) -> Outcome {
+/// `CONFIG GET` reports the settings of a Redis server with equivalent behaviour.
+pub(super) fn config(command: &Command, databases: usize) -> Outcome {
     let ([verb], patterns) = command.first()?;
     if upper(verb) != "GET" {
         return Err(refusal("raftmap knows CONFIG GET alone: it is set up when it is started"));
     }
-    let patterns = patterns.iter().map(Glob::new).collect::<Result<Vec<_>, _>>()?;
-    let asked =
-        SETTINGS.iter().filter(|(name, _)| patterns.iter().any(|pattern| pattern.matches(name.as_bytes())));
-    Ok(Reply::Map(asked.flat_map(|(name, value)| [*name, *value]).map(Reply::text).collect()))
+    let settings = [
+        ("appendfsync", "always"),
+        ("appendonly", "yes"),
+        ("databases", &databases.to_string()),
+        ("maxmemory", "0"),
+        ("maxmemory-policy", "noeviction"),
+        ("notify-keyspace-events", "g$xKE"),
+        ("save", ""),
+    ];
+    let globs = patterns.iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase().into()));
+    let globs = globs.collect::<Result<Vec<_>, _>>()?;
+    let asked = settings.iter().filter(|(name, _)| globs.iter().any(|glob| glob.matches(name.as_bytes())));
+    let pair = |(name, value): &(&'static str, &str)| {
+        // Redis repeats a name as the client has spelled it.
+        let spelled = patterns.iter().find(|pattern| pattern.eq_ignore_ascii_case(name.as_bytes()));
+        [Reply::Bulk(spelled.cloned().unwrap_or((*name).into())), Reply::text(value.to_string())]
+    };
+    Ok(Reply::Map(asked.flat_map(pair).collect()))
 }
 
-pub(super) fn info(_: &mut Draft, _: &Command) -> Outcome {
+/// Without a quorum, the member describes itself as Redis does a replica that has lost its master.
+pub(super) async fn info(command: &Command, stores: &[Store], has_quorum: bool) -> Outcome {
+    let asked: Vec<String> = command.args.iter().map(|name| upper(name)).collect();
+    let names = |name: &str| asked.iter().any(|asked| [name, "ALL", "EVERYTHING"].contains(&asked.as_str()));
     let own = env!("CARGO_PKG_VERSION");
-    Ok(Reply::text(format!(
-        "# Server\r\nredis_version:{LIKE}\r\nredis_mode:standalone\r\nraftmap_version:{own}\r\n\r\n\
-         # Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n"
-    )))
+    let server = format!("redis_version:{LIKE}\r\nredis_mode:standalone\r\nraftmap_version:{own}");
+    let role = if has_quorum { "role:master" } else { "role:slave\r\nmaster_link_status:down" };
+    let usual = [
+        ("Server", &*server),
+        ("Persistence", "loading:0"),
+        ("Replication", role),
+        ("Cluster", "cluster_enabled:0"),
+    ];
+    let wanted =
+        usual.iter().filter(|(name, _)| asked.is_empty() || names("DEFAULT") || names(&name.to_uppercase()));
+    let mut sections: Vec<String> = wanted.map(|(name, lines)| format!("# {name}\r\n{lines}\r\n")).collect();
+    // Not by default: clients send `INFO` when they connect, and counting the keys under a prefix reads them all.
+    if names("KEYSPACE") && has_quorum {
+        let mut section = String::from("# Keyspace\r\n");
+        for store in stores {
+            if let keys @ 1.. = keyspace::size(&store.clerk).await? {
+                section += &format!("db{}:keys={keys}\r\n", store.database.number);
+            }
+        }
+        sections.push(section);
+    }
+    Ok(Reply::text(sections.join("\r\n")))
+}
+
+pub(super) fn role() -> Reply {
+    Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())])
 }
 
 pub(super) fn hello(version: Version, id: i64) -> Reply {

@@ -1,23 +1,30 @@
 //! Executes commands on the map with optimistic concurrency: reads their keys, commits their draft, and retries on conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use super::Scripts;
 use super::commands::{Command, Kind};
+use super::database::Database;
 use super::draft::Draft;
 use super::resp::{OK, Outcome, Refusal, Reply, no_number, refusal};
 use super::strings::{increment, overflow};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads, Transacted};
 
 /// Clients resend a command, even `INCR`, after two seconds or more, so the reply must come sooner.
-const DEADLINE: Duration = Duration::from_millis(1_500);
+pub(super) const DEADLINE: Duration = Duration::from_millis(1_500);
 /// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
-const COMMIT_LEAST: Duration = Duration::from_millis(300);
+pub(super) const COMMIT_LEAST: Duration = Duration::from_millis(300);
 const TURNS: usize = 1_024;
+/// The commits that a pipeline's batch attempts. Its commands then run one by one, and `INCR` alone never conflicts.
+const BATCH_COMMITS_MAX: usize = 3;
+/// The most keys that one read returns.
+const PIECE_KEYS: usize = 1_024;
 
 /// What `WATCH` has read.
 #[derive(Default)]
@@ -28,91 +35,151 @@ pub(super) struct Watched {
     pub(super) clerk: Option<Clerk>,
 }
 
+/// The keys of one database.
 pub(super) struct Store {
+    /// Within the database's prefix.
     pub(super) clerk: Clerk,
+    /// Without that prefix, because a transaction may also publish.
+    pub(super) root: Clerk,
+    pub(super) database: Arc<Database>,
+    scripts: Option<Arc<Scripts>>,
     /// Striped locks that serialize this node's read-modify-write commands on one key. Otherwise all but one would have to retry.
     turns: Vec<Mutex<()>>,
 }
 
 impl Store {
-    pub(super) fn new(clerk: &Clerk) -> Self {
-        let clerk = clerk.with_reads(Reads::Newest).with_deadline(DEADLINE);
-        Self { clerk, turns: (0..TURNS).map(|_| Mutex::new(())).collect() }
+    pub(super) fn new(clerk: &Clerk, database: Database, scripts: Option<Arc<Scripts>>) -> Self {
+        let root = clerk.with_reads(Reads::Newest).with_deadline(DEADLINE);
+        let turns = (0..TURNS).map(|_| Mutex::new(())).collect();
+        Self { clerk: root.within(&database.prefix), root, database: database.into(), scripts, turns }
+    }
+
+    pub(super) fn runs_scripts(&self) -> bool {
+        self.scripts.is_some()
     }
 
     /// Executes one command. A command that maps to a single `Clerk` call needs no prior read and no retry.
-    pub(super) async fn one(&self, command: &Command) -> Outcome {
-        let clerk = &self.clerk;
-        Ok(match (command.name.as_str(), &command.args[..]) {
+    pub(super) async fn one(&self, command: &Command, end: Instant) -> Outcome {
+        let clerk = self.clerk.with_deadline(end - Instant::now());
+        Ok(match (command.name, &command.args[..]) {
             ("GET", [key]) => Reply::value(clerk.get(key).await?.map(|found| found.value)),
-            ("SET", [key, value]) => clerk.put(key, value).await.map(|_| OK)?,
+            ("SET", [key, value]) if !key.is_empty() => clerk.put(key, value).await.map(|_| OK)?,
             ("DEL" | "UNLINK", [key]) => Reply::count(clerk.delete(key).await?),
-            ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) => {
+            ("DEL" | "UNLINK" | "EXISTS", _) => self.in_pieces(command, end).await?,
+            ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
                 Reply::Integer(clerk.add(key, increment(command)?).await?)
             }
-            _ => {
-                let replies = self.together(std::slice::from_ref(command), &Watched::default()).await?;
-                replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil)
-            }
+            _ => self.alone(&self.root.with_one_cluster(), command, end).await?,
         })
     }
 
+    async fn alone(&self, bound: &Clerk, command: &Command, end: Instant) -> crate::Result<Reply> {
+        let commands = std::slice::from_ref(command);
+        let replies = self.together(bound, commands, &BTreeMap::new(), end, usize::MAX).await?;
+        Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
+    }
+
+    /// Executes a command that counts its keys: atomically if one transaction holds them, and otherwise in pieces that do.
+    async fn in_pieces(&self, command: &Command, mut end: Instant) -> Outcome {
+        let bound = self.root.with_one_cluster();
+        let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(PIECE_KEYS).rev()), 0);
+        while let Some(keys) = pieces.pop() {
+            match self.alone(&bound, &command.with_args(keys), end).await {
+                Ok(Reply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + DEADLINE),
+                Ok(other) => return Ok(other),
+                Err(Error::TooLarge(_)) if keys.len() > 1 => {
+                    pieces.extend(keys.chunks(keys.len().div_ceil(2)).rev())
+                }
+                // A key outside the limits does not exist.
+                Err(Error::TooLarge(_)) => {}
+                Err(error) if sum > 0 && matches!(command.kind, Kind::Write(_)) => {
+                    return Err(halfway(error));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(Reply::Integer(sum))
+    }
+
+    /// Executes adjacent commands of a pipeline with one commit.
+    pub(super) async fn batch(&self, commands: &[Command], end: Instant) -> crate::Result<Vec<Reply>> {
+        let bound = self.root.with_one_cluster();
+        Ok(self
+            .together(&bound, commands, &BTreeMap::new(), end, BATCH_COMMITS_MAX)
+            .await?
+            .unwrap_or_default())
+    }
+
     /// Executes the commands atomically. Returns `None`, with nothing applied, if a watched key has changed.
-    pub(super) async fn together(
+    pub(super) async fn exec(
         &self,
         commands: &[Command],
         watched: &Watched,
+        end: Instant,
     ) -> crate::Result<Option<Vec<Reply>>> {
-        let bound = watched.clerk.clone().unwrap_or_else(|| self.clerk.with_one_cluster());
-        match self.together_in(&bound, commands, &watched.versions).await {
+        let bound = watched.clerk.clone().unwrap_or_else(|| self.root.with_one_cluster());
+        match self.together(&bound, commands, &watched.versions, end, usize::MAX).await {
             Err(Error::ClusterChanged) if watched.clerk.is_some() => Ok(None),
             replies => replies,
         }
     }
 
-    async fn together_in(
+    async fn together(
         &self,
         bound: &Clerk,
         commands: &[Command],
         watched: &BTreeMap<Bytes, u64>,
+        end: Instant,
+        mut commits_left: usize,
     ) -> crate::Result<Option<Vec<Reply>>> {
-        let end = Instant::now() + DEADLINE;
         let clerk = || bound.with_deadline(end - Instant::now());
-        let (mut draft, mut keys, mut turn) = (Draft::default(), BTreeSet::new(), None);
+        // A script does not run before its keys are read, so its writes are not known in time for taking the turn.
+        let may_write = commands.iter().any(|command| matches!(command.name, "EVAL" | "EVALSHA"));
+        let (mut read, mut keys, mut turn) = (BTreeMap::new(), BTreeSet::new(), None);
         loop {
+            let mut draft = Draft::new(self.database.clone(), read);
             let changed = watched.iter().filter(|(key, version)| draft.version(key) != **version).count();
-            let replies = work_out(&mut draft, commands)?;
+            let (mut draft, replies) = self.work_out(draft, commands, end).await?;
             let writes = draft.writes();
             if !draft.lacks.is_empty() {
                 keys.append(&mut draft.lacks);
             } else if changed > 0 || !writes {
                 return Ok(Some(replies).filter(|_| changed == 0));
-            } else if Instant::now() + COMMIT_LEAST > end {
+            } else if commits_left == 0 || Instant::now() + COMMIT_LEAST > end {
                 return Err(Error::Contended);
-            } else if let Transacted::Done { .. } = clerk().commit(draft.transaction()).await? {
+            } else if let Transacted::Done { .. } = clerk().commit(draft.transaction()?).await? {
                 return Ok(Some(replies));
+            } else {
+                commits_left -= 1;
             }
-            if let Some(key) = keys.first().filter(|_| writes && turn.is_none()) {
+            if let Some(key) = keys.first().filter(|_| (writes || may_write) && turn.is_none()) {
                 let waited = timeout_at(end, self.turns[crc32fast::hash(key) as usize % TURNS].lock()).await;
                 turn = Some(waited.map_err(|_| Error::Contended)?);
             }
-            let found = clerk().get_with_ttl(&keys).await?;
-            draft = Draft::new(keys.iter().cloned().zip(found).collect());
+            let found = clerk().within(&self.database.prefix).get_with_ttl(&keys).await?;
+            read = keys.iter().cloned().zip(found).collect();
         }
+    }
+
+    async fn work_out(
+        &self,
+        mut draft: Draft,
+        commands: &[Command],
+        end: Instant,
+    ) -> crate::Result<(Draft, Vec<Reply>)> {
+        if let Some(scripts) = &self.scripts
+            && commands.iter().any(|command| command.kind.needs_lua())
+        {
+            return scripts.clone().work_out(draft, commands.to_vec(), end).await;
+        }
+        let replies = commands.iter().map(|command| draft.run(command)).collect::<crate::Result<_>>()?;
+        Ok((draft, replies))
     }
 }
 
-fn work_out(draft: &mut Draft, commands: &[Command]) -> crate::Result<Vec<Reply>> {
-    let reply = |command: &Command| {
-        // The only other command in a transaction is `UNWATCH`, which does nothing there.
-        let Kind::Drafted(run) = command.kind else { return Ok(OK) };
-        let reply = run(draft, command).into();
-        match draft.is_too_large() {
-            true => Err(Error::TooLarge("these commands read and write more than 16 MiB".into())),
-            false => Ok(reply),
-        }
-    };
-    commands.iter().map(reply).collect()
+/// The failure of a command that removes keys in several transactions.
+pub(super) fn halfway(error: Error) -> Refusal {
+    refusal(format!("some keys may be left: {}", Refusal::from(error).0))
 }
 
 impl From<Error> for Refusal {

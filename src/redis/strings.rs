@@ -73,7 +73,8 @@ fn choose<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), 
 
 pub(super) fn set(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key, value], options) = command.first()?;
-    let (mut options, mut only, mut tells, mut time) = (options.iter(), None, false, None);
+    let (mut options, mut only, mut tells) = (options.iter(), None, false);
+    let (mut unit, mut time) = (None, &[][..]);
     while let Some(option) = options.next() {
         let mut argument = || options.next().ok_or_else(syntax);
         match upper(option).as_str() {
@@ -82,14 +83,17 @@ pub(super) fn set(draft: &mut Draft, command: &Command) -> Outcome {
             "IFEQ" => choose(&mut only, Only::Equal(argument()?))?,
             "IFNE" => choose(&mut only, Only::Unequal(argument()?))?,
             "GET" => tells = true,
-            "KEEPTTL" => choose(&mut time, None)?,
-            unit => choose(&mut time, Some((Unit::named(unit).ok_or_else(syntax)?, argument()?)))?,
+            "KEEPTTL" => choose(&mut unit, None)?,
+            name => {
+                choose(&mut unit, Some(Unit::named(name).ok_or_else(syntax)?))?;
+                time = argument()?;
+            }
         }
     }
-    let ttl = match time {
+    let ttl = match unit {
         None => Life::Forever,
         Some(None) => Life::AsItIs,
-        Some(Some((unit, time))) => Life::For(unit.positive(time, command)?),
+        Some(Some(unit)) => Life::For(unit.positive(time, command)?),
     };
     let told = tells.then(|| Reply::value(draft.get(key)));
     if only.is_some_and(|only| !only.is_met(draft.get(key))) {
@@ -134,11 +138,20 @@ pub(super) fn getdel(draft: &mut Draft, command: &Command) -> Outcome {
 
 pub(super) fn getex(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], options) = command.first()?;
-    let ttl = match options {
-        [] => return get(draft, command),
-        [option] if upper(option) == "PERSIST" => return persist(draft, command).and(get(draft, command)),
-        [unit, time] => Unit::named(&upper(unit)).ok_or_else(syntax)?.positive(time, command),
-        _ => return Err(syntax()),
+    let (mut options, mut unit, mut time) = (options.iter(), None, &[][..]);
+    while let Some(option) = options.next() {
+        match upper(option).as_str() {
+            "PERSIST" => choose(&mut unit, None)?,
+            name => {
+                choose(&mut unit, Some(Unit::named(name).ok_or_else(syntax)?))?;
+                time = options.next().ok_or_else(syntax)?;
+            }
+        }
+    }
+    let ttl = match unit {
+        None => return get(draft, command),
+        Some(None) => return persist(draft, command).and(get(draft, command)),
+        Some(Some(unit)) => unit.positive(time, command),
     };
     let Some(value) = draft.get(key) else { return Ok(Reply::Nil) };
     draft.set(key, value.clone(), Life::For(ttl?));
@@ -233,8 +246,8 @@ pub(super) fn copy(draft: &mut Draft, command: &Command) -> Outcome {
     while let Some(option) = options.next() {
         match upper(option).as_str() {
             "REPLACE" => replaces = true,
-            "DB" if number(options.next().ok_or_else(syntax)?)? == 0 => {}
-            "DB" => return Err(refusal("DB index is out of range")),
+            "DB" if number(options.next().ok_or_else(syntax)?)? == draft.database.number as i64 => {}
+            "DB" => return Err(refusal("DB index is out of range: raftmap copies within one database")),
             _ => return Err(syntax()),
         }
     }
@@ -281,10 +294,10 @@ pub(super) fn persist(draft: &mut Draft, command: &Command) -> Outcome {
 }
 
 pub(super) fn ttl(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
-    let (([key], _), unit) = (command.first()?, u128::from(unit.milliseconds()));
+    let ([key], _) = command.first()?;
     Ok(match (draft.get(key), draft.left(key)) {
         (None, _) => Reply::Integer(-2),
         (Some(_), None) => Reply::Integer(-1),
-        (Some(_), Some(left)) => Reply::count((left.as_millis() + unit / 2) / unit),
+        (Some(_), Some(left)) => Reply::count(unit.express(left)),
     })
 }

@@ -137,6 +137,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         "src/redis",
         &[
             "crate::redis",
+            "crate::Address",
             "crate::Change",
             "crate::Clerk",
             "crate::Condition",
@@ -390,6 +391,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
     (&["pollster"], &["src/blocking/runtime.rs"]),
     (&["csv", "dotenvy"], &["src/cli/commands/import"]),
     (&["hyper", "hyper_util", "http_body_util"], &["src/http"]),
+    (&["mlua", "sha1_smol"], &["src/redis/scripts"]),
     (&["prometheus"], &["src/node/monitor/prometheus_text.rs"]),
     (&["flate2"], &["src/cli/args/files.rs"]),
     (&["humantime", "parse_size"], &["src/cli/args/duration.rs", "src/cli/args/size.rs"]),

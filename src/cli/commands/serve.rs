@@ -147,6 +147,22 @@ pub(crate) struct Args {
     /// File whose first line is the Redis password
     #[arg(long, env = "RAFTMAP_REDIS_PASSWORD_FILE", value_name = "FILE", requires = "redis")]
     redis_password_file: Option<PathBuf>,
+    /// Keep the keys of Redis clients under this prefix, so that they neither see nor flush other keys. Give several for
+    /// databases 0, 1 and so on, the same on every member. Default: one database with all keys
+    #[arg(
+        long,
+        env = "RAFTMAP_REDIS_PREFIX",
+        value_name = "PREFIX",
+        value_delimiter = ',',
+        requires = "redis"
+    )]
+    redis_prefix: Vec<String>,
+    /// The address of the Redis listener that SENTINEL gives to clients. Default: the one at which their connection arrived
+    #[arg(long, env = "RAFTMAP_REDIS_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server, requires = "redis")]
+    redis_advertise: Option<Address>,
+    /// Refuse the Lua scripts of Redis clients (EVAL)
+    #[arg(long, env = "RAFTMAP_REDIS_NO_SCRIPTS")]
+    redis_no_scripts: bool,
     /// The format of everything on standard error; `json` is one object per line
     #[arg(long, env = "RAFTMAP_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
     pub(in crate::cli) log_format: LogFormat,
@@ -207,6 +223,8 @@ impl Args {
     fn redis(&self) -> Result<Option<redis::Options>, Failure> {
         let Some(mut options) = self.redis.map(redis::Options::new) else { return Ok(None) };
         (options.tls, options.password_file) = (self.redis_tls.clone(), self.redis_password_file.clone());
+        (options.prefixes, options.advertise) = (self.redis_prefix.clone(), self.redis_advertise.clone());
+        options.scripts = !self.redis_no_scripts;
         options.validate().map_err(|error| Failure::usage(chain(&error)))?;
         Ok(Some(options))
     }

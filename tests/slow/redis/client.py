@@ -23,10 +23,7 @@ for options in [{}] + [{"protocol": 2}, {"protocol": 3}] * (redis.VERSION[0] >= 
     assert events.get_message(timeout=30)["type"] == "psubscribe"
     assert r.delete("a") and events.get_message(timeout=30)["channel"].endswith(b":del")
 
-    # fakeredis-py#406: `Lock` is released by a script, and the refusal says what to do instead.
-    lock = r.lock("job", timeout=60)
-    assert lock.acquire(token="mine") and not r.lock("job").acquire(blocking=False)
-    try:
-        sys.exit(f"a script ran: {lock.release()}")
-    except redis.ResponseError as refusal:
-        assert "DELEX" in str(refusal) and r.execute_command("DELEX", "job", "IFEQ", "mine") == 1
+    # `Lock` is extended and released by scripts.
+    with r.lock("job", timeout=60) as lock:
+        assert not r.lock("job").acquire(blocking=False) and lock.extend(60) and r.ttl("job") > 100
+    assert not r.exists("job")

@@ -1,5 +1,9 @@
 //! `serve --redis`: bare bytes here, and a real Redis server and real clients in `tools`.
 
+mod channels;
+mod databases;
+mod pipelines;
+mod scripts;
 mod tools;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -19,6 +23,15 @@ fn start(more: &[&str]) -> (Alone, String) {
     (alone, port)
 }
 
+/// Three nodes, and their ports.
+async fn start_three() -> (Cluster, [String; 3]) {
+    let cluster = Cluster::start(&["--redis", "127.0.0.1:0"]).await;
+    cluster.call(&["add", "n", "0"]).code(0);
+    let log = |id| std::fs::read_to_string(cluster.dir.path().join(format!("node-{id}.log"))).unwrap();
+    let ports = [1, 2, 3].map(|id| log(id).split_once(SPEAKS).unwrap().1.lines().next().unwrap().to_owned());
+    (cluster, ports)
+}
+
 struct Client<S = TcpStream>(BufReader<S>);
 
 fn connect(port: &str) -> Client {
@@ -32,6 +45,13 @@ impl<S: Read + Write> Client<S> {
     fn ask(&mut self, lines: &str) -> String {
         self.0.get_mut().write_all(format!("{lines}\r\n").as_bytes()).unwrap();
         lines.lines().map(|_| self.reply()).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Sends one command whose words may hold anything.
+    fn call(&mut self, words: &[&str]) -> String {
+        let bulks: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+        self.0.get_mut().write_all(format!("*{}\r\n{bulks}", words.len()).as_bytes()).unwrap();
+        self.reply()
     }
 
     /// Empty where the connection has ended.
@@ -61,10 +81,10 @@ impl<S: Read + Write> Client<S> {
 
 #[test]
 fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
-    let (alone, port) = start(&[]);
+    let (alone, port) = start(&["--redis-no-scripts"]);
     let mut client = connect(&port);
     client.check("LPUSH l 1", "-ERR unknown command 'LPUSH': raftmap holds strings");
-    client.check("EVAL x 0", "-ERR unknown command 'EVAL': raftmap runs no scripts");
+    client.check("EVAL x 0", "-ERR unknown command 'EVAL': this listener runs no scripts");
     client
         .check("SET l me NX PX 90000\nSET l you IFEQ other\nDELEX l IFEQ you\nDELIFEQ l me", "+OK $-1 :0 :1");
     client.check("SET k 1 EX 900\nEXPIRE k 999 LT\nEXPIRE k 999 GT\nINCR k\nTTL k", "+OK :0 :1 :2 :99");
@@ -74,7 +94,8 @@ fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
         "SELECT 1",
         "CONFIG SET save 1",
         "SCAN 7",
-        "SUBSCRIBE news",
+        "SUBSCRIBE __keyspace@1__:k",
+        "PUBLISH __keyspace@0__:k set",
         "SETRANGE c 9999999 x",
         "CLIENT MAINT_NOTIFICATIONS on", // go-redis#3536, redis-py#3852: an error, and the connection stays
     ] {
@@ -100,10 +121,7 @@ fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
 /// jedis#3187, go-redis#1121: clients send again what is not answered in time.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_serves_one_map_and_answers_without_a_majority() {
-    let mut cluster = Cluster::start(&["--redis", "127.0.0.1:0"]).await;
-    cluster.call(&["add", "n", "0"]).code(0);
-    let log = |id| std::fs::read_to_string(cluster.dir.path().join(format!("node-{id}.log"))).unwrap();
-    let ports = [1, 2, 3].map(|id| log(id).split_once(SPEAKS).unwrap().1.lines().next().unwrap().to_owned());
+    let (mut cluster, ports) = start_three().await;
     let count = |port: String| {
         std::thread::spawn(move || {
             let mut client = connect(&port);
@@ -116,7 +134,47 @@ async fn every_node_serves_one_map_and_answers_without_a_majority() {
     let sum: usize = cluster.call(&["get", "n"]).text().parse().unwrap();
     assert!(done > 10 && (done..=done + unknown).contains(&sum), "{sum} of {replies:?}");
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
-    connect(&ports[0]).check("GET n", "-TRYAGAIN not done");
+    let mut client = connect(&ports[0]);
+    client.check("GET n", "-TRYAGAIN not done");
+
+    // More than one read's worth of commands, of which only the first may wait.
+    let replies = client.ask("GET n\nDBSIZE\nMULTI\nINCR n\nEXEC\nECHO x\n".repeat(500).trim_end());
+    let counts =
+        ["-TRYAGAIN", "an earlier command", "+QUEUED", "$1 x"].map(|words| replies.matches(words).count());
+    assert_eq!(counts, [1_500, 1_499, 500, 500]);
+
+    let replies = client.ask("PING\nROLE\nSENTINEL MASTER raftmap");
+    assert_eq!(replies.matches("-TRYAGAIN").count(), 3, "{replies}");
+    assert!(client.ask("INFO").contains("role:slave\\r\\nmaster_link_status:down"));
+    client.check("SENTINEL GET-MASTER-ADDR-BY-NAME raftmap", "*-1");
+    assert!(client.ask("SENTINEL MASTERS").contains("s_down"));
+}
+
+#[test]
+fn a_member_with_a_quorum_names_itself_as_the_master() {
+    let (_alone, port) = start(&[]);
+    let mut client = connect(&port);
+    client.check(
+        "SENTINEL get-master-addr-by-name raftmap",
+        &format!("*2 $9 127.0.0.1 ${} {port}", port.len()),
+    );
+    client.check("SENTINEL GET-MASTER-ADDR-BY-NAME other\nSENTINEL MASTER other", "*-1 -ERR No such master");
+    client.check(
+        "SENTINEL SENTINELS raftmap\nSENTINEL REPLICAS raftmap\nSENTINEL FAILOVER raftmap",
+        "*0 *0 -ERR",
+    );
+    client.check("PING\nROLE", "+PONG *3 $6 master");
+    assert!(client.ask("SENTINEL MASTERS").contains("$5 flags $6 master"));
+    client.check("INFO replication", "$28 # Replication\\r\\nrole:master");
+
+    let (_alone, port) = start(&["--redis-advertise", "redis.example:7"]);
+    connect(&port).check("SENTINEL GET-MASTER-ADDR-BY-NAME raftmap", "*2 $13 redis.example $1 7");
+}
+
+#[test]
+fn the_sender_of_an_oversized_command_learns_why() {
+    let (_alone, port) = start(&[]);
+    assert!(connect(&port).call(&["SET", "k", &"x".repeat(20 << 20)]).contains("the command is too long"));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use raftmap::storage::model::Random;
 
 use super::{Client, connect, start};
 use crate::cluster::{Ended, run};
-use crate::single::Running;
+use crate::single::{Alone, Running};
 
 #[track_caller]
 fn require(program: &str, args: &[&str]) {
@@ -27,7 +27,10 @@ const COMMANDS: &str = "GET K;MGET K K;STRLEN K;GETRANGE K N N;EXISTS K K;TYPE K
     PSETEX K T V;MSET K V K V;MSET K V K;MSETNX K V K V;GETSET K V;GETDEL K;GETEX K;GETEX K PERSIST;GETEX K PX T;\
     APPEND K V;SETRANGE K 3 V;SETRANGE K -1 V;INCR K;DECR K;INCRBY K N;DECRBY K N;DEL K;UNLINK K K;RENAME K K;\
     RENAMENX K K;COPY K K;COPY K K REPLACE;EXPIRE K T;PEXPIRE K T NX;EXPIRE K T XX;EXPIRE K T GT LT;EXPIREAT K 1;\
-    PERSIST K;PERSIST K;TTL none;GET;PING;ECHO V;SELECT 0";
+    PERSIST K;PERSIST K;TTL none;GET;PING;ECHO V;SELECT 0;\
+    SET K V EX T EX T;GETEX K EX T EX T;GETEX K PERSIST PERSIST;GETEX K PERSIST EX T;EXPIRETIME none;PUBLISH K V;\
+    INCRBYFLOAT f F;CLIENT GETNAME;EVAL 'return{redis.pcall(unpack(ARGV))}' 0 GETSET K V;\
+    EVAL 'return{redis.call(ARGV[1],KEYS[1],ARGV[2])}' 1 K APPEND V";
 
 fn draw(random: &mut Random) -> String {
     let mut pick = |from: &'static str| {
@@ -37,14 +40,15 @@ fn draw(random: &mut Random) -> String {
         "K" => pick("a;b;c"),
         "V" => pick(r#"1;-5;9223372036854775807;word;"";"\x00\r\n";007;+1"#),
         "N" => pick("0;1;3;-1;-2;-100;100;x;9223372036854775807;-9223372036854775808"),
+        "F" => pick("0.5;-1.25;3;2e2;x;nan;inf"),
         "T" => pick("1000000;2000000;0;-1;x"),
         word => word,
     });
     words.collect::<Vec<_>>().join(" ")
 }
 
-#[test]
-fn replies_are_those_of_a_real_server() {
+/// A node and a real server, and a client of each.
+fn both() -> ((Running, Alone), Client, Client<UnixStream>) {
     require("redis-server", &["--version"]);
     let (alone, port) = start(&[]);
     let socket = alone.dir.path().join("socket");
@@ -53,8 +57,12 @@ fn replies_are_those_of_a_real_server() {
         real.args(["--port", "0", "--save", "", "--unixsocket"]).arg(&socket).current_dir(&alone.dir),
     );
     real.says("eady to accept connections");
-    let (mut ours, mut theirs) =
-        (connect(&port), Client(BufReader::new(UnixStream::connect(socket).unwrap())));
+    ((real, alone), connect(&port), Client(BufReader::new(UnixStream::connect(socket).unwrap())))
+}
+
+#[test]
+fn replies_are_those_of_a_real_server() {
+    let (_servers, mut ours, mut theirs) = both();
     let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = Random::new(seed);
     for turn in 0..1_500 {
@@ -73,6 +81,75 @@ fn replies_are_those_of_a_real_server() {
             theirs.ask(&lines),
             "{lines:?}: RAFTMAP_SEED={seed} cargo slow --test slow redis::tools::replies"
         );
+    }
+}
+
+#[test]
+fn rare_forms_are_answered_as_by_a_real_server() {
+    let (_servers, mut ours, mut theirs) = both();
+    let long = format!("SET k {}\nSTRLEN k", "x".repeat(20_000));
+    let cases = include_str!("rare.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| line.replace(" ; ", "\n"));
+    for lines in cases.chain([long]) {
+        assert_eq!(ours.ask(&lines), theirs.ask(&lines), "{lines:?}");
+    }
+    let seconds = |reply: String| reply.split(' ').nth(2).unwrap().parse::<u64>().unwrap();
+    assert!(seconds(ours.ask("TIME")).abs_diff(seconds(theirs.ask("TIME"))) < 30);
+}
+
+#[test]
+fn scripts_return_what_they_do_on_a_real_server() {
+    let (_servers, mut ours, mut theirs) = both();
+    for protocol in ["2", "3"] {
+        assert_eq!(ours.call(&["HELLO", protocol])[..1], theirs.call(&["HELLO", protocol])[..1]);
+        for script in include_str!("scripts.txt").lines().filter(|line| !line.starts_with("--")) {
+            let words = ["EVAL", script, "2", "a", "b", "7", "text"];
+            let replies = [ours.call(&words), theirs.call(&words)];
+            // Redis also names the line.
+            let [ours, theirs] = replies.each_ref().map(|reply| reply.split(", on @user_script").next());
+            assert_eq!(ours, theirs, "{script}");
+        }
+    }
+}
+
+/// Each function's results, or `error`.
+const WITH_PATTERN: &str = "
+    local text, pattern, init = ARGV[1], ARGV[2], tonumber(ARGV[3])
+    local function show(ok, ...)
+        local all = {...}
+        for at = 1, select('#', ...) do all[at] = tostring(all[at]) end
+        return ok and all or 'error'
+    end
+    local function each()
+        local all = {}
+        for one, other in text:gmatch(pattern) do all[#all + 1] = one .. '/' .. tostring(other) end
+        return unpack(all)
+    end
+    return {
+        show(pcall(string.find, text, pattern, init)), show(pcall(string.find, text, pattern, init, true)),
+        show(pcall(string.match, text, pattern, init)), show(pcall(each)),
+        show(pcall(string.gsub, text, pattern, '<%0%1%%>')), show(pcall(string.gsub, text, pattern, '%2', init)),
+        show(pcall(string.gsub, text, pattern, {a = 1, b = false})), show(pcall(string.gsub, text, pattern, string.upper)),
+    }";
+
+#[test]
+fn string_patterns_match_as_on_a_real_server() {
+    let (_servers, mut ours, mut theirs) = both();
+    let mut random = Random::new(1);
+    let mut some = |parts: &str, most: u64| -> String {
+        let parts = Vec::from_iter(parts.split(';'));
+        (0..=random.below(most)).map(|_| parts[random.below(parts.len() as u64) as usize]).collect()
+    };
+    for _ in 0..2_000 {
+        let text = some("a;a;b;ab;1;B; ;(;);];-;^;", 8);
+        let pattern = some(
+            "a;b;.;.;*;+;-;?;^;$;((a)b?););();(.);(a*);%a;%D;%s;%p;%1;%;[;];[ab];[^a];[a-c%d];[]-];%b();%f[%w]",
+            4,
+        );
+        let words = ["EVAL", WITH_PATTERN, "0", &text, &pattern, &some("1;1;2;0;-2;-20;20", 1)];
+        assert_eq!(ours.call(&words), theirs.call(&words), "{:?}", &words[3..]);
     }
 }
 

@@ -1,0 +1,84 @@
+//! `PUBLISH`. Messages travel through the log, so that subscribers on every member get them, in one order.
+//!
+//! A transaction stores its messages as the value of one key, [`KEY`] in database 0, which subscribers watch. The value is a
+//! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL, and is hidden from Redis clients.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+use super::commands::Command;
+use super::draft::Draft;
+use super::glob::Glob;
+use super::resp::{Outcome, Parser, Reply, Version, refusal};
+
+pub(super) const KEY: &[u8] = b"__raftmap__:published";
+/// Watches read the history of changes, so delivery does not depend on this TTL.
+pub(super) const TTL: Duration = Duration::from_secs(1);
+/// The longest channel name: that of the longest pattern.
+const NAME_BYTES_MAX: usize = 1_024;
+
+/// Whether a subscription names a channel or a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Topic {
+    Channel,
+    Pattern,
+}
+
+/// The number of one listener's subscribers to each channel and pattern.
+#[derive(Debug, Default)]
+pub(super) struct Audience(Mutex<BTreeMap<(Topic, Bytes), usize>>);
+
+impl Audience {
+    pub(super) fn join(&self, topic: (Topic, Bytes)) {
+        *self.counts().entry(topic).or_default() += 1;
+    }
+
+    pub(super) fn leave(&self, topic: (Topic, Bytes)) {
+        let mut counts = self.counts();
+        if let Some(count @ 2..) = counts.remove(&topic) {
+            counts.insert(topic, count - 1);
+        }
+    }
+
+    fn of(&self, channel: &Bytes) -> usize {
+        let counts = self.counts();
+        let patterns = counts.range((Topic::Pattern, Bytes::new())..);
+        let matching =
+            patterns.filter(|((_, name), _)| Glob::new(name).is_ok_and(|glob| glob.matches(channel)));
+        matching.map(|(_, count)| count).chain(counts.get(&(Topic::Channel, channel.clone()))).sum()
+    }
+
+    fn counts(&self) -> MutexGuard<'_, BTreeMap<(Topic, Bytes), usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether the name belongs to the keyspace events of some database.
+pub(super) fn is_reserved(name: &[u8]) -> bool {
+    name.starts_with(b"__keyspace@") || name.starts_with(b"__keyevent@")
+}
+
+/// Replies with the number of subscribers on this member, as Redis Cluster does.
+pub(super) fn publish(draft: &mut Draft, command: &Command) -> Outcome {
+    let ([channel, payload], _) = command.first()?;
+    if channel.len() > NAME_BYTES_MAX {
+        return Err(refusal(format!("a channel's name has {NAME_BYTES_MAX} bytes at most")));
+    }
+    if is_reserved(channel) {
+        return Err(refusal("only the server publishes on the channels of keyspace events"));
+    }
+    let mut message = BytesMut::new();
+    Reply::Array(vec![Reply::Bulk(channel.clone()), Reply::Bulk(payload.clone())])
+        .write(Version::Two, &mut message);
+    draft.publish(message.freeze());
+    Ok(Reply::count(draft.database.audience.of(channel)))
+}
+
+/// The channels and payloads in a value of [`KEY`]. Any client can write that key, so the first malformed message ends them.
+pub(super) fn decode(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
+    let (mut parser, mut input) = (Parser::default(), BytesMut::from(value));
+    std::iter::from_fn(move || parser.next(&mut input, 2 << 20).ok()??.try_into().ok())
+}

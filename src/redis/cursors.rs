@@ -1,0 +1,54 @@
+//! The numeric cursors of `SCAN`, each of which stands for the key to resume after.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+
+use super::resp::integer;
+
+/// The most unused cursors, and separately the most used ones. Beyond it the oldest is forgotten.
+const CURSORS_MAX: usize = 4_096;
+
+/// The cursors of one listener.
+pub(super) struct Cursors(Mutex<Known>);
+
+struct Known {
+    last: i64,
+    /// One for each scan in progress, so that a long scan evicts no other scan's.
+    unused: BTreeMap<i64, Bytes>,
+    /// Kept for clients that ask for a page again.
+    used: BTreeMap<i64, Bytes>,
+}
+
+impl Cursors {
+    /// Numbering starts at random, so that another node's cursor is rejected. Cursors fit in 53 bits, which every language can
+    /// represent.
+    pub(super) fn new() -> Self {
+        let last = (RandomState::new().hash_one(()) >> 12) as i64;
+        Self(Mutex::new(Known { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
+    }
+
+    pub(super) fn add(&self, after: Bytes) -> i64 {
+        let known = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        known.last += 1;
+        remember(&mut known.unused, known.last, after);
+        known.last
+    }
+
+    pub(super) fn find(&self, cursor: &[u8]) -> Option<Bytes> {
+        let (known, cursor) = (&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), integer(cursor)?);
+        let after = known.unused.remove(&cursor).or_else(|| known.used.remove(&cursor))?;
+        remember(&mut known.used, cursor, after.clone());
+        Some(after)
+    }
+}
+
+fn remember(cursors: &mut BTreeMap<i64, Bytes>, cursor: i64, after: Bytes) {
+    if cursors.len() == CURSORS_MAX {
+        cursors.pop_first();
+    }
+    // A copy, because the key may share its buffer with a whole page.
+    cursors.insert(cursor, Bytes::copy_from_slice(&after));
+}

@@ -1,0 +1,157 @@
+//! `EVAL`, `EVALSHA` and `SCRIPT`. A script is one more command on a draft: it runs at the listener, and only its writes reach
+//! the log, as a transaction that is conditional on its reads. After a conflict it runs again.
+//!
+//! | file          | purpose                                                       |
+//! |---------------|---------------------------------------------------------------|
+//! | `cache`       | the scripts that `EVALSHA` finds                              |
+//! | `sandbox`     | one run in a fresh Lua state                                  |
+//! | `prelude.lua` | the globals that a script sees                                |
+//! | `budget`      | the limits on instructions and time                           |
+//! | `pattern`     | Lua's string patterns, within that budget                     |
+//! | `values`      | conversions between Lua values and commands or replies        |
+
+mod budget;
+mod cache;
+mod pattern;
+mod sandbox;
+mod values;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use self::cache::{Cache, sha1};
+use self::sandbox::Call;
+use super::Options;
+use super::commands::{Command, Kind};
+use super::draft::Draft;
+use super::resp::{OK, Outcome, Refusal, Reply, refusal, upper};
+use crate::Error;
+
+/// The most scripts that run at once, each on a thread of Tokio's blocking pool. Others wait until their deadline.
+const RUNNING_MAX: usize = 4;
+/// The time for one evaluation of all scripts of a transaction.
+const TIME_MAX: Duration = Duration::from_millis(500);
+/// The longest script. Compilation cannot be interrupted, and its time can grow with the square of the length.
+const SOURCE_BYTES_MAX: usize = 64 << 10;
+
+/// The scripts of one listener.
+pub(super) struct Scripts {
+    cache: Cache,
+    running: Arc<Semaphore>,
+}
+
+impl Scripts {
+    /// `None` if scripts are turned off.
+    pub(super) fn new(options: &Options) -> Option<Self> {
+        options.scripts.then(|| Self { cache: Cache::default(), running: Semaphore::new(RUNNING_MAX).into() })
+    }
+
+    /// Evaluates commands of which some are scripts, off the runtime's worker threads.
+    pub(super) async fn work_out(
+        self: Arc<Self>,
+        mut draft: Draft,
+        commands: Vec<Command>,
+        end: Instant,
+    ) -> crate::Result<(Draft, Vec<Reply>)> {
+        let evaluated = async {
+            let permit = self.running.clone().acquire_owned().await;
+            let thread = tokio::task::spawn_blocking(move || {
+                let (_permit, end) = (permit, std::time::Instant::now() + TIME_MAX);
+                let replies = commands.iter().map(|command| self.run(&mut draft, command, end));
+                replies.collect::<crate::Result<_>>().map(|replies| (draft, replies))
+            });
+            thread.await.unwrap_or_else(|_| Err(Error::Protocol("the script's interpreter failed".into())))
+        };
+        timeout_at(end, evaluated).await.unwrap_or(Err(Error::Busy("no time was left for the script")))
+    }
+
+    /// A limit on time or size fails the whole transaction, because its commands share those limits.
+    fn run(&self, draft: &mut Draft, command: &Command, end: std::time::Instant) -> crate::Result<Reply> {
+        let outcome = match command.kind {
+            Kind::Eval => self.eval(draft, command, end),
+            Kind::Script => self.script(command),
+            _ => return draft.run(command),
+        };
+        if std::time::Instant::now() > end {
+            return Err(Error::TooLarge(format!(
+                "a script was stopped after {TIME_MAX:?}, and changed nothing"
+            )));
+        }
+        draft.charge(0).map(|()| outcome.into())
+    }
+
+    fn eval(&self, draft: &mut Draft, command: &Command, end: std::time::Instant) -> Outcome {
+        let (([script, _], rest), keys) = (command.first()?, command.keys()?);
+        let (sha, source) = if command.name.starts_with("EVALSHA") {
+            let unknown = || Refusal("NOSCRIPT No matching script. Please use EVAL.".into());
+            let sha = upper(script).to_ascii_lowercase();
+            self.cache.find(&sha).map(|source| (sha, source)).ok_or_else(unknown)?
+        } else {
+            (self.load(script)?, script.clone())
+        };
+        // The declared keys are read first. Any other key that the script uses costs it one more run.
+        keys.iter().filter(|key| !key.is_empty()).for_each(|key| _ = draft.version(key));
+        if keys.iter().any(|key| draft.lacks.contains(key)) {
+            return Ok(Reply::Nil);
+        }
+        let (flags, body) = split_shebang(&source)?;
+        let is_read_only =
+            command.name.ends_with("_RO") || flags.split([' ', '=', ',']).any(|flag| flag == "no-writes");
+        let call = Call { body, keys: &keys, args: &rest[keys.len()..], is_read_only, end };
+        let before = draft.savepoint();
+        sandbox::run(&call, draft).map_err(|Refusal(why)| {
+            draft.roll_back(before);
+            Refusal(format!("{why} script: {sha}"))
+        })
+    }
+
+    fn script(&self, command: &Command) -> Outcome {
+        let ([verb], words) = command.first()?;
+        match (upper(verb).as_str(), words) {
+            ("LOAD", [source]) => self.load(source).map(Reply::text),
+            ("EXISTS", [_, ..]) => {
+                let exists =
+                    |sha: &Bytes| Reply::count(self.cache.find(&upper(sha).to_ascii_lowercase()).is_some());
+                Ok(Reply::Array(words.iter().map(exists).collect()))
+            }
+            ("FLUSH", [] | [_])
+                if words.iter().all(|mode| ["SYNC", "ASYNC"].contains(&upper(mode).as_str())) =>
+            {
+                self.cache.clear();
+                Ok(OK)
+            }
+            ("KILL", []) => Err(Refusal("NOTBUSY No scripts in execution right now.".into())),
+            (verb, _) => Err(refusal(format!(
+                "unknown subcommand or wrong arguments for '{verb}': raftmap knows SCRIPT LOAD, EXISTS, FLUSH, KILL"
+            ))),
+        }
+    }
+
+    /// Caches a script if it compiles, and returns its SHA-1.
+    fn load(&self, source: &Bytes) -> Result<String, Refusal> {
+        if source.len() > SOURCE_BYTES_MAX {
+            return Err(refusal("a script has 64 KiB at most"));
+        }
+        let sha = sha1(source);
+        if self.cache.find(&sha).is_none() {
+            sandbox::check(split_shebang(source)?.1)?;
+            self.cache.add(sha.clone(), source.clone());
+        }
+        Ok(sha)
+    }
+}
+
+/// Splits off a first line such as `#!lua flags=no-writes`. The body keeps the line break, for the line numbers of errors.
+fn split_shebang(source: &[u8]) -> Result<(&str, &[u8]), Refusal> {
+    let Some(rest) = source.strip_prefix(b"#!") else { return Ok(("", source)) };
+    let (line, body) = rest.split_at(rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len()));
+    let line = str::from_utf8(line).unwrap_or_default().trim_end();
+    match line.split(' ').next() {
+        Some("lua") => Ok((line, body)),
+        Some(_) | None => Err(refusal("Unexpected engine in script shebang")),
+    }
+}

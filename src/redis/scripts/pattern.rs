@@ -1,0 +1,275 @@
+//! The string patterns of Lua 5.1 (reference manual, 5.4.1). Lua's own matcher cannot be interrupted and recurses without a
+//! bound, so one pattern could occupy a thread for years or overflow its stack. This one charges each step to the budget.
+
+use std::ops::Range;
+
+use super::budget::{Budget, Stopped};
+
+/// The limits of Lua 5.2.
+const DEPTH_MAX: usize = 200;
+const CAPTURES_MAX: usize = 32;
+
+#[derive(Clone, Debug)]
+pub(super) enum Capture {
+    /// Begun at this offset, and not closed yet.
+    Open(usize),
+    Text(Range<usize>),
+    /// The offset of `()`.
+    Position(usize),
+}
+
+pub(super) enum Failure {
+    /// With Lua's message.
+    Malformed(&'static str),
+    Stopped(Stopped),
+}
+
+impl From<Stopped> for Failure {
+    fn from(why: Stopped) -> Self {
+        Self::Stopped(why)
+    }
+}
+
+pub(super) struct Matcher<'a> {
+    text: &'a [u8],
+    budget: &'a Budget,
+    /// Those of the latest match.
+    pub(super) captures: Vec<Capture>,
+}
+
+impl<'a> Matcher<'a> {
+    pub(super) fn new(text: &'a [u8], budget: &'a Budget) -> Self {
+        Self { text, budget, captures: Vec::new() }
+    }
+
+    /// The first occurrence of `needle` at or after `from`.
+    pub(super) fn find_plain(&self, needle: &[u8], from: usize) -> Result<Option<Range<usize>>, Failure> {
+        for start in from..=self.text.len() {
+            self.budget.spend(1 + needle.len() as u64 / 256)?;
+            if self.text[start..].starts_with(needle) {
+                return Ok(Some(start..start + needle.len()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The first match at or after `from`.
+    pub(super) fn find(&mut self, pattern: &[u8], from: usize) -> Result<Option<Range<usize>>, Failure> {
+        self.budget.spend(pattern.len() as u64)?;
+        // A pattern is a C string.
+        let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
+        let (pattern, last) =
+            pattern.strip_prefix(b"^").map_or((pattern, self.text.len()), |rest| (rest, from));
+        for start in from..=last.min(self.text.len()) {
+            if let Some(end) = self.matches(start, pattern, 0)? {
+                return Ok(Some(start..end));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The end of a match that starts at `at`. Without a match, the captures are as before.
+    fn matches(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, Failure> {
+        if depth > DEPTH_MAX {
+            return Err(Failure::Malformed("pattern too complex"));
+        }
+        loop {
+            self.budget.spend(1)?;
+            let (next, rest) = match pattern {
+                [] => return Ok(Some(at)),
+                [b'$'] => return Ok((at == self.text.len()).then_some(at)),
+                [b'(', b')', rest @ ..] => return self.open(Capture::Position(at), at, rest, depth),
+                [b'(', rest @ ..] => return self.open(Capture::Open(at), at, rest, depth),
+                [b')', rest @ ..] => return self.close(at, rest, depth),
+                [b'%', b'b', open, close, rest @ ..] => (self.balanced(at, *open, *close)?, rest),
+                [b'%', b'b', ..] => return Err(Failure::Malformed("unbalanced pattern")),
+                [b'%', b'f', rest @ ..] => self.frontier(at, rest)?,
+                [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.repeated(at, *digit)?, rest),
+                _ => match split_class(pattern)? {
+                    (class, [b'*', rest @ ..]) => return self.longest(at, class, 0..usize::MAX, rest, depth),
+                    (class, [b'+', rest @ ..]) => return self.longest(at, class, 1..usize::MAX, rest, depth),
+                    (class, [b'?', rest @ ..]) => return self.longest(at, class, 0..2, rest, depth),
+                    (class, [b'-', rest @ ..]) => return self.shortest(at, class, rest, depth),
+                    (class, rest) => (self.fits(at, class)?.then_some(at + 1), rest),
+                },
+            };
+            let Some(next) = next else { return Ok(None) };
+            (at, pattern) = (next, rest);
+        }
+    }
+
+    fn fits(&self, at: usize, class: &[u8]) -> Result<bool, Failure> {
+        self.budget.spend(class.len() as u64)?;
+        Ok(self.text.get(at).is_some_and(|byte| is_in_class(*byte, class)))
+    }
+
+    fn longest(
+        &mut self,
+        at: usize,
+        class: &[u8],
+        counts: Range<usize>,
+        rest: &[u8],
+        depth: usize,
+    ) -> Result<Option<usize>, Failure> {
+        let mut most = 0;
+        while most + 1 < counts.end && self.fits(at + most, class)? {
+            most += 1;
+        }
+        for count in (counts.start..=most).rev() {
+            if let Some(end) = self.matches(at + count, rest, depth + 1)? {
+                return Ok(Some(end));
+            }
+        }
+        Ok(None)
+    }
+
+    fn shortest(
+        &mut self,
+        mut at: usize,
+        class: &[u8],
+        rest: &[u8],
+        depth: usize,
+    ) -> Result<Option<usize>, Failure> {
+        loop {
+            let end = self.matches(at, rest, depth + 1)?;
+            if end.is_some() || !self.fits(at, class)? {
+                return Ok(end);
+            }
+            at += 1;
+        }
+    }
+
+    fn open(
+        &mut self,
+        capture: Capture,
+        at: usize,
+        rest: &[u8],
+        depth: usize,
+    ) -> Result<Option<usize>, Failure> {
+        if self.captures.len() == CAPTURES_MAX {
+            return Err(Failure::Malformed("too many captures"));
+        }
+        self.captures.push(capture);
+        let end = self.matches(at, rest, depth + 1)?;
+        if end.is_none() {
+            self.captures.pop();
+        }
+        Ok(end)
+    }
+
+    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, Failure> {
+        let innermost = self.captures.iter().enumerate().rev().find_map(|(index, capture)| match capture {
+            Capture::Open(start) => Some((index, *start)),
+            Capture::Text(_) | Capture::Position(_) => None,
+        });
+        let (index, start) = innermost.ok_or(Failure::Malformed("invalid pattern capture"))?;
+        self.captures[index] = Capture::Text(start..at);
+        let end = self.matches(at, rest, depth + 1)?;
+        if end.is_none() {
+            self.captures[index] = Capture::Open(start);
+        }
+        Ok(end)
+    }
+
+    /// `%b()`.
+    fn balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, Failure> {
+        if self.text.get(at) != Some(&open) {
+            return Ok(None);
+        }
+        let mut unclosed = 1_usize;
+        for (offset, byte) in self.text.iter().enumerate().skip(at + 1) {
+            self.budget.spend(1)?;
+            unclosed = if *byte == close { unclosed - 1 } else { unclosed + usize::from(*byte == open) };
+            if unclosed == 0 {
+                return Ok(Some(offset + 1));
+            }
+        }
+        Ok(None)
+    }
+
+    /// `%f[set]`. Also returns the pattern after the set.
+    fn frontier<'p>(&self, at: usize, pattern: &'p [u8]) -> Result<(Option<usize>, &'p [u8]), Failure> {
+        if !pattern.starts_with(b"[") {
+            return Err(Failure::Malformed("missing '[' after '%f' in pattern"));
+        }
+        let (set, rest) = split_class(pattern)?;
+        self.budget.spend(set.len() as u64)?;
+        let has = |at: Option<usize>| is_in_class(*at.and_then(|at| self.text.get(at)).unwrap_or(&0), set);
+        Ok(((!has(at.checked_sub(1)) && has(Some(at))).then_some(at), rest))
+    }
+
+    /// `%1` to `%9`.
+    fn repeated(&self, at: usize, digit: u8) -> Result<Option<usize>, Failure> {
+        match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
+            Some(Capture::Text(range)) => {
+                self.budget.spend(range.len() as u64 / 256)?;
+                Ok(self.text[at..].starts_with(&self.text[range.clone()]).then_some(at + range.len()))
+            }
+            Some(Capture::Position(_)) => Ok(None),
+            Some(Capture::Open(_)) | None => Err(Failure::Malformed("invalid capture index")),
+        }
+    }
+}
+
+/// Splits off the first character class: a byte, an escape or a set.
+fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), Failure> {
+    let length = match pattern {
+        [b'%'] => return Err(Failure::Malformed("malformed pattern (ends with '%')")),
+        [b'%', ..] => 2,
+        [b'[', rest @ ..] => {
+            // The first member may be `]`.
+            let mut end = 1 + usize::from(rest.starts_with(b"^"));
+            loop {
+                let member = pattern.get(end).ok_or(Failure::Malformed("malformed pattern (missing ']')"))?;
+                end += 1 + usize::from(*member == b'%');
+                if pattern.get(end) == Some(&b']') {
+                    break end + 1;
+                }
+            }
+        }
+        _ => pattern.len().min(1),
+    };
+    Ok(pattern.split_at(length))
+}
+
+fn is_in_class(byte: u8, class: &[u8]) -> bool {
+    match class {
+        [b'.'] => true,
+        [b'%', letter] => is_in_escape(byte, *letter),
+        [b'[', b'^', members @ .., b']'] => !is_in_set(byte, members),
+        [b'[', members @ .., b']'] => is_in_set(byte, members),
+        _ => class == [byte],
+    }
+}
+
+fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
+    loop {
+        let is_member;
+        (is_member, members) = match members {
+            [] => return false,
+            [b'%', letter, rest @ ..] => (is_in_escape(byte, *letter), rest),
+            [low, b'-', high, rest @ ..] => ((*low..=*high).contains(&byte), rest),
+            [own, rest @ ..] => (*own == byte, rest),
+        };
+        if is_member {
+            return true;
+        }
+    }
+}
+
+fn is_in_escape(byte: u8, letter: u8) -> bool {
+    let is_in = match letter.to_ascii_lowercase() {
+        b'a' => byte.is_ascii_alphabetic(),
+        b'c' => byte.is_ascii_control(),
+        b'd' => byte.is_ascii_digit(),
+        b'l' => byte.is_ascii_lowercase(),
+        b'p' => byte.is_ascii_punctuation(),
+        b's' => byte.is_ascii_whitespace() || byte == 0x0b,
+        b'u' => byte.is_ascii_uppercase(),
+        b'w' => byte.is_ascii_alphanumeric(),
+        b'x' => byte.is_ascii_hexdigit(),
+        b'z' => byte == 0,
+        _ => return byte == letter,
+    };
+    is_in != letter.is_ascii_uppercase()
+}

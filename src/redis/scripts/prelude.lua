@@ -1,0 +1,199 @@
+-- Sets up the globals that a script sees, and runs the script. Returns true and its result, or false and an error reply.
+--
+-- The budget's hook runs only between Lua instructions. So a C function is kept only if its time is bounded by the state's
+-- memory. The others are charged beforehand, or replaced.
+
+local script, execute, search, spend, sha1hex = ...
+
+local error, rawget, select, tonumber, tostring, type = error, rawget, select, tonumber, tostring, type
+local c_pcall, c_unpack = pcall, unpack
+local c_find, format, c_rep, sub = string.find, string.format, string.rep, string.sub
+local concat, c_insert, c_remove, c_sort = table.concat, table.insert, table.remove, table.sort
+
+-- Removes all fields of a library but the named ones.
+local function keep(library, names)
+  for name in pairs(library) do
+    if not c_find(names, " " .. name .. " ", 1, true) then library[name] = nil end
+  end
+end
+
+keep(string, " byte char format len lower reverse sub upper ")
+keep(table, " concat getn maxn ")
+keep(_G, " _G _VERSION ARGV KEYS assert error getmetatable ipairs math next pairs rawequal rawget rawset select "
+  .. "setmetatable string table tonumber tostring type ")
+
+local function text(value)
+  if type(value) == "number" then return tostring(value) end
+  if type(value) ~= "string" then error("bad argument (string expected, got " .. type(value) .. ")", 3) end
+  return value
+end
+
+-- C converts a number outside this range to an arbitrary integer.
+local function integer(value)
+  local number = tonumber(value)
+  if not (number and number > -2 ^ 30 and number < 2 ^ 30) then error("bad argument (number out of range)", 3) end
+  return number
+end
+
+-- Errors
+
+-- An exhausted budget cannot be caught. As in Redis, an error reply is caught as its text.
+local function caught(ok, ...)
+  if ok then return true, ... end
+  spend(0)
+  local why = ...
+  if type(why) == "userdata" then return false, tostring(why) end
+  return false, type(why) == "table" and rawget(why, "err") or why
+end
+
+function pcall(...) return caught(c_pcall(...)) end
+
+local function handled(handler, ok, ...)
+  if ok then return true, ... end
+  return false, (select(2, caught(c_pcall(handler, ...))))
+end
+
+-- Lua's own would call the handler from within the hook, where no hook runs.
+function xpcall(body, handler) return handled(handler, caught(c_pcall(body))) end
+
+-- Tables
+
+function unpack(list, first, last) return c_unpack(list, integer(first or 1), integer(last or #list)) end
+
+function table.insert(list, ...)
+  if select("#", ...) == 2 then spend((#list - integer((...))) / 4) end
+  return c_insert(list, ...)
+end
+
+function table.remove(list, position)
+  if position then spend((#list - integer(position)) / 4) end
+  return c_remove(list, position)
+end
+
+function table.sort(list, is_less)
+  return c_sort(list, is_less and function(a, b) return is_less(a, b) end or function(a, b) return a < b end)
+end
+
+-- Strings
+
+function string.rep(part, count)
+  part = text(part)
+  return part == "" and "" or c_rep(part, integer(count))
+end
+
+local function checked(first, ...)
+  if first == false then error(..., 0) end
+  return first, ...
+end
+
+local function captures(subject, first, last, ...)
+  if not first then return nil end
+  if ... then return ... end
+  return sub(subject, first, last)
+end
+
+function string.find(subject, pattern, init, plain)
+  pattern = text(pattern)
+  return checked(search(text(subject), pattern, init or 1, plain or not c_find(pattern, "[%^$*+?.(%[%%%-]")))
+end
+
+function string.match(subject, pattern, init)
+  subject = text(subject)
+  return captures(subject, checked(search(subject, text(pattern), init or 1, false)))
+end
+
+function string.gmatch(subject, pattern)
+  subject, pattern = text(subject), text(pattern)
+  if sub(pattern, 1, 1) == "^" then pattern = "%" .. pattern end
+  local at = 1
+  local function advance(first, last, ...)
+    if not first then return end
+    at = last < first and first + 1 or last + 1
+    return captures(subject, first, last, ...)
+  end
+  return function()
+    if at <= #subject + 1 then return advance(checked(search(subject, pattern, at, false))) end
+  end
+end
+
+-- The replacement string of gsub, with %0 to %9 filled in.
+local function expand(template, whole, ...)
+  local parts, at = {}, 1
+  while true do
+    local escape = c_find(template, "%", at, true)
+    if not escape then return concat(parts) .. sub(template, at) end
+    local value = sub(template, escape + 1, escape + 1)
+    local index = tonumber(value)
+    if index then value = index == 0 and whole or select(index, ...) or error("invalid capture index", 0) end
+    parts[#parts + 1] = sub(template, at, escape - 1) .. value
+    at = escape + 2
+  end
+end
+
+local function replacement(with, whole, ...)
+  if type(with) == "table" then return with[...] or whole end
+  if type(with) == "function" then return with(...) or whole end
+  return expand(text(with), whole, ...)
+end
+
+function string.gsub(subject, pattern, with, most)
+  subject, pattern, most = text(subject), text(pattern), tonumber(most) or 1 / 0
+  if sub(pattern, 1, 1) == "^" and most > 1 then most = 1 end
+  local parts, copied, at, count = {}, 0, 1, 0
+  local function replace(first, last, ...)
+    if not first then return false end
+    local value = replacement(with, sub(subject, first, last), captures(subject, first, last, ...))
+    parts[#parts + 1] = sub(subject, copied + 1, first - 1) .. text(value)
+    copied, at, count = last, last < first and first + 1 or last + 1, count + 1
+    return true
+  end
+  while count + 1 <= most and at <= #subject + 1 and replace(checked(search(subject, pattern, at, false))) do end
+  return concat(parts) .. sub(subject, copied + 1), count
+end
+
+-- The library `redis`
+
+local function try(...)
+  local words, count = { ... }, select("#", ...)
+  if count == 0 then return { err = "ERR Please specify at least one argument for this redis lib call" } end
+  for at = 1, count do
+    if type(words[at]) == "number" then
+      words[at] = format("%.17g", words[at])
+    elseif type(words[at]) ~= "string" then
+      return { err = "ERR Lua redis lib command arguments must be strings or integers" }
+    end
+  end
+  return execute(words)
+end
+
+redis = {
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REDIS_VERSION = "7.0.0", REDIS_VERSION_NUM = 0x070000,
+  pcall = try,
+  call = function(...)
+    local reply = try(...)
+    if type(reply) == "table" and reply.err then error(reply) end
+    return reply
+  end,
+  error_reply = function(message)
+    message = text(message)
+    if sub(message, 1, 1) == "-" then message = sub(message, 2) end
+    return { err = c_find(message, " ", 1, true) and message or "ERR " .. message }
+  end,
+  status_reply = function(message) return { ok = text(message) } end,
+  sha1hex = function(value) return sha1hex(text(value)) end,
+  log = function() end,
+  replicate_commands = function() return true end,
+  setresp = function(version)
+    if version ~= 2 then error("raftmap's scripts use RESP2 alone", 2) end
+  end,
+}
+
+setmetatable(_G, {
+  __index = function(_, name) error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end,
+  __newindex = function() error("Attempt to modify a readonly table", 2) end,
+})
+
+local ok, result = c_pcall(script)
+if ok then return true, result end
+return false, type(result) == "table" and rawget(result, "err") or "ERR " .. tostring(result)

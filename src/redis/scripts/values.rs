@@ -1,0 +1,104 @@
+//! Conversions between Lua values and commands or replies, by Redis's rules for RESP2. A Lua value can refer to one string or
+//! table many times, so each part is charged to the draft before it is copied.
+
+use bytes::Bytes;
+use mlua::prelude::{Lua, LuaResult, LuaString, LuaTable, LuaValue};
+
+use super::budget::{Budget, Stopped};
+use crate::redis::draft::Draft;
+use crate::redis::resp::{Refusal, Reply, WORD_BYTES};
+
+/// The deepest nesting of tables in a script's reply.
+const DEPTH_MAX: usize = 32;
+/// The fields by which Redis marks a table as a type of RESP3.
+const RESP3_TYPES: [&str; 5] = ["double", "map", "set", "big_number", "verbatim_string"];
+
+/// Copies values out of Lua.
+pub(super) struct Reader<'a> {
+    pub(super) draft: &'a mut Draft,
+    pub(super) budget: &'a Budget,
+}
+
+impl Reader<'_> {
+    /// The arguments of `redis.call`.
+    pub(super) fn words(&mut self, words: &LuaTable) -> LuaResult<Vec<Bytes>> {
+        words.sequence_values::<LuaString>().map(|word| self.bytes(&word?)).collect()
+    }
+
+    /// What a script has returned.
+    pub(super) fn reply(&mut self, value: &LuaValue, depth: usize) -> LuaResult<Reply> {
+        self.charge(0)?;
+        Ok(match value {
+            LuaValue::Boolean(true) => Reply::Integer(1),
+            LuaValue::Integer(number) => Reply::count(*number),
+            LuaValue::Number(number) => Reply::Integer(*number as i64),
+            LuaValue::String(text) => Reply::Bulk(self.bytes(text)?),
+            LuaValue::Table(table) => self.table(table, depth)?,
+            _ => Reply::Nil,
+        })
+    }
+
+    fn table(&mut self, table: &LuaTable, depth: usize) -> LuaResult<Reply> {
+        if depth == DEPTH_MAX {
+            return Err(mlua::Error::runtime(format!("a script's reply nests {DEPTH_MAX} tables at most")));
+        }
+        if let LuaValue::String(text) = table.raw_get("err")? {
+            return Ok(Reply::Error(Refusal(self.line(&text)?)));
+        }
+        if let LuaValue::String(text) = table.raw_get("ok")? {
+            return Ok(Reply::ScriptStatus(self.line(&text)?));
+        }
+        for name in RESP3_TYPES {
+            if !table.raw_get::<LuaValue>(name)?.is_nil() {
+                return Err(mlua::Error::runtime(format!("a script cannot return RESP3's type '{name}'")));
+            }
+        }
+        let mut items = Vec::new();
+        loop {
+            match table.raw_get(items.len() + 1)? {
+                LuaValue::Nil => return Ok(Reply::Array(items)),
+                item => items.push(self.reply(&item, depth + 1)?),
+            }
+        }
+    }
+
+    pub(super) fn line(&mut self, text: &LuaString) -> LuaResult<String> {
+        Ok(String::from_utf8_lossy(&self.bytes(text)?).into())
+    }
+
+    fn bytes(&mut self, text: &LuaString) -> LuaResult<Bytes> {
+        let bytes = text.as_bytes();
+        self.charge(bytes.len())?;
+        Ok(Bytes::copy_from_slice(&bytes))
+    }
+
+    fn charge(&mut self, bytes: usize) -> Result<(), Stopped> {
+        self.draft.charge(WORD_BYTES + bytes).map_err(|_| self.budget.stop(Stopped::Size))?;
+        self.budget.spend(1)
+    }
+}
+
+/// What `redis.pcall` returns.
+pub(super) fn to_lua(lua: &Lua, reply: &Reply) -> LuaResult<LuaValue> {
+    let field = |name: &str, text: &str| lua.create_table_from([(name, text)]).map(LuaValue::Table);
+    match reply {
+        Reply::Status(text) => field("ok", text),
+        Reply::ScriptStatus(text) => field("ok", text),
+        Reply::Error(Refusal(text)) => field("err", text),
+        Reply::Integer(number) => Ok(LuaValue::Number(*number as f64)),
+        Reply::Bulk(bytes) => lua.create_string(bytes).map(LuaValue::String),
+        Reply::Nil | Reply::NilArray => Ok(LuaValue::Boolean(false)),
+        Reply::Array(items) | Reply::Map(items) | Reply::Push(items) => {
+            let table = lua.create_table()?;
+            items.iter().try_for_each(|item| table.raw_push(to_lua(lua, item)?))?;
+            Ok(LuaValue::Table(table))
+        }
+    }
+}
+
+/// `KEYS` or `ARGV`.
+pub(super) fn strings(lua: &Lua, words: &[Bytes]) -> LuaResult<LuaTable> {
+    let table = lua.create_table()?;
+    words.iter().try_for_each(|word| table.raw_push(lua.create_string(word)?))?;
+    Ok(table)
+}

@@ -1,0 +1,73 @@
+//! `SENTINEL`, so that a client finds another member when its own has died. Every member serves every command, so each one is a
+//! sentinel that names itself as the master, for as long as it reaches a quorum.
+
+use std::net::SocketAddr;
+
+use super::commands::Command;
+use super::resp::{Outcome, Refusal, Reply, refusal, upper};
+use crate::Address;
+
+/// The name of the one master.
+const MASTER: &str = "raftmap";
+
+/// The host and port at which a client reaches this listener.
+#[derive(Clone, Debug)]
+pub(super) struct Endpoint {
+    host: String,
+    port: u16,
+}
+
+impl Endpoint {
+    pub(super) fn of(address: &Address) -> Option<Self> {
+        let (host, port) = address.as_str().rsplit_once(':')?;
+        Some(Self { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? })
+    }
+}
+
+impl From<SocketAddr> for Endpoint {
+    fn from(address: SocketAddr) -> Self {
+        Self { host: address.ip().to_canonical().to_string(), port: address.port() }
+    }
+}
+
+/// Without a quorum, each reply is the one that makes clients ask their next sentinel.
+pub(super) fn sentinel(command: &Command, own: &Endpoint, quorum: Result<(), Refusal>) -> Outcome {
+    let ([verb], words) = command.first()?;
+    match (upper(verb).as_str(), words) {
+        ("GET-MASTER-ADDR-BY-NAME", [name]) if name == MASTER && quorum.is_ok() => {
+            Ok(Reply::Array(vec![Reply::text(own.host.clone()), Reply::text(own.port.to_string())]))
+        }
+        ("GET-MASTER-ADDR-BY-NAME", [_]) => Ok(Reply::NilArray),
+        ("MASTERS", []) => Ok(Reply::Array(vec![master(own, quorum.is_ok())])),
+        ("MASTER" | "SENTINELS" | "REPLICAS" | "SLAVES", [name]) if name != MASTER => {
+            Err(refusal(format!("No such master with that name: the master's name is '{MASTER}'")))
+        }
+        ("MASTER", [_]) => quorum.map(|()| master(own, true)),
+        ("SENTINELS" | "REPLICAS" | "SLAVES", [_]) => quorum.map(|()| Reply::Array(Vec::new())),
+        (verb, _) => Err(refusal(format!(
+            "unknown subcommand or wrong number of arguments for '{verb}': raftmap knows SENTINEL GET-MASTER-ADDR-BY-NAME, \
+             MASTERS, MASTER, SENTINELS, REPLICAS"
+        ))),
+    }
+}
+
+fn master(own: &Endpoint, is_up: bool) -> Reply {
+    let fields = [
+        ("name", MASTER),
+        ("ip", &own.host),
+        ("port", &own.port.to_string()),
+        ("runid", ""),
+        ("flags", if is_up { "master" } else { "s_down,o_down,master" }),
+        ("role-reported", "master"),
+        ("num-slaves", "0"),
+        ("num-other-sentinels", "0"),
+        ("quorum", "1"),
+    ];
+    Reply::Map(
+        fields
+            .iter()
+            .flat_map(|(name, value)| [name, value])
+            .map(|word| Reply::text(word.to_string()))
+            .collect(),
+    )
+}

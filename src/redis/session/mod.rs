@@ -1,0 +1,244 @@
+//! Per-connection state, and the dispatch of commands to their handlers.
+
+mod login;
+mod multi;
+mod pipeline;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use tokio::time::Instant;
+
+use self::multi::Multi;
+use super::commands::{Command, Kind};
+use super::events::Subscriptions;
+use super::resp::{OK, Outcome, Refusal, Reply, Version, number, refusal};
+use super::sentinel::{Endpoint, sentinel};
+use super::store::{DEADLINE, Store, Watched};
+use super::{Server, keyspace, server_info};
+
+/// The size limit of one command, and of all commands queued by `MULTI`.
+const COMMAND_BYTES_MAX: usize = 4 << 20;
+/// The limit on unread reply bytes. Beyond it the connection is closed.
+const OUTPUT_MAX: usize = 32 << 20;
+/// Replaces both limits above until the client has authenticated.
+const STRANGER_BYTES_MAX: usize = 16 << 10;
+
+pub(super) struct Session {
+    server: Arc<Server>,
+    id: i64,
+    own: Endpoint,
+    name: Option<Bytes>,
+    standing: Standing,
+    version: Version,
+    /// An index into `server.stores`.
+    database: usize,
+    watched: Watched,
+    multi: Option<Multi>,
+    /// Parsed commands to execute one by one before more input is parsed.
+    singly: VecDeque<Result<Command, Refusal>>,
+    /// The deadline of the next reply.
+    end: Instant,
+    /// Set by a timeout: until this time, the rest of the pipeline is refused.
+    late_until: Option<Instant>,
+    pub(super) subscriptions: Subscriptions,
+    /// Replies that have not been sent yet.
+    pub(super) output: BytesMut,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Stranger,
+    In,
+    Closed,
+}
+
+impl Session {
+    pub(super) fn new(server: Arc<Server>, id: i64, own: Endpoint) -> Self {
+        Self {
+            id,
+            own,
+            name: None,
+            standing: if server.access.password.is_some() { Standing::Stranger } else { Standing::In },
+            version: Version::Two,
+            database: 0,
+            watched: Watched::default(),
+            multi: None,
+            singly: VecDeque::new(),
+            end: Instant::now() + DEADLINE,
+            late_until: None,
+            subscriptions: Subscriptions::new(server.stores[0].database.audience.clone()),
+            output: BytesMut::new(),
+            server,
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.standing != Standing::Closed
+    }
+
+    pub(super) fn is_in(&self) -> bool {
+        self.standing == Standing::In
+    }
+
+    fn store(&self) -> &Store {
+        &self.server.stores[self.database]
+    }
+
+    async fn run(&mut self, command: Result<Command, Refusal>) {
+        match command.and_then(|command| self.admit(command)) {
+            Ok(Some(command)) => match self.carry_out(command).await {
+                Ok(replies) => self.reply_all(replies),
+                Err(refusal) => {
+                    self.note_failure(&refusal);
+                    self.reply(Reply::Error(refusal));
+                }
+            },
+            Ok(None) => self.reply(Reply::Status("QUEUED")),
+            Err(refusal) => {
+                self.multi.iter_mut().for_each(Multi::spoil);
+                self.reply(Reply::Error(refusal));
+            }
+        }
+        self.end = Instant::now() + DEADLINE;
+    }
+
+    /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
+    fn admit(&mut self, command: Command) -> Result<Option<Command>, Refusal> {
+        let (name, is_in, only_listens) = (command.name, self.is_in(), self.only_listens());
+        let lacks_lua = command.kind.needs_lua() && !self.store().runs_scripts();
+        let leaves_database = matches!(command.kind, Kind::Select)
+            && self.selected(&command).is_ok_and(|database| database != self.database);
+        match (command.kind, &mut self.multi) {
+            (Kind::Quit | Kind::Reset, _) | (Kind::Auth | Kind::Hello, None) => {}
+            _ if !is_in => return Err(Refusal("NOAUTH Authentication required.".into())),
+            (Kind::Subscribe(_) | Kind::Unsubscribe(_) | Kind::Ping, None) => {}
+            _ if only_listens => return Err(refusal(format!("'{name}' is not allowed while subscribed"))),
+            _ if lacks_lua => {
+                return Err(refusal(format!(
+                    "unknown command '{name}': this listener runs no scripts; take a lock by SET key token NX PX ms, release it \
+                     by DELEX key IFEQ token"
+                )));
+            }
+            (_, multi) if leaves_database && (multi.is_some() || !self.watched.versions.is_empty()) => {
+                return Err(refusal("raftmap cannot change the database after WATCH or MULTI"));
+            }
+            (_, None) | (Kind::Multi | Kind::Exec | Kind::Discard | Kind::Watch, _) => {}
+            (_, Some(multi)) => return multi.queue(command).map(|()| None),
+        }
+        Ok(Some(command))
+    }
+
+    /// RESP2 cannot distinguish a reply from a pushed message, so a subscribed client is restricted.
+    fn only_listens(&self) -> bool {
+        self.version == Version::Two && !self.subscriptions.is_empty()
+    }
+
+    async fn carry_out(&mut self, mut command: Command) -> Result<Vec<Reply>, Refusal> {
+        let reply = match command.kind {
+            Kind::Read(_) | Kind::Write(_) | Kind::Eval => self.in_time()?.one(&command, self.end).await?,
+            Kind::Script => self.store().one(&command, self.end).await?,
+            Kind::Local(run) => run(&command)?,
+            Kind::Dbsize => Reply::count(keyspace::size(&self.in_time()?.clerk).await?),
+            Kind::Keys => keyspace::keys(&self.in_time()?.clerk, &command).await?,
+            Kind::Scan => keyspace::scan(&self.in_time()?.clerk, &self.server.cursors, &command).await?,
+            Kind::Flush => self.flush(&command).await?,
+            Kind::Watch => self.watch(command.args).await?,
+            Kind::Unwatch => self.unwatch(),
+            Kind::Multi => self.multi()?,
+            Kind::Exec => self.exec(&command).await?,
+            Kind::Discard => self.discard()?,
+            Kind::Subscribe(topic) => {
+                self.in_time()?;
+                return self.subscriptions.add(&self.server.stores[0].clerk, topic, &command.args).await;
+            }
+            Kind::Unsubscribe(topic) => return Ok(self.subscriptions.remove(topic, command.args)),
+            Kind::Ping if self.only_listens() => {
+                self.quorum().await?;
+                Reply::Array(vec![Reply::text("pong"), Reply::Bulk(command.args.pop().unwrap_or_default())])
+            }
+            Kind::Ping => self.quorum().await.and(server_info::ping(&command))?,
+            Kind::Info => self.info(&command).await?,
+            Kind::Role => self.quorum().await.map(|()| server_info::role())?,
+            Kind::Sentinel => {
+                let quorum = self.quorum().await;
+                sentinel(&command, &self.own, quorum)?
+            }
+            Kind::Select => {
+                self.database = self.selected(&command)?;
+                OK
+            }
+            Kind::Config => server_info::config(&command, self.server.stores.len())?,
+            Kind::Auth => self.auth(&command.args)?,
+            Kind::Hello => self.hello(&command.args)?,
+            Kind::Client => self.client(&command)?,
+            Kind::Reset => {
+                let fresh = Self::new(self.server.clone(), self.id, self.own.clone());
+                *self = Self { output: std::mem::take(&mut self.output), ..fresh };
+                Reply::Status("RESET")
+            }
+            Kind::Quit => {
+                self.reply(OK);
+                self.standing = Standing::Closed;
+                return Ok(Vec::new());
+            }
+        };
+        Ok(vec![reply])
+    }
+
+    /// The database that `SELECT` names.
+    fn selected(&self, command: &Command) -> Result<usize, Refusal> {
+        let ([database], _) = command.first()?;
+        let database = usize::try_from(number(database)?).ok().filter(|at| *at < self.server.stores.len());
+        database.ok_or_else(|| refusal("DB index is out of range: each --redis-prefix makes one database"))
+    }
+
+    async fn flush(&mut self, command: &Command) -> Outcome {
+        let own = std::slice::from_ref(self.in_time()?);
+        for store in if command.name == "FLUSHALL" { &self.server.stores } else { own } {
+            keyspace::flush(&store.clerk, command).await?;
+        }
+        Ok(OK)
+    }
+
+    async fn quorum(&mut self) -> Result<(), Refusal> {
+        self.in_time()?;
+        let confirmed = self.server.health.confirm(self.end).await;
+        confirmed.map_err(Refusal::from).inspect_err(|refusal| self.note_failure(refusal))
+    }
+
+    async fn info(&mut self, command: &Command) -> Outcome {
+        let has_quorum = self.quorum().await.is_ok();
+        server_info::info(command, &self.server.stores, has_quorum).await
+    }
+
+    /// Pushes messages. If some were missed, closes the connection, as the protocol has no other way to report a gap.
+    pub(super) fn announce(&mut self, messages: Option<Vec<[Bytes; 2]>>) {
+        match messages {
+            Some(messages) => {
+                messages.iter().for_each(|message| self.reply_all(self.subscriptions.pushes(message)))
+            }
+            None => self.close(refusal("messages or keyspace events were missed: read the keys again")),
+        }
+    }
+
+    fn reply_all(&mut self, replies: Vec<Reply>) {
+        replies.into_iter().for_each(|reply| self.reply(reply));
+    }
+
+    fn reply(&mut self, reply: Reply) {
+        if self.is_open() {
+            reply.write(self.version, &mut self.output);
+        }
+        if self.output.len() > if self.is_in() { OUTPUT_MAX } else { STRANGER_BYTES_MAX } {
+            self.close(refusal("unknown outcome: too many replies wait to be read, send less at once"));
+        }
+    }
+
+    fn close(&mut self, why: Refusal) {
+        if std::mem::replace(&mut self.standing, Standing::Closed) != Standing::Closed {
+            Reply::Error(why).write(self.version, &mut self.output);
+        }
+    }
+}

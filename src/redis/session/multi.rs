@@ -1,0 +1,111 @@
+//! Transactions: `WATCH`, `MULTI`, `EXEC` and `DISCARD`.
+
+use bytes::Bytes;
+
+use super::{COMMAND_BYTES_MAX, Session};
+use crate::redis::commands::{Command, Kind};
+use crate::redis::resp::{OK, Outcome, Refusal, Reply, refusal};
+use crate::redis::server_info;
+use crate::redis::store::Watched;
+
+const WATCHED_MAX: usize = 512;
+
+#[derive(Default)]
+pub(super) struct Multi {
+    commands: Vec<Command>,
+    bytes: usize,
+    /// A command was rejected, so `EXEC` aborts.
+    is_spoiled: bool,
+}
+
+impl Multi {
+    pub(super) fn queue(&mut self, command: Command) -> Result<(), Refusal> {
+        let on_draft =
+            command.kind.is_drafted() || matches!(command.kind, Kind::Local(_) | Kind::Ping | Kind::Script);
+        let on_session =
+            matches!(command.kind, Kind::Unwatch | Kind::Select | Kind::Config | Kind::Info | Kind::Client);
+        if !on_draft && !on_session {
+            return Err(refusal(format!("raftmap cannot run '{}' inside MULTI", command.name)));
+        }
+        self.bytes = self.bytes.saturating_add(command.memory());
+        if self.bytes > COMMAND_BYTES_MAX {
+            return Err(refusal("the commands of a transaction have 4 MiB at most"));
+        }
+        self.commands.push(command);
+        Ok(())
+    }
+
+    pub(super) fn spoil(&mut self) {
+        self.is_spoiled = true;
+    }
+}
+
+impl Session {
+    pub(super) async fn watch(&mut self, keys: Vec<Bytes>) -> Outcome {
+        if self.multi.is_some() {
+            return Err(refusal("WATCH inside MULTI is not allowed"));
+        }
+        // A pipelined `EXEC` may follow a failed `WATCH`, and must abort: no key has this version.
+        self.read_versions(keys).await.inspect_err(|_| _ = self.watched.versions.insert("-".into(), u64::MAX))
+    }
+
+    async fn read_versions(&mut self, keys: Vec<Bytes>) -> Outcome {
+        if self.watched.versions.len() + keys.len() > WATCHED_MAX {
+            return Err(refusal(format!("a connection watches {WATCHED_MAX} keys at most")));
+        }
+        let store = self.in_time()?;
+        let bound = self.watched.clerk.clone().unwrap_or_else(|| store.root.with_one_cluster());
+        let clerk = bound.within(&store.database.prefix);
+        self.watched.clerk = Some(bound);
+        let (_, found) = clerk.get_many(&keys).await?;
+        for (key, found) in keys.into_iter().zip(found) {
+            self.watched.versions.entry(key).or_insert(found.map_or(0, |found| found.version));
+        }
+        Ok(OK)
+    }
+
+    pub(super) fn unwatch(&mut self) -> Reply {
+        self.watched = Watched::default();
+        OK
+    }
+
+    pub(super) fn multi(&mut self) -> Outcome {
+        if self.multi.is_some() {
+            return Err(refusal("MULTI calls can not be nested"));
+        }
+        self.multi = Some(Multi::default());
+        Ok(OK)
+    }
+
+    pub(super) fn discard(&mut self) -> Outcome {
+        self.multi.take().map(|_| self.unwatch()).ok_or_else(|| refusal("DISCARD without MULTI"))
+    }
+
+    pub(super) async fn exec(&mut self, exec: &Command) -> Outcome {
+        if !exec.args.is_empty() {
+            (self.multi, self.watched) = Default::default();
+            return Err(Refusal(
+                "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
+                    .into(),
+            ));
+        }
+        let multi = self.multi.take().ok_or_else(|| refusal("EXEC without MULTI"))?;
+        let watched = std::mem::take(&mut self.watched);
+        if multi.is_spoiled {
+            return Err(Refusal("EXECABORT Transaction discarded because of previous errors.".into()));
+        }
+        let Some(mut replies) = self.in_time()?.exec(&multi.commands, &watched, self.end).await? else {
+            return Ok(Reply::NilArray);
+        };
+        for (command, reply) in multi.commands.iter().zip(&mut replies) {
+            *reply = Reply::from(match command.kind {
+                Kind::Select => self.selected(command).map(|_| OK),
+                Kind::Config => server_info::config(command, self.server.stores.len()),
+                Kind::Info => self.info(command).await,
+                Kind::Client => self.client(command),
+                _ => continue,
+            });
+        }
+        Ok(Reply::Array(replies))
+    }
+}

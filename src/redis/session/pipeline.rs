@@ -1,0 +1,122 @@
+//! Pipelines. Adjacent commands on keys share one transaction, and so one fsync. Once a command has waited out its deadline,
+//! those that were sent behind it are refused at once, so that the client waits for one deadline and not for one each.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::time::Instant;
+
+use super::{COMMAND_BYTES_MAX, STRANGER_BYTES_MAX, Session};
+use crate::Error;
+use crate::redis::commands::Command;
+use crate::redis::resp::{Parser, Refusal, Reply, refusal};
+use crate::redis::store::{COMMIT_LEAST, DEADLINE, Store};
+
+/// The most pipelined commands that are batched into one transaction.
+const GATHERED_MAX: usize = 256;
+/// Replies are flushed after this time or `TURN_BYTES`, because a client that gets no reply resends its whole pipeline.
+const TURN: Duration = Duration::from_millis(100);
+const TURN_BYTES: usize = 1 << 20;
+/// The longest time for which commands are refused after a timeout, for a client that never pauses.
+const LATE_MAX: Duration = DEADLINE;
+
+impl Session {
+    /// Executes the complete commands in `input` for one [`TURN`]. Returns whether more may remain.
+    pub(in crate::redis) async fn take(&mut self, parser: &mut Parser, input: &mut BytesMut) -> bool {
+        let (mut gathered, replied) = (Vec::new(), self.output.len());
+        let begun = Instant::now();
+        self.end = begun + DEADLINE;
+        while self.is_open() {
+            if begun.elapsed() > TURN && gathered.is_empty() || self.output.len() > replied + TURN_BYTES {
+                return true;
+            }
+            if let Some(command) = self.singly.pop_front() {
+                self.run(command).await;
+                continue;
+            }
+            let next = parser.next(input, if self.is_in() { COMMAND_BYTES_MAX } else { STRANGER_BYTES_MAX });
+            match next.map(|words| words.map(Command::of)) {
+                Ok(Some(Ok(command))) if self.may_gather(&command) && gathered.len() < GATHERED_MAX => {
+                    gathered.push(command)
+                }
+                next => {
+                    self.run_gathered(std::mem::take(&mut gathered)).await;
+                    match next {
+                        Ok(Some(command)) => self.singly.push_back(command),
+                        Ok(None) if self.singly.is_empty() => return false,
+                        Ok(None) => {}
+                        Err(malformed) => {
+                            while let Some(command) = self.singly.pop_front()
+                                && self.is_open()
+                            {
+                                self.run(command).await;
+                            }
+                            self.close(refusal(malformed));
+                        }
+                    }
+                }
+            }
+        }
+        false
+    }
+
+    fn may_gather(&self, command: &Command) -> bool {
+        let is_plain =
+            self.is_in() && self.multi.is_none() && self.subscriptions.is_empty() && !self.is_late();
+        is_plain && command.kind.is_drafted() && (!command.kind.needs_lua() || self.store().runs_scripts())
+    }
+
+    /// Executes a batch in one transaction. If the transaction is rejected, the commands run one by one.
+    async fn run_gathered(&mut self, commands: Vec<Command>) {
+        let replies = match commands.len() {
+            ..2 => None,
+            count => match self.store().batch(&commands, self.end).await {
+                Ok(replies) => Some(replies),
+                Err(
+                    Error::TooLarge(_)
+                    | Error::Undone(_)
+                    | Error::Contended
+                    | Error::Unsupported(_)
+                    | Error::QuotaExceeded { .. }
+                    | Error::NoSpace,
+                ) if !self.is_nearly_over() => None,
+                Err(error) => {
+                    let refusal = Refusal::from(error);
+                    self.note_failure(&refusal);
+                    Some(vec![Reply::Error(refusal); count])
+                }
+            },
+        };
+        let Some(replies) = replies else { return self.singly.extend(commands.into_iter().map(Ok)) };
+        self.reply_all(replies);
+        self.end = Instant::now() + DEADLINE;
+    }
+
+    fn is_nearly_over(&self) -> bool {
+        Instant::now() + COMMIT_LEAST > self.end
+    }
+
+    /// Starts refusing the rest of the pipeline if the failure is a timeout.
+    pub(super) fn note_failure(&mut self, Refusal(why): &Refusal) {
+        if self.is_nearly_over() && (why.contains("TRYAGAIN") || why.contains("unknown outcome")) {
+            self.late_until = Some(Instant::now() + LATE_MAX);
+        }
+    }
+
+    pub(in crate::redis) fn is_late(&self) -> bool {
+        self.late_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// All input that has arrived is answered.
+    pub(in crate::redis) fn end_pipeline(&mut self) {
+        self.late_until = None;
+    }
+
+    /// The selected database, for a command that needs the cluster.
+    pub(super) fn in_time(&self) -> Result<&Store, Refusal> {
+        match self.is_late() {
+            true => Err(Refusal("TRYAGAIN not done: an earlier command of this pipeline timed out".into())),
+            false => Ok(self.store()),
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The writes of a pipeline share commits.
+
+use super::{connect, start, start_three};
+
+#[test]
+fn every_kind_of_write_shares_a_log_entry() {
+    let (alone, port) = start(&[]);
+    let index = || {
+        let stored = alone.call(&["put", "index", "", "--json"]).code(0);
+        serde_json::from_str::<serde_json::Value>(stored.text()).unwrap()["version"].as_u64().unwrap()
+    };
+    let writes =
+        "PSETEX # 900000 1\nINCR #\nGET #\nEXPIRE # 900\nEXISTS #\nAPPEND # 0\nMSET # 1\nPUBLISH # x\n";
+    let writes: String = (0..10).map(|n| writes.replace('#', &format!("k{n}"))).collect();
+    let mut client = connect(&port);
+    let before = index();
+    let replies =
+        client.ask(&format!("{writes}EVAL \"return redis.call('incr', KEYS[1])\" 1 k0\n{writes}PING"));
+    let usual = "+OK :2 $1 2 :1 :1 :2 +OK :0 ".repeat(10);
+    assert_eq!(replies, format!("{usual}:2 {usual}+PONG"));
+    let entries = index() - before;
+    assert!(entries < 15, "{entries} entries for 121 writes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_increments_of_one_key_on_every_member_all_count() {
+    let (cluster, ports) = start_three().await;
+    let count = |port: String| {
+        std::thread::spawn(move || {
+            let mut client = connect(&port);
+            [(); 10].map(|()| client.ask(&["INCR n"; 10].join("\n"))).join(" ")
+        })
+    };
+    let replies = ports.map(count).map(|thread| thread.join().unwrap()).join(" ");
+    let done = replies.split(' ').filter(|word| word.starts_with(':')).count();
+    let sum: usize = cluster.call(&["get", "n"]).text().parse().unwrap();
+    let unknown = replies.matches("unknown outcome").count();
+    assert!(done > 200 && (done..=done + unknown).contains(&sum), "{sum} of {replies}");
+}

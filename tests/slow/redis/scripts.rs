@@ -1,0 +1,98 @@
+//! Scripts: atomicity over members, and the limits of the sandbox. `tools` compares their replies with a real server's.
+
+use super::{connect, start, start_three};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_script_that_reads_and_writes_loses_no_update_on_any_member() {
+    let (cluster, ports) = start_three().await;
+    let count = |port: &String| {
+        let mut client = connect(port);
+        let add = "return redis.call('set', KEYS[1], redis.call('get', KEYS[1]) + 1)";
+        std::thread::spawn(move || [(); 20].map(|()| client.call(&["EVAL", add, "1", "n"])))
+    };
+    let threads: Vec<_> = ports.iter().chain(&ports).map(count).collect();
+    let replies: Vec<String> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
+    let [done, unknown] =
+        ["+OK", "unknown outcome"].map(|words| replies.iter().filter(|reply| reply.contains(words)).count());
+    let sum: usize = cluster.call(&["get", "n"]).text().parse().unwrap();
+    assert!(done > 60 && (done..=done + unknown).contains(&sum), "{sum} of {replies:?}");
+}
+
+#[test]
+fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
+    let (_alone, port) = start(&[]);
+    let mut client = connect(&port);
+    let mut check = |script: &str, says: &str| {
+        let script = format!("redis.call('set', 'k', 1) redis.call('publish', 'c', 1) {script}");
+        let reply = client.call(&["EVAL", &script, "0"]);
+        // On a busy machine, the limit on time may come before any other.
+        let is_late = reply.contains("stopped after 500ms");
+        assert!(reply.starts_with("-ERR") && (reply.contains(says) || is_late), "{script}: {reply}");
+        assert_eq!(client.ask("EXISTS k"), ":0", "{script}");
+    };
+    check("error('mine')", "mine");
+    check("redis.call('lpush', 'l', 1)", "raftmap holds strings");
+    check("redis.call('flushall')", "inside a script");
+    check("redis.call('eval', 'return 1', 0)", "inside a script");
+    for endless in [
+        "while true do end",
+        "while true do pcall(function() while true do end end) end",
+        "while true do xpcall(function() while true do end end, function() while true do end end) end",
+        "('a'):rep(50):find(('a*'):rep(50) .. 'b')",
+        "local s = ('a'):rep(2^20) s:find(('a'):rep(2^19) .. 'b', 1, true)",
+        "while true do (''):rep(2^29) end",
+        "table.insert({}, -2^29, 1)",
+        "local s, t = ('a'):rep(2^18), {} for n = 1, 1e5 do t[n] = s end table.sort(t)",
+        "local s = ('a'):rep(2^16) while true do s:upper() end",
+    ] {
+        check(&format!("do {endless} end"), "was stopped after");
+    }
+    check("local s = 'x' while true do s = s .. s end", "32 MiB of memory");
+    check("local t = {} for n = 1, 1e6 do t[n] = ('x'):rep(999) .. n end", "32 MiB of memory");
+    check("local function f() return 1 + f() end f()", "stack overflow");
+    check(
+        "local function f() return ('x'):gsub('x', function() return (assert(pcall(f))) end) end f()",
+        "stack overflow",
+    );
+    check("return ('a'):rep(1e5):find(('a?'):rep(1e5))", "pattern too complex");
+    check("return unpack({}, -2, 2^31 - 1)", "out of range");
+    check("local t = {} t[1] = t return t", "nests 32 tables");
+    check("local t = {('x'):rep(999)} for n = 1, 30 do t = {t, t} end return t", "16 MiB");
+    check("local s = ('x'):rep(1e6) for n = 1, 99 do redis.call('set', s, '') end", "16 MiB");
+    check("for n = 1, 2000 do redis.call('set', n, '') end", "over the limit of 1024");
+    check(&" ".repeat(70_000), "64 KiB");
+}
+
+#[test]
+fn a_script_has_no_files_modules_bytecode_or_leftovers() {
+    let (_alone, port) = start(&[]);
+    let mut client = connect(&port);
+    let mut eval = |script: &str| client.call(&["EVAL", script, "0"]);
+    let names = "local all = {} for name in pairs(LIBRARY) do all[#all + 1] = name end table.sort(all) \
+                 return {ok = table.concat(all, ' ')}";
+    assert_eq!(
+        eval(&names.replace("LIBRARY", "_G")),
+        "+ARGV KEYS _G _VERSION assert error getmetatable ipairs math next pairs pcall rawequal rawget rawset redis select \
+         setmetatable string table tonumber tostring type unpack xpcall"
+    );
+    assert_eq!(
+        eval(&names.replace("LIBRARY", "getmetatable('').__index")),
+        "+byte char find format gmatch gsub len lower match rep reverse sub upper"
+    );
+    assert!(eval("\x1bLuaQ\0").contains("binary chunk"));
+    assert_eq!(eval("rawset(_G, 'left', 1) string.len = nil return 1"), ":1");
+    assert_eq!(eval("return {('x'):len(), rawget(_G, 'left')}"), "*1 :1");
+}
+
+#[test]
+fn the_cache_evicts_the_script_that_was_used_longest_ago() {
+    let (_alone, port) = start(&[]);
+    let mut client = connect(&port);
+    let [used, unused] =
+        ["return 1", "return 2"].map(|script| client.call(&["SCRIPT", "LOAD", script])[4..].to_owned());
+    for n in 0..140 {
+        client.call(&["SCRIPT", "LOAD", &format!("return {n} --{}", "x".repeat(64_000))]);
+        client.check(&format!("EVALSHA {used} 0"), ":1");
+    }
+    client.check(&format!("EVALSHA {unused} 0"), "-NOSCRIPT");
+}
