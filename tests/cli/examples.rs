@@ -53,8 +53,7 @@ fn a_killed_workers_job_is_given_to_another() {
     drop(first);
     let (second, _third) = (map.example("queue"), map.example("queue"));
     second.says("working on");
-    let done =
-        map.call(&["watch", "queue/done/", "--after", "0", "--limit", "9", "--timeout", "30s"]).code(0);
+    let done = map.call(&["watch", "queue/done/", "--after", "0", "--limit", "9"]).code(0);
     let mut results: Vec<_> =
         done.text().lines().map(|line| line.split('\t').skip(2).collect::<Vec<_>>()).collect();
     results.sort();
