@@ -27,7 +27,7 @@ impl Clerk {
     /// assert!(primary.holder().is_none());
     /// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
     /// let _elected = lease.campaign("primary", "10.0.0.7:80").await?;
-    /// assert_eq!(primary.changed().await?.ok_or("nobody")?.value, "10.0.0.7:80");
+    /// assert_eq!(primary.changed().await?.ok_or("no holder")?.value, "10.0.0.7:80");
     /// # Ok(()) }
     /// ```
     ///

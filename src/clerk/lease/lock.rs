@@ -101,7 +101,7 @@ impl Lease {
 
     /// Stores `value` under `key` if that is absent, and ties the key to this lease. `None`: the key exists. The key is held
     /// like a lock, and removed when the lock is released or the lease expires. A put or delete of the key loses the
-    /// lock, and nobody else may change its TTL.
+    /// lock, and only the lease may change its TTL.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
