@@ -61,6 +61,7 @@ fn worlds_with_packs() {
     let usual = [
         "a pack held several requests",
         "a write batch held several writes",
+        "a client with write batches called a released server",
         "a write batch was split into single calls",
         "a voter that keeps no leadership began a transfer",
     ];

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, ServerInfo};
 use raftmap::kv::{Command, Owner, Reply};
-use raftmap::wire::client::{Answer, Ask, Query, Request, Response, decode_request, encode_request};
+use raftmap::wire::client::{
+    Answer, Ask, NodeCluster, Query, Request, Response, decode_request, encode_request,
+};
 use raftmap::wire::pack;
 
 use crate::dice::Dice;
@@ -197,9 +199,8 @@ impl World {
         self.clients[client].links.insert(server, connection);
         let info = self.server_info(node);
         self.clients[client].told.insert(server, info);
-        // Every other client is of an earlier release. Simulated members of earlier releases still tell their cluster id.
-        let batches = self.setup.packs.is_some() && client.is_multiple_of(2) && self.takes_packs(node);
-        self.clients[client].machine.use_batches(batches);
+        // Every other client is of an earlier release.
+        self.clients[client].machine.use_batches(self.setup.packs.is_some() && client.is_multiple_of(2));
         self.clients[client].machine.identify(self.now, server, info);
         self.client_acts(client);
     }
@@ -208,7 +209,8 @@ impl World {
     pub fn server_info(&self, node: usize) -> ServerInfo {
         let admission = self.admission(node);
         let era = admission.and_then(|admission| admission.era());
-        ServerInfo { era, cluster: admission.and_then(|admission| admission.cluster_id()).into() }
+        let cluster = admission.and_then(|admission| admission.cluster_id()).into();
+        ServerInfo { era, cluster: if self.is_released_server(node) { NodeCluster::Untold } else { cluster } }
     }
 
     /// The client refuses a server because of its cluster.
@@ -219,14 +221,19 @@ impl World {
         }
     }
 
-    fn takes_packs(&self, node: usize) -> bool {
-        self.setup.speaks.of(node) > 1 && !self.nodes[node].says_short_hello
+    /// Whether the node greets clients as 0.1.0 or 0.2.0 does. Only worlds with packs have such servers.
+    fn is_released_server(&self, node: usize) -> bool {
+        self.setup.packs.is_some() && (self.setup.speaks.of(node) == 1 || self.nodes[node].says_short_hello)
     }
 
     fn send_request(&mut self, client: usize, server: ServerId, request: &Request) {
         let Some(number) = self.clients[client].links.get(&server).copied() else { return };
         let Some(connection) = self.connections.open.get(&number) else { return };
-        let takes_packs = self.takes_packs(connection.node);
+        let takes_packs = !self.is_released_server(connection.node);
+        assert!(takes_packs || !request.body.is_since_0_3(), "a released server cannot read {request:?}");
+        if !takes_packs && client.is_multiple_of(2) {
+            self.trace.sometimes("a client with write batches called a released server");
+        }
         let (wait, mut message) =
             (self.setup.packs.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
         let Some(wait) = wait.filter(|_| pack::encode(request, &mut message)) else {
