@@ -84,6 +84,7 @@ fn a_machine_that_is_lost_for_good_is_replaced_under_load() {
     nothing_is_wrong(&ended);
     passes(&ended, 3);
     assert_eq!(count(&json, "replaced", "one") + count(&json, "replaced", "leader"), 1, "{json}");
+    assert!(json["write_batches_min"].as_u64() > Some(0), "{json}");
 }
 
 /// Mostly waiting: for nodes that act on silence, and for disks to count as lost.

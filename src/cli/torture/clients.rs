@@ -1,5 +1,5 @@
-//! The run's clients, each with its own `Clerk` and one operation in flight. Every operation goes to the ledger as it happens,
-//! and into a history that is checked at the end of the cycle.
+//! The run's clients, each with one operation in flight. Every operation goes to the ledger as it happens, and into a history
+//! that is checked at the end of the cycle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -194,6 +194,7 @@ impl Report {
             "unknown": tally.unknown,
             "refused": tally.refused,
             "unresolved": tally.unresolved,
+            "write_batches_min": tally.write_batches,
             "failovers": tally.failovers.len(),
             "failover_max_ms": longest(&tally.failovers),
             "converged_max_ms": longest(&tally.converged),

@@ -272,6 +272,7 @@ impl Play {
         let verdict = auditor.audit(history, tally).await?;
         tally.judge(&verdict);
         audit::within_bounds(nodes, auditor.map_bytes(), patience, tally).await?;
+        tally.write_batches = tally.write_batches.max(nodes.write_batches().await);
         tally.cycles += 1;
         Ok((rested, verdict))
     }
@@ -381,7 +382,12 @@ fn workload(
     let seed = report.seed;
     let clerk = || Clerk::connect(addresses, &ConnectOptions::default());
     let count = u32::try_from(report.clients).unwrap_or(u32::MAX);
-    let client = |id| Ok(Client::new(id, seed, clerk()?, shared.clone(), ledger.clone()));
+    // Only the concurrent writes of one `Clerk` travel as write batches, so the second half of the clients share one.
+    let common = clerk()?;
+    let client = |id| {
+        let clerk = if id > count / 2 { common.clone() } else { clerk()? };
+        Ok(Client::new(id, seed, clerk, shared.clone(), ledger.clone()))
+    };
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
     let auditor = Auditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
     Ok(Workload { shared, clients, builders: [clerk()?, clerk()?], auditor, plan })

@@ -63,6 +63,8 @@ pub(crate) struct Tally {
     pub(crate) refused: u64,
     /// Calls whose outcome stayed unknown after healing.
     pub(crate) unresolved: u64,
+    /// A lower bound of the write batches that nodes received: a restart resets a node's counter.
+    pub(crate) write_batches: u64,
     /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
     /// Summed over all histories.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use raftmap::{Clerk, Error, Scan};
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use super::cluster::{Cluster, PATIENCE, Program};
 use super::release::Release;
@@ -106,6 +106,7 @@ impl Upgrade {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
+        self.concurrent_writes_count_once(&clerk).await;
         let (servers, identity) = (self.cluster.servers(), self.cluster.identity().display().to_string());
         for (program, is_released) in [(&self.old, true), (&Program::new(), false)] {
             for call in [["put", "color", "red"].as_slice(), &["get", "color"], &["status"], &["scan", "lar"]]
@@ -119,6 +120,19 @@ impl Upgrade {
                 assert!(failed.len() < tries, "{call:?}: {failed:?}");
             }
         }
+    }
+
+    /// A leader of this build gets such writes as write batches, and a released one must get them singly.
+    async fn concurrent_writes_count_once(&self, clerk: &Clerk) {
+        clerk.delete("concurrent").await.unwrap();
+        let append = |clerk: Clerk| async move { clerk.append("concurrent", "x").await.unwrap() };
+        std::iter::repeat_n(clerk.clone(), 50).map(append).collect::<JoinSet<_>>().join_all().await;
+        assert_eq!(
+            clerk.get("concurrent").await.unwrap().unwrap().value.len(),
+            50,
+            "{}",
+            self.cluster.logs()
+        );
     }
 
     pub(super) async fn end(mut self) {

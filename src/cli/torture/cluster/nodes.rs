@@ -299,6 +299,15 @@ impl Nodes {
         self.ask_all(ask).await
     }
 
+    /// The write batches that the running nodes have received since their latest starts.
+    pub(crate) async fn write_batches(&self) -> u64 {
+        let ask = |address| async move {
+            let metrics = raftmap::admin::metrics(address, &ConnectOptions::default(), STATUS_WAIT).await;
+            metrics.ok()?.counters.get("node_write_batches").copied()
+        };
+        self.ask_all(ask).await.values().sum()
+    }
+
     async fn ask_all<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> BTreeMap<u64, T>
     where
         T: Send + 'static,
