@@ -40,7 +40,8 @@ impl Node {
     /// If the runtime was built without its time driver, before anything is touched.
     pub async fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
         let dir = dir.into();
-        let options = NodeOptions::of(NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into()));
+        let config = NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into());
+        let options = NodeOptions::of(config).let_log_follow_map();
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         drop(tokio::time::sleep(Duration::ZERO));
