@@ -103,8 +103,8 @@ impl Machine {
         self.batches.sent.push_back(Sent { head, first_request, batch, ended: 0 });
     }
 
-    /// Starts a write as part of a batch. `None`: it must be an ordinary call. A write without concurrent ones always is, so that
-    /// it never waits for a flush.
+    /// Starts a write as part of a batch. `None`: it must be an ordinary call. A write without concurrent ones is, so that
+    /// it does not wait for a flush, except within [`EXPECTED_WITHIN`] of a response to several writes.
     pub(in crate::clerk) fn write_in_batch(
         &mut self,
         now: Duration,
