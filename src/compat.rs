@@ -21,12 +21,14 @@ pub(crate) mod in_admin {
     pub use crate::admin::{metrics as figures, node_info as about};
 }
 
-#[doc(hidden)]
+// Each method is hidden by itself: cargo-semver-checks takes the methods of a hidden `impl` for removed.
 impl Clerk {
+    #[doc(hidden)]
     pub async fn follow(&self, keys: Keys) -> Result<Follower> {
         self.mirror(keys).await
     }
 
+    #[doc(hidden)]
     pub async fn lives(
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
@@ -34,39 +36,42 @@ impl Clerk {
         self.get_with_ttl(keys).await
     }
 
+    #[doc(hidden)]
     pub async fn hand_over(&self, to: Option<u64>) -> Result<u64, MemberError> {
         self.transfer_leadership(to).await
     }
 }
 
-#[doc(hidden)]
 impl Node {
+    #[doc(hidden)]
     pub async fn figures(&self) -> Result<Figures> {
         self.metrics().await
     }
 }
 
-#[doc(hidden)]
 impl NodeOptions {
     #[must_use]
+    #[doc(hidden)]
     pub fn instead_of(self, id: u64) -> Self {
         self.replacing(id)
     }
 
     #[must_use]
+    #[doc(hidden)]
     pub fn roll_call(self, wait: Duration) -> Self {
         self.startup_wait(wait)
     }
 
     #[must_use]
+    #[doc(hidden)]
     pub fn speak(self, protocol: u32) -> Self {
         self.max_protocol(protocol)
     }
 }
 
 #[cfg(feature = "json")]
-#[doc(hidden)]
 impl<K: crate::MapKey, V: serde::Serialize + serde::de::DeserializeOwned> crate::TypedMap<K, V> {
+    #[doc(hidden)]
     pub async fn follow(&self) -> Result<TypedFollower<K, V>, crate::TypedError> {
         self.mirror().await
     }
