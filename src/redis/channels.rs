@@ -1,7 +1,8 @@
 //! `PUBLISH`. Messages travel through the log, so that subscribers on every member get them, in one order.
 //!
 //! A transaction stores its messages as the value of one key, [`KEY`] in database 0, which subscribers watch. The value is a
-//! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL, and is hidden from Redis clients.
+//! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL. Redis clients neither list nor
+//! write it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -43,12 +44,17 @@ impl Audience {
         }
     }
 
-    fn of(&self, channel: &Bytes) -> usize {
+    /// The subscribers to `channel`. Each match is charged to the draft beforehand, because nothing can interrupt it.
+    fn of(&self, channel: &Bytes, draft: &mut Draft) -> crate::Result<usize> {
         let counts = self.counts();
-        let patterns = counts.range((Topic::Pattern, Bytes::new())..);
-        let matching =
-            patterns.filter(|((_, name), _)| Glob::new(name).is_ok_and(|glob| glob.matches(channel)));
-        matching.map(|(_, count)| count).chain(counts.get(&(Topic::Channel, channel.clone()))).sum()
+        let mut sum = counts.get(&(Topic::Channel, channel.clone())).copied().unwrap_or(0);
+        for ((_, name), count) in counts.range((Topic::Pattern, Bytes::new())..) {
+            let Ok(glob) = Glob::new(name) else { continue };
+            let rest = channel.strip_prefix(glob.prefix()).unwrap_or_default();
+            draft.charge(1 + rest.len() * (name.len() - glob.prefix().len()))?;
+            sum += if glob.matches(channel) { *count } else { 0 };
+        }
+        Ok(sum)
     }
 
     fn counts(&self) -> MutexGuard<'_, BTreeMap<(Topic, Bytes), usize>> {
@@ -74,7 +80,7 @@ pub(super) fn publish(draft: &mut Draft, command: &Command) -> Outcome {
     Reply::Array(vec![Reply::Bulk(channel.clone()), Reply::Bulk(payload.clone())])
         .write(Version::Two, &mut message);
     draft.publish(message.freeze());
-    Ok(Reply::count(draft.database.audience.of(channel)))
+    Ok(Reply::count(draft.database.audience.clone().of(channel, draft)?))
 }
 
 /// The channels and payloads in a value of [`KEY`]. Any client can write that key, so the first malformed message ends them.

@@ -72,7 +72,9 @@ impl Draft {
         self.handled += bytes;
         match self.handled {
             ..=HANDLED_MAX => Ok(()),
-            _ => Err(Error::TooLarge("these commands read and write more than 16 MiB".into())),
+            _ => Err(Error::TooLarge(
+                "these commands read, write or match patterns on more than 16 MiB".into(),
+            )),
         }
     }
 
@@ -151,6 +153,9 @@ impl Draft {
             return Err(Error::TooLarge("a key cannot be empty".into()));
         }
         let database = &self.database;
+        if database.number == 0 && self.written.contains_key(channels::KEY) {
+            return Err(Error::TooLarge("the key __raftmap__:published is reserved for PUBLISH".into()));
+        }
         let at = |(key, found): (Bytes, Option<WithTtl>)| {
             Condition::at(database.full_key(&key), found.map_or(0, |living| living.found.version))
         };

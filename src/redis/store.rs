@@ -8,12 +8,12 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::Scripts;
 use super::commands::{Command, Kind};
 use super::database::Database;
 use super::draft::Draft;
 use super::resp::{OK, Outcome, Refusal, Reply, no_number, refusal};
 use super::strings::{increment, overflow};
+use super::{Scripts, channels};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads, Transacted};
 
 /// Clients resend a command, even `INCR`, after two seconds or more, so the reply must come sooner.
@@ -23,6 +23,8 @@ pub(super) const COMMIT_LEAST: Duration = Duration::from_millis(300);
 const TURNS: usize = 1_024;
 /// The commits that a pipeline's batch attempts. Its commands then run one by one, and `INCR` alone never conflicts.
 const BATCH_COMMITS_MAX: usize = 3;
+/// How long a pipeline's batch waits for its turn. Its commands then run one by one, and `INCR` alone needs no turn.
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(20);
 /// The most keys that one read returns.
 const PIECE_KEYS: usize = 1_024;
 
@@ -33,6 +35,17 @@ pub(super) struct Watched {
     pub(super) versions: BTreeMap<Bytes, u64>,
     /// Pinned to the cluster that the versions came from: in another cluster, equal versions do not imply equal values.
     pub(super) clerk: Option<Clerk>,
+}
+
+/// How long commands contend with others before they fail with [`Error::Contended`].
+struct Effort {
+    commits: usize,
+    /// For the key's turn.
+    wait: Duration,
+}
+
+impl Effort {
+    const UNTIL_DEADLINE: Self = Self { commits: usize::MAX, wait: DEADLINE };
 }
 
 /// The keys of one database.
@@ -63,7 +76,9 @@ impl Store {
         let clerk = self.clerk.with_deadline(end - Instant::now());
         Ok(match (command.name, &command.args[..]) {
             ("GET", [key]) => Reply::value(clerk.get(key).await?.map(|found| found.value)),
-            ("SET", [key, value]) if !key.is_empty() => clerk.put(key, value).await.map(|_| OK)?,
+            ("SET", [key, value]) if !key.is_empty() && key != channels::KEY => {
+                clerk.put(key, value).await.map(|_| OK)?
+            }
             ("DEL" | "UNLINK", [key]) => Reply::count(clerk.delete(key).await?),
             ("DEL" | "UNLINK" | "EXISTS", _) => self.in_pieces(command, end).await?,
             ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
@@ -75,7 +90,7 @@ impl Store {
 
     async fn alone(&self, bound: &Clerk, command: &Command, end: Instant) -> crate::Result<Reply> {
         let commands = std::slice::from_ref(command);
-        let replies = self.together(bound, commands, &BTreeMap::new(), end, usize::MAX).await?;
+        let replies = self.together(bound, commands, &BTreeMap::new(), end, Effort::UNTIL_DEADLINE).await?;
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
@@ -104,10 +119,8 @@ impl Store {
     /// Executes adjacent commands of a pipeline with one commit.
     pub(super) async fn batch(&self, commands: &[Command], end: Instant) -> crate::Result<Vec<Reply>> {
         let bound = self.root.with_one_cluster();
-        Ok(self
-            .together(&bound, commands, &BTreeMap::new(), end, BATCH_COMMITS_MAX)
-            .await?
-            .unwrap_or_default())
+        let effort = Effort { commits: BATCH_COMMITS_MAX, wait: BATCH_WAIT_MAX };
+        Ok(self.together(&bound, commands, &BTreeMap::new(), end, effort).await?.unwrap_or_default())
     }
 
     /// Executes the commands atomically. Returns `None`, with nothing applied, if a watched key has changed.
@@ -118,7 +131,7 @@ impl Store {
         end: Instant,
     ) -> crate::Result<Option<Vec<Reply>>> {
         let bound = watched.clerk.clone().unwrap_or_else(|| self.root.with_one_cluster());
-        match self.together(&bound, commands, &watched.versions, end, usize::MAX).await {
+        match self.together(&bound, commands, &watched.versions, end, Effort::UNTIL_DEADLINE).await {
             Err(Error::ClusterChanged) if watched.clerk.is_some() => Ok(None),
             replies => replies,
         }
@@ -130,7 +143,7 @@ impl Store {
         commands: &[Command],
         watched: &BTreeMap<Bytes, u64>,
         end: Instant,
-        mut commits_left: usize,
+        mut effort: Effort,
     ) -> crate::Result<Option<Vec<Reply>>> {
         let clerk = || bound.with_deadline(end - Instant::now());
         // A script does not run before its keys are read, so its writes are not known in time for taking the turn.
@@ -145,15 +158,17 @@ impl Store {
                 keys.append(&mut draft.lacks);
             } else if changed > 0 || !writes {
                 return Ok(Some(replies).filter(|_| changed == 0));
-            } else if commits_left == 0 || Instant::now() + COMMIT_LEAST > end {
+            } else if effort.commits == 0 || Instant::now() + COMMIT_LEAST > end {
                 return Err(Error::Contended);
             } else if let Transacted::Done { .. } = clerk().commit(draft.transaction()?).await? {
                 return Ok(Some(replies));
             } else {
-                commits_left -= 1;
+                effort.commits -= 1;
             }
             if let Some(key) = keys.first().filter(|_| (writes || may_write) && turn.is_none()) {
-                let waited = timeout_at(end, self.turns[crc32fast::hash(key) as usize % TURNS].lock()).await;
+                let until = end.min(Instant::now() + effort.wait);
+                let waited =
+                    timeout_at(until, self.turns[crc32fast::hash(key) as usize % TURNS].lock()).await;
                 turn = Some(waited.map_err(|_| Error::Contended)?);
             }
             let found = clerk().within(&self.database.prefix).get_with_ttl(&keys).await?;
@@ -214,5 +229,23 @@ impl From<Error> for Refusal {
             | Error::ClusterChanged
             | Error::Stopped => Self(format!("TRYAGAIN not done: {error}")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise the pipelines of a hot counter would queue for one commit each, until their deadlines.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_batch_gives_up_a_taken_turn_while_its_commands_have_time_to_run_singly() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = crate::Node::open(dir.path()).await.unwrap();
+        let store = Store::new(&node, Database::all(&[]).unwrap().remove(0), None);
+        let increments = [(); 2].map(|()| Command::of(vec!["INCR".into(), "n".into()]).unwrap());
+        let _taken = store.turns[crc32fast::hash(b"n") as usize % TURNS].lock().await;
+        let end = Instant::now() + DEADLINE;
+        assert!(matches!(store.batch(&increments, end).await, Err(Error::Contended)));
+        assert!(Instant::now() + COMMIT_LEAST < end);
     }
 }

@@ -14,6 +14,8 @@ use crate::redis::store::{COMMIT_LEAST, DEADLINE, Store};
 
 /// The most pipelined commands that are batched into one transaction.
 const GATHERED_MAX: usize = 256;
+/// A script joins a batch only among its first commands, because the scripts of a transaction share one time limit.
+const GATHERED_SCRIPTS_MAX: usize = 32;
 /// Replies are flushed after this time or `TURN_BYTES`, because a client that gets no reply resends its whole pipeline.
 const TURN: Duration = Duration::from_millis(100);
 const TURN_BYTES: usize = 1 << 20;
@@ -36,9 +38,7 @@ impl Session {
             }
             let next = parser.next(input, if self.is_in() { COMMAND_BYTES_MAX } else { STRANGER_BYTES_MAX });
             match next.map(|words| words.map(Command::of)) {
-                Ok(Some(Ok(command))) if self.may_gather(&command) && gathered.len() < GATHERED_MAX => {
-                    gathered.push(command)
-                }
+                Ok(Some(Ok(command))) if self.may_gather(&command, gathered.len()) => gathered.push(command),
                 next => {
                     self.run_gathered(std::mem::take(&mut gathered)).await;
                     match next {
@@ -60,10 +60,14 @@ impl Session {
         false
     }
 
-    fn may_gather(&self, command: &Command) -> bool {
+    fn may_gather(&self, command: &Command, gathered: usize) -> bool {
         let is_plain =
             self.is_in() && self.multi.is_none() && self.subscriptions.is_empty() && !self.is_late();
-        is_plain && command.kind.is_drafted() && (!command.kind.needs_lua() || self.store().runs_scripts())
+        let fits = match command.kind.needs_lua() {
+            true => gathered < GATHERED_SCRIPTS_MAX && self.store().runs_scripts(),
+            false => gathered < GATHERED_MAX,
+        };
+        is_plain && command.kind.is_drafted() && fits
     }
 
     /// Executes a batch in one transaction. If the transaction is rejected, the commands run one by one.

@@ -1,6 +1,6 @@
 //! `PUBLISH`.
 
-use super::{connect, start_three};
+use super::{connect, start, start_three};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_reach_the_subscribers_of_every_member_in_order() {
@@ -27,4 +27,26 @@ async fn messages_reach_the_subscribers_of_every_member_in_order() {
     assert!(by_pattern.reply().ends_with("__keyspace@0__:k $3 set"));
     near.check("UNSUBSCRIBE", "*3 $11 unsubscribe");
     client.check("PUBLISH news 5", ":0");
+}
+
+#[test]
+fn the_matching_of_a_channel_is_bounded() {
+    let (_alone, port) = start(&[]);
+    let (mut subscriber, mut client) = (connect(&port), connect(&port));
+    for n in 0..40 {
+        subscriber.check(&format!("PSUBSCRIBE *{}b{n}", "a".repeat(500)), "*3 $10 psubscribe");
+    }
+    let reply = client.call(&["PUBLISH", &"c".repeat(1_024), "x"]);
+    assert!(reply.starts_with("-ERR") && reply.contains("16 MiB"), "{reply}");
+    client.check("PUBLISH news x", ":0");
+}
+
+#[test]
+fn no_command_writes_the_key_that_carries_messages() {
+    let (_alone, port) = start(&[]);
+    let mut client = connect(&port);
+    for command in ["SET", "APPEND"] {
+        let reply = client.call(&[command, "__raftmap__:published", "x"]);
+        assert!(reply.starts_with("-ERR") && reply.contains("reserved"), "{reply}");
+    }
 }
