@@ -144,6 +144,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::Error",
             "crate::Event",
             "crate::Keys",
+            "crate::Node::open",
             "crate::WithTtl",
             "crate::AbortReason",
             "crate::Page",
