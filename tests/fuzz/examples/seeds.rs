@@ -7,8 +7,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Keys, Limits, LogTime, Owner, PAGE_PAIRS, Page, Pair, Proposal, Reply, Request, RequestId, Scan,
-    SessionId, Versioned, Write,
+    Command, Keys, Limits, LogTime, Owner, PAGE_PAIRS, Page, Pair, Proposal, ReadSnapshotId, Reply, Request,
+    RequestId, Scan, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey, Write,
 };
 use raftmap::raft::Version;
 use raftmap::raft::entry::{LIMITS_BYTES_MAX, VOTERS_MAX};
@@ -31,6 +31,7 @@ fn main() {
     messages();
     longest_messages();
     answers();
+    read_snapshots();
     snapshots();
     config();
     certificates();
@@ -245,6 +246,30 @@ fn answers() {
     let mut proposal = Vec::new();
     Proposal { at: LogTime(1000), request }.encode_into(&mut proposal, &Limits::default()).unwrap();
     save("message", "proposal", &[&[9], &proposal]);
+}
+
+fn read_snapshots() {
+    let (index, key) = (Index(70_000), Bytes::from_static(b"colour"));
+    let id = ReadSnapshotId { index, token: 7 };
+    let scan = Scan { keys: Keys::prefix("c"), after: Some(key.clone()), limit: 9 };
+    let requests = [
+        ("keys", SnapshotRead::Keys(vec![WantedKey(key.clone()); 2])),
+        ("page_back", SnapshotRead::PageBack(scan)),
+    ];
+    for (name, read) in requests {
+        let body = Ask::Read(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
+        let bytes = encode_request(&raftmap::wire::client::Request { id: 5, body }).unwrap();
+        save("message", &format!("ask_snapshot_{name}"), &[&[5], &bytes]);
+    }
+    let responses = [
+        ("values", SnapshotResponse::Values(vec![Some(Versioned { value: key.clone(), version: 9 }), None])),
+        ("counted", SnapshotResponse::Counted { pairs: 3, last: Some(key) }),
+    ];
+    for (name, response) in responses {
+        let bytes =
+            encode_response(&Response { id: 5, body: Ok(Answer::Snapshot { index, response }) }).unwrap();
+        save("message", &format!("answer_snapshot_{name}"), &[&[6], &bytes]);
+    }
 }
 
 fn snapshots() {
