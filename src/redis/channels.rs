@@ -1,8 +1,8 @@
 //! `PUBLISH`. Messages travel through the log, so that subscribers on every member get them, in one order.
 //!
 //! A transaction stores its messages as the value of one key, [`KEY`] in database 0, which subscribers watch. The value is a
-//! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL. Redis clients neither list nor
-//! write it.
+//! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL. Redis clients do not see it in lists
+//! of keys, and cannot store a message in it except by `PUBLISH`.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
