@@ -35,6 +35,7 @@ mod socket;
 mod stats;
 mod stream;
 mod supervise;
+mod timer;
 mod tls;
 mod trust;
 

@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::socket::CountingSocket;
+use crate::timer::Timer;
 
 /// Called once, with the reason, when the transport has failed.
 pub type OnDead = Box<dyn FnOnce(String) + Send>;
@@ -158,7 +159,7 @@ pub(crate) struct Supervised(pub(crate) Tasks);
 
 impl Runtime for Supervised {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        TokioRuntime.new_timer(at)
+        Box::pin(Timer::new(at))
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
