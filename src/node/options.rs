@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
+use super::replica::LogGrowth;
 use crate::config::NodeConfig;
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
@@ -37,7 +38,7 @@ pub struct NodeOptions {
     pub(crate) repair: Repair,
     pub(crate) startup_wait: Duration,
     pub(crate) max_protocol: Version,
-    pub(crate) log_follows_map: bool,
+    pub(crate) log_growth: LogGrowth,
     pub(crate) memory: Option<u64>,
     pub(crate) no_lead: bool,
 }
@@ -106,7 +107,7 @@ impl NodeOptions {
             repair: Repair::default(),
             startup_wait: Duration::ZERO,
             max_protocol: Version::NEWEST,
-            log_follows_map: false,
+            log_growth: LogGrowth::Fixed,
             memory: None,
             no_lead: false,
         }
@@ -160,7 +161,7 @@ impl NodeOptions {
     /// for both. Each snapshot writes the whole map, so a large map is then written less often. A restart has more log to read.
     #[must_use]
     pub fn let_log_follow_map(self) -> Self {
-        Self { log_follows_map: true, ..self }
+        Self { log_growth: LogGrowth::WithinMap, ..self }
     }
 
     /// What to do if the directory is damaged.

@@ -3,6 +3,7 @@
 //! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
 mod expiry;
+mod log_growth;
 mod members;
 mod no_lead;
 mod parked;
@@ -28,6 +29,7 @@ use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId,
 use raftmap_storage::{Counters, SealedSegment};
 
 use self::expiry::Expiry;
+pub use self::log_growth::LogGrowth;
 use self::members::MemberRequests;
 use self::no_lead::NoLead;
 use self::payloads::Payloads;
@@ -53,8 +55,8 @@ use crate::wire::client::{Refusal, Response};
 pub struct ReplicaConfig {
     /// The bound of Raft state in bytes; `None` never snapshots.
     pub max_raft_state: Option<u64>,
-    /// Whether half of the map's size replaces that bound when it is larger.
-    pub log_follows_map: bool,
+    /// How far that bound grows with the map.
+    pub log_growth: LogGrowth,
     /// Bytes of frames on disk, of any kind, at which a snapshot is due: elections and truncations write
     /// frames too, and a log may grow by them alone.
     pub log_bytes_max: u64,

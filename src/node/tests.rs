@@ -13,7 +13,7 @@ use raftmap_storage::types::{
 
 use super::membership::PeerEvent;
 use super::membership::tests::Plan;
-use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, Replica, ReplicaConfig};
+use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, LogGrowth, Replica, ReplicaConfig};
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
@@ -310,7 +310,7 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         history_bytes: 4_096,
         read_snapshots: crate::kv::ReadSnapshotLimits::default(),
         max_raft_state,
-        log_follows_map: false,
+        log_growth: LogGrowth::Fixed,
         log_bytes_max: 1 << 20,
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
         waiting_max: 8,

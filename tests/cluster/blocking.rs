@@ -114,3 +114,19 @@ fn typed_maps_share_a_snapshot_whatever_their_prefixes() {
     assert_eq!((then.count(0..).unwrap(), then.get(&256).unwrap()), (2, Some("256".into())));
     assert_eq!(scores.pairs(..).count(), 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_bound_of_a_node_without_a_network_grows_with_a_small_map() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path()).await.unwrap();
+    let (map, value) = (node.with_deadline(Duration::from_secs(60)), vec![7; 1 << 20]);
+    for number in 0..50 {
+        map.put([b'a' + number % 16], &value).await.unwrap();
+    }
+    let end = Instant::now() + Duration::from_secs(60);
+    // Eight times the snapshot of 16 MiB.
+    while node.node_status().await.unwrap().max_raft_state.map(|bound| bound >> 20) != Some(128) {
+        assert!(Instant::now() < end, "{:?}", node.node_status().await);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}

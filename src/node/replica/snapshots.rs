@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Index, Position, SnapshotId};
 
-use super::{Arrived, Host, Job, Replica};
+use super::{Arrived, Host, Job, LogGrowth, Replica};
 use crate::kv::Image;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
@@ -28,9 +28,6 @@ pub(super) struct SnapshotState {
     /// Members that wait for a new snapshot, from which an empty log can start.
     awaited_by: Vec<Incarnation>,
 }
-
-/// The cap on a log bound that grows with the map: each entry costs some 20 bytes of memory, and each 16 MiB a file.
-const FOLLOWS_MAX: u64 = 2 << 30;
 
 /// Bytes of log between two snapshots from which on members stagger them. Less log means small snapshots, which delay nothing.
 const STAGGERED_MIN: u64 = 1 << 20;
@@ -75,26 +72,25 @@ fn due_at(bound: u64, sends_one: bool) -> u64 {
 }
 
 impl Replica {
-    /// The log's bound. If it follows the map, it is half of the latest snapshot, so that the log, which stays below twice its
-    /// bound, is no larger than the map. A larger bound would save few disk writes, and a restart has to read the whole log.
+    /// The log's bound, which may have grown with the latest snapshot.
     pub(super) fn log_bound(&self) -> Option<u64> {
-        let follows = self.snapshot.latest.filter(|_| self.config.log_follows_map);
-        self.config
-            .max_raft_state
-            .map(|bound| bound.max(follows.map_or(0, |latest| (latest.length / 2).min(FOLLOWS_MAX))))
+        let snapshot_bytes = self.snapshot.latest.map_or(0, |latest| latest.length);
+        self.config.max_raft_state.map(|configured| self.config.log_growth.bound(configured, snapshot_bytes))
     }
 
     /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn let_log_follow_map(&mut self) {
-        if self.config.log_follows_map {
+        if self.config.log_growth != LogGrowth::Fixed {
             self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
         }
     }
 
-    /// Whether the disk has room for the next snapshot, which may be twice as large as the latest, beside a log
-    /// that goes on growing.
+    /// Whether the log may grow beyond its configured bound: the disk has room for the next snapshot, which may be twice as large
+    /// as the latest, and for the grown bound.
     fn has_room_to_grow(&self) -> bool {
-        self.snapshot.latest.is_none_or(|latest| self.disk.free_bytes / 2 > latest.length)
+        let free = self.disk.free_bytes;
+        self.snapshot.latest.is_none_or(|latest| free / 2 > latest.length)
+            && self.log_bound().is_none_or(|bound| free > bound)
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.

@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use super::assemble::{self, Network};
 use super::open::Opened;
 use crate::config::NodeConfig;
+use crate::node::replica::LogGrowth;
 use crate::node::stop::chain;
 use crate::node::{Node, NodeOptions, StartError, open_off_the_runtime};
 
@@ -41,7 +42,8 @@ impl Node {
     pub async fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
         let dir = dir.into();
         let config = NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into());
-        let options = NodeOptions::of(config).let_log_follow_map();
+        let mut options = NodeOptions::of(config);
+        options.log_growth = LogGrowth::Long;
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         drop(tokio::time::sleep(Duration::ZERO));

@@ -21,7 +21,7 @@ use crate::node::StartError;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::{Found, Membership, Own, Settings};
 use crate::node::options::NodeOptions;
-use crate::node::replica::{BOOTSTRAP_HARD_STATE, Replica, ReplicaConfig};
+use crate::node::replica::{BOOTSTRAP_HARD_STATE, LogGrowth, Replica, ReplicaConfig};
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
 use crate::raft::Version;
@@ -165,7 +165,7 @@ pub fn open_sized<F: Fs>(
         raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, CONFIGURATION)?;
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
-    wal.recycle_segments(if options.log_follows_map { u64::MAX } else { log_bytes_max });
+    wal.recycle_segments(if options.log_growth == LogGrowth::Fixed { log_bytes_max } else { u64::MAX });
     let mut configurations = configurations(&kept)?;
     if recovered.fresh {
         tell_of_new_log(options);
@@ -259,7 +259,7 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
     let frames = max_raft_state.unwrap_or(0).saturating_mul(2);
     ReplicaConfig {
         max_raft_state,
-        log_follows_map: options.log_follows_map,
+        log_growth: options.log_growth,
         log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
         addresses: addresses(options),
         waiting_max: sizes.waiting,

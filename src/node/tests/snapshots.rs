@@ -76,9 +76,9 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
     const BOUND: u64 = 1_000;
     const MAP: u64 = 20 * BOUND;
     let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
-    let snapshots_in_ten_maps_of_log = |log_follows_map, free_bytes| {
+    let snapshots_in_ten_maps_of_log = |log_growth, free_bytes| {
         let raft = raft_that_found((1, 0), 1, &membership, limits, Some(BOUND));
-        let config = ReplicaConfig { log_follows_map, ..replica_config(&membership, Some(BOUND)) };
+        let config = ReplicaConfig { log_growth, ..replica_config(&membership, Some(BOUND)) };
         let mut world = World::of(vec![replica_of(&Plan::empty(1).on(0).speaking(1), raft, limits, config)]);
         world.free_bytes = free_bytes;
         let (session, mut logged, mut snapshots) = (world.open(0), 0, 0);
@@ -101,15 +101,18 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
         }
         snapshots
     };
-    let kept_to_the_letter = snapshots_in_ten_maps_of_log(false, u64::MAX);
+    let kept_to_the_letter = snapshots_in_ten_maps_of_log(LogGrowth::Fixed, u64::MAX);
     assert!(kept_to_the_letter > 200, "{kept_to_the_letter}");
     assert_eq!(
-        snapshots_in_ten_maps_of_log(true, u64::MAX),
+        snapshots_in_ten_maps_of_log(LogGrowth::WithinMap, u64::MAX),
         27,
         "one at the bound, then one for 3/8 of the map"
     );
     // Else the log would take the room that the next snapshot needs.
-    assert_eq!(snapshots_in_ten_maps_of_log(true, 2 * MAP), kept_to_the_letter);
+    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowth::WithinMap, 2 * MAP), kept_to_the_letter);
+    let long = snapshots_in_ten_maps_of_log(LogGrowth::Long, u64::MAX);
+    assert_eq!(long, 2, "one at the bound, then one for six times a map as small as this");
+    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowth::Long, 8 * MAP), kept_to_the_letter);
 }
 
 #[test]

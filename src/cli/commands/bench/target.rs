@@ -20,9 +20,14 @@ pub(super) enum Target {
 }
 
 impl Target {
-    /// Starts a cluster, with its data below `dir` or in a temporary directory.
+    /// Starts a cluster, with its data below `dir` or in a temporary directory. A single node is opened as an application would.
     pub(super) async fn embedded(members: u8, dir: Option<&Path>) -> Result<Self, Failure> {
         let place = Place::new(dir, "raftmap-bench-")?;
+        if members == 1 {
+            let node =
+                Node::open(place.path().join("1")).await.map_err(|error| Failure::not_done(chain(&error)))?;
+            return Ok(Self::Inside(vec![node], place));
+        }
         let nodes = local_cluster(members.into(), place.path()).await;
         let mut nodes = nodes.map_err(|error| Failure::not_done(chain(&error)))?;
         let leader = nodes.first().and_then(Node::leader);

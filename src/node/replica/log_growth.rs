@@ -1,0 +1,51 @@
+//! How far the log's bound grows with the map. Each snapshot writes the whole map, so a longer log saves disk writes. In return it
+//! takes more disk space, and a restart has more to read.
+
+/// The cap on a grown bound: each entry costs some 20 bytes of memory, and each 16 MiB a file.
+const GROWN_MAX: u64 = 2 << 30;
+/// A long log has at least this bound, unless that is more than [`LONG_TIMES_MAX`] times the map.
+const LONG_MIN: u64 = 256 << 20;
+/// Beyond this many times the map, a longer log saves too little for its space.
+const LONG_TIMES_MAX: u64 = 8;
+
+/// A policy for the log's bound. None lowers the configured bound.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LogGrowth {
+    /// The configured bound.
+    Fixed,
+    /// Half of the map, so that the log, which stays below twice its bound, is no larger than the map.
+    WithinMap,
+    /// Four thirds of the map, so that a snapshot is due when the log is as long as the map; more for a small map.
+    Long,
+}
+
+impl LogGrowth {
+    /// The bound beside a snapshot of this size.
+    pub(super) fn bound(self, configured: u64, snapshot_bytes: u64) -> u64 {
+        let grown = match self {
+            Self::Fixed => 0,
+            Self::WithinMap => snapshot_bytes / 2,
+            Self::Long => {
+                let least = snapshot_bytes.saturating_mul(LONG_TIMES_MAX).min(LONG_MIN);
+                least.max((snapshot_bytes / 3).saturating_mul(4))
+            }
+        };
+        configured.max(grown.min(GROWN_MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_policy_gives_the_documented_bounds() {
+        let mib =
+            |growth: LogGrowth| [0, 8, 16, 48, 300, 6_000].map(|map| growth.bound(64 << 20, map << 20) >> 20);
+        assert_eq!(mib(LogGrowth::Fixed), [64; 6]);
+        assert_eq!(mib(LogGrowth::WithinMap), [64, 64, 64, 64, 150, 2_048]);
+        assert_eq!(mib(LogGrowth::Long), [64, 64, 128, 256, 400, 2_048]);
+        assert_eq!(LogGrowth::Long.bound(u64::MAX, u64::MAX), u64::MAX);
+    }
+}
