@@ -85,12 +85,11 @@ impl Replica {
         }
     }
 
-    /// Whether the log may grow beyond its configured bound: the disk has room for the next snapshot, which may be twice as large
-    /// as the latest, and for the grown bound.
+    /// Whether the log may grow beyond its configured bound: the disk has room for the next snapshot. That may be twice as large
+    /// as the latest, or larger by a whole log of new keys.
     fn has_room_to_grow(&self) -> bool {
-        let free = self.disk.free_bytes;
-        self.snapshot.latest.is_none_or(|latest| free / 2 > latest.length)
-            && self.log_bound().is_none_or(|bound| free > bound)
+        let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
+        self.snapshot.latest.is_none_or(|latest| self.disk.free_bytes > next(latest.length))
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.

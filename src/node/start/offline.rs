@@ -27,6 +27,9 @@ impl Node {
     ///
     /// TTLs and leases stand still while the map is closed.
     ///
+    /// The node keeps a long log, which makes writes faster and a restart slower: up to 128 MiB for a map of up to 8 MiB, up to
+    /// 512 MiB for one of up to 192 MiB, and 4 GiB at most. [`start`](Self::start) takes a bound of your choice.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// let map = raftmap::Node::open(dir.path()).await?;

@@ -112,7 +112,7 @@ fn a_large_map_is_written_the_less_often_the_larger_it_is() {
     assert_eq!(snapshots_in_ten_maps_of_log(LogGrowth::WithinMap, 2 * MAP), kept_to_the_letter);
     let long = snapshots_in_ten_maps_of_log(LogGrowth::Long, u64::MAX);
     assert_eq!(long, 2, "one at the bound, then one for six times a map as small as this");
-    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowth::Long, 8 * MAP), kept_to_the_letter);
+    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowth::Long, 9 * MAP), kept_to_the_letter);
 }
 
 #[test]
