@@ -303,6 +303,11 @@ impl<F: Fs> Wal<F> {
         Some(self.room().saturating_sub(FOR_VOTES) + self.spares.len() as u64 * each)
     }
 
+    /// Whether the next segment is ready, so that an entry of any allowed size can be written without more disk space.
+    pub fn has_spare(&self) -> bool {
+        !self.spares.is_empty()
+    }
+
     /// Free bytes on the disk after the last segment was created; 0 before the first. Segments kept for reuse count as free.
     pub fn free_bytes(&self) -> u64 {
         self.free

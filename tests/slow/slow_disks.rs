@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftmap::storage::fs::{File, Fs, LockError};
@@ -27,6 +27,8 @@ struct Slow {
     log: Duration,
     /// Of files in the making.
     temp: Duration,
+    /// Of the creation of such a file.
+    create: Duration,
     /// So many calls still open something,
     opens_left: Arc<AtomicU32>,
     /// and so many fail then.
@@ -85,6 +87,7 @@ impl Fs for Slow {
     }
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         self.opens()?;
+        std::thread::sleep(self.create);
         Ok(SlowFile(OsFs.temp(dir)?, self.temp))
     }
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
@@ -223,9 +226,9 @@ async fn a_moment_without_file_descriptors_passes() -> Outcome {
 }
 
 /// Nodes of whom more was asked at once than their disks take, the leader first, and a clerk of that one.
-async fn filled(dir: &Path, nodes: u64) -> Result<(Vec<Node>, Clerk), Box<dyn Error>> {
+async fn filled(fs: impl Fs, dir: &Path, nodes: u64) -> Result<(Vec<Node>, Clerk), Box<dyn Error>> {
     // Every file of a segment is a little more than a value may have.
-    let fs = Quota::new(OsFs, 6 << 20);
+    let fs = Quota::new(fs, 6 << 20);
     let nodes = cluster(&fs, dir, nodes, 4 << 20).await?;
     let clerk = nodes[0].with_deadline(Duration::from_secs(2));
     clerk.put("key", "value").await?;
@@ -234,11 +237,20 @@ async fn filled(dir: &Path, nodes: u64) -> Result<(Vec<Node>, Clerk), Box<dyn Er
     Ok((nodes, clerk))
 }
 
+/// A write that was accepted just before its deadline may still be on its way to the disk.
+async fn all_entries_become_durable(node: &Node) -> Outcome {
+    let (last, end) = (node.node_status().await?.last, Instant::now() + Duration::from_secs(10));
+    while node.node_status().await?.durable < last {
+        assert!(Instant::now() < end, "entries were taken in that have no place");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
 async fn full(nodes: u64) -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (nodes, clerk) = filled(dir.path(), nodes).await?;
-    let status = nodes[0].node_status().await?;
-    assert_eq!(status.durable, status.last, "entries were taken in that have no place");
+    let (nodes, clerk) = filled(OsFs, dir.path(), nodes).await?;
+    all_entries_become_durable(&nodes[0]).await?;
     for _ in 0..5 {
         let found = clerk.get("key").await?.expect("it was written");
         assert_eq!(found.value, "value");
@@ -257,11 +269,20 @@ async fn reads_go_on_where_all_disks_are_full() -> Outcome {
     full(3).await
 }
 
+/// Each segment is full before the attempt to create the next one has ended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_entry_waits_for_a_file_that_finds_no_space() -> Outcome {
+    let dir = tempfile::tempdir()?;
+    let fs = Slow { create: Duration::from_millis(200), ..Slow::default() };
+    let (nodes, _) = filled(fs, dir.path(), 1).await?;
+    all_entries_become_durable(&nodes[0]).await
+}
+
 /// Votes and the next leader's first entry need their place on disks that are full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_is_followed_by_another_where_all_disks_are_full() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = filled(dir.path(), 3).await?;
+    let (mut nodes, _) = filled(OsFs, dir.path(), 3).await?;
     nodes.remove(0).crash();
     for node in &nodes {
         // Only a leader whose first entry is committed answers.

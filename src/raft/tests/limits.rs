@@ -125,6 +125,24 @@ fn without_space_a_follower_takes_no_commands() {
     assert_eq!(append(&mut raft, 3, entry::command(b"x")), accepted(3, false));
 }
 
+/// The file that is being created may find no space, and an entry that waited for it would block every later vote.
+#[test]
+fn an_entry_that_needs_the_next_file_is_taken_only_once_that_file_is_ready() {
+    let mut raft = follower_of_two(&[1], 1000);
+    let append = |raft: &mut Raft| {
+        let entries = vec![Entry::new(Position::new(2, 2), entry::command(&[0; 200]))];
+        let append = Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries };
+        from_peer(raft, 2, Body::Append(append));
+        let (number, batch) = raft.ready(&mut NoStore).unwrap().batch.expect("a sync brings the next report");
+        raft.on_durable(number);
+        batch.entries.len()
+    };
+    raft.places(Some(100), false);
+    assert_eq!([append(&mut raft), append(&mut raft)], [0, 0]);
+    raft.places(Some(100), true);
+    assert_eq!(append(&mut raft), 1);
+}
+
 /// As many as a bootstrap entry can name, and at least somebody.
 #[test]
 fn a_snapshot_with_too_many_members_is_not_taken() {
