@@ -130,3 +130,22 @@ async fn the_log_bound_of_a_node_without_a_network_grows_with_a_small_map() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_far_above_its_new_bound_is_compacted_and_writes_go_on() {
+    const BOUND: u64 = 1 << 20;
+    let (dir, deadline) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
+    let node = Node::open(dir.path()).await.unwrap();
+    for number in 0..20 {
+        node.with_deadline(deadline).put("key", vec![number; 400_000]).await.unwrap();
+    }
+    assert!(node.node_status().await.unwrap().raft_state_bytes > 7 * BOUND);
+    node.shutdown().await.unwrap();
+
+    let config = NodeConfig::new(1, dir.path(), free_addresses(1).unwrap()[&1]);
+    let node = Node::start(NodeConfig { max_raft_state: Some(BOUND), ..config }).await.unwrap();
+    let map = node.with_deadline(deadline);
+    map.put("other", "value").await.unwrap();
+    assert_eq!(map.get("key").await.unwrap().unwrap().value, vec![19; 400_000]);
+    assert!(node.node_status().await.unwrap().raft_state_bytes < BOUND);
+}
