@@ -20,10 +20,10 @@ LOAD_SECONDS_MAX = 1_800
 START_WAIT_SECONDS = 60
 
 
-def fill(cluster: Cluster, pairs: int) -> None:
-    """Imports the keys of `bench`, in no order."""
+def fill(cluster: Cluster, pairs: int, prefix: bytes = b"key-") -> None:
+    """Imports numbered keys, by default those of `bench`, in no order."""
     command = cluster.command("import", "-", "--partial", "--timeout", "60s")
-    line = b'{"key":"key-%012d","value":"' + b"x" * 256 + b'"}\n'
+    line = b'{"key":"' + prefix + b'%012d","value":"' + b"x" * 256 + b'"}\n'
     text = b"".join(line % (number * 2_654_435_761 % pairs) for number in range(pairs))
     subprocess.run(command, input=text, stdout=subprocess.DEVNULL, check=True)
 

@@ -38,6 +38,10 @@ async fn main() -> Result<(), Failed> {
     for task in (0..clients).zip(pool.iter().cycle()).map(spawn).collect::<Vec<_>>() {
         all.extend(task.await??);
     }
+    if all.is_empty() {
+        eprintln!("no {op} was completed in {seconds} s, so this run has no result");
+        return Ok(());
+    }
     all.sort_unstable();
     let at = |percent: usize| all[(all.len() - 1) * percent / 100];
     println!("{{\"ops_per_s\":{},\"p50_us\":{},\"p99_us\":{}}}", all.len() as u64 / seconds, at(50), at(99));
