@@ -27,8 +27,8 @@ struct Slow {
     log: Duration,
     /// Of files in the making.
     temp: Duration,
-    /// Of the creation of such a file.
-    create: Duration,
+    /// Of the check for free space, with which the creation of a segment begins.
+    space: Duration,
     /// So many calls still open something,
     opens_left: Arc<AtomicU32>,
     /// and so many fail then.
@@ -87,7 +87,6 @@ impl Fs for Slow {
     }
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         self.opens()?;
-        std::thread::sleep(self.create);
         Ok(SlowFile(OsFs.temp(dir)?, self.temp))
     }
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
@@ -103,6 +102,7 @@ impl Fs for Slow {
         OsFs.lock(path)
     }
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        std::thread::sleep(self.space);
         OsFs.available_space(dir)
     }
     fn entropy(&self) -> io::Result<[u8; 16]> {
@@ -273,7 +273,7 @@ async fn reads_go_on_where_all_disks_are_full() -> Outcome {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_entry_waits_for_a_file_that_finds_no_space() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let fs = Slow { create: Duration::from_millis(200), ..Slow::default() };
+    let fs = Slow { space: Duration::from_millis(200), ..Slow::default() };
     let (nodes, _) = filled(fs, dir.path(), 1).await?;
     all_entries_become_durable(&nodes[0]).await
 }
