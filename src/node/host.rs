@@ -101,8 +101,8 @@ pub struct Durable {
     pub log_bytes: u64,
     /// On a nearly full disk, the bytes of frames that the log's existing files can still take. `None`: more files fit.
     pub places: Option<u64>,
-    /// Whether the log's next file is ready.
-    pub has_spare: bool,
+    /// Whether the log's next file is ready, or is expected to find space.
+    pub expects_spare: bool,
     /// Bytes that were free on the disk when the log made its latest file; 0: not known.
     pub free_bytes: u64,
     /// The log's counters.

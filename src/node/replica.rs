@@ -372,7 +372,7 @@ impl Replica {
             Some(through) => self.raft.on_durable(through),
             None => self.raft.disk_answered(),
         }
-        self.raft.places(durable.places, durable.has_spare);
+        self.raft.places(durable.places, durable.expects_spare);
         if let Some(segment) = durable.sealed {
             // Must follow `on_durable`: the core treats only durable entries as sealed.
             self.raft.sealed(segment.last());

@@ -72,8 +72,8 @@ pub(super) struct Core {
     pub(super) no_space: bool,
     /// Frame bytes that may still be accepted, if the disk is nearly full.
     places: Option<u64>,
-    /// The log has an empty file ready.
-    has_spare: bool,
+    /// The log's next file is ready, or is expected to find space.
+    expects_spare: bool,
     pub(super) random: Random,
     /// The last read id assigned. Ids are unique within this process, across terms.
     last_read: ReadId,
@@ -120,7 +120,7 @@ impl Core {
             dropped: 0,
             no_space: false,
             places: None,
-            has_spare: false,
+            expects_spare: false,
             random,
             last_read: ReadId(0),
             ready: Ready::default(),
@@ -262,8 +262,8 @@ impl Core {
     }
 
     /// `places`: frame bytes for which the log has files ready, including the frames that are not durable yet.
-    pub(super) fn set_places(&mut self, places: Option<u64>, has_spare: bool) {
-        self.has_spare = has_spare;
+    pub(super) fn set_places(&mut self, places: Option<u64>, expects_spare: bool) {
+        self.expects_spare = expects_spare;
         self.places = places.map(|places| {
             let (first, last) = (self.disk.durable().next(), self.log.last().index);
             let heads = (last.0 + 1).saturating_sub(first.0).saturating_mul(frame_len(FRAME_ALIGN));
@@ -272,11 +272,11 @@ impl Core {
     }
 
     /// Reserves disk space for an entry, if there is any: an entry that waited for space would block the votes queued after it.
-    /// `places` is a low estimate, so a spare file takes an entry of any size while no other entry is waiting for the disk.
+    /// A single entry may wait for a file that is expected: if the file never comes, that entry shows the disk to be stuck.
     pub(super) fn claim_place(&mut self, payload_len: usize) -> bool {
         let Some(places) = &mut self.places else { return true };
         let left = places.checked_sub(frame_len(payload_len as u64));
-        let takes = left.is_some() || self.has_spare && self.disk.durable() == self.log.last().index;
+        let takes = left.is_some() || self.expects_spare && self.disk.durable() == self.log.last().index;
         if takes {
             *places = left.unwrap_or(0);
         } else if self.disk.is_idle() {

@@ -387,9 +387,9 @@ impl Raft {
     }
 
     /// `places`: frame bytes for which the log has files ready, including the frames that are not durable yet. Entries beyond
-    /// that are not accepted. `None`: no limit. `has_spare`: one of those files is empty, and takes a single entry of any size.
-    pub fn places(&mut self, places: Option<u64>, has_spare: bool) {
-        self.core.set_places(places, has_spare);
+    /// that are not accepted. `None`: no limit. `expects_spare`: a single entry beyond that may wait for the log's next file.
+    pub fn places(&mut self, places: Option<u64>, expects_spare: bool) {
+        self.core.set_places(places, expects_spare);
     }
 
     /// Reports whether the disk is full. If so, a follower skips entries, as at the log's size limit, to leave room for votes.

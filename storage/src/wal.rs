@@ -303,9 +303,10 @@ impl<F: Fs> Wal<F> {
         Some(self.room().saturating_sub(FOR_VOTES) + self.spares.len() as u64 * each)
     }
 
-    /// Whether the next segment is ready, so that an entry of any allowed size can be written without more disk space.
-    pub fn has_spare(&self) -> bool {
-        !self.spares.is_empty()
+    /// Whether an entry may wait for the next segment: that is ready, or the disk is not known to lack the space for it.
+    pub fn expects_spare(&self) -> bool {
+        let lacks_space = self.no_space() || (1..self.options.segment_bytes).contains(&self.free);
+        !self.spares.is_empty() || !lacks_space
     }
 
     /// Free bytes on the disk after the last segment was created; 0 before the first. Segments kept for reuse count as free.

@@ -209,7 +209,7 @@ impl<F: Fs> LogWriter<F> {
             disk_bytes: self.wal.disk_bytes(),
             log_bytes: self.wal.log_bytes(),
             places: self.wal.places(),
-            has_spare: self.wal.has_spare(),
+            expects_spare: self.wal.expects_spare(),
             free_bytes: self.wal.free_bytes(),
             counters: self.wal.counters(),
         })

@@ -127,7 +127,7 @@ fn without_space_a_follower_takes_no_commands() {
 
 /// The file that is being created may find no space, and an entry that waited for it would block every later vote.
 #[test]
-fn an_entry_that_needs_the_next_file_is_taken_only_once_that_file_is_ready() {
+fn an_entry_that_needs_the_next_file_is_taken_only_if_that_file_is_expected() {
     let mut raft = follower_of_two(&[1], 1000);
     let append = |raft: &mut Raft| {
         let entries = vec![Entry::new(Position::new(2, 2), entry::command(&[0; 200]))];

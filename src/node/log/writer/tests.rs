@@ -258,6 +258,26 @@ fn a_log_that_waits_for_space_shows_whether_its_disk_answers() {
 }
 
 #[test]
+fn the_next_file_is_expected_unless_the_last_one_left_too_little_space() {
+    let after_rotation = |bench: &mut Bench| loop {
+        bench.entry(600);
+        let durable = bench.sync().expect("the disk has answered");
+        if durable.sealed.is_some() {
+            return durable.expects_spare;
+        }
+    };
+    assert!(Bench::new().writer.wal.expects_spare(), "free space is not known yet");
+    let mut bench = Bench::quiet();
+    bench.fs.set_quota(Some(bench.fs.used() + OPTIONS.segment_bytes + 500));
+    assert!(after_rotation(&mut bench));
+    bench.settle();
+    assert!(bench.writer.wal.expects_spare(), "the spare is ready");
+    assert!(!after_rotation(&mut bench));
+    bench.settle();
+    assert!(bench.writer.wal.no_space() && !bench.writer.wal.expects_spare());
+}
+
+#[test]
 fn a_full_disk_is_told_once_asked_again_after_a_pause_and_may_have_room_then() {
     let mut bench = Bench::quiet().full();
     let Turn { tell, chore, .. } = bench.turn();
