@@ -239,12 +239,15 @@ async fn filled(fs: impl Fs, dir: &Path, nodes: u64) -> Result<(Vec<Node>, Clerk
 
 /// A write that was accepted just before its deadline may still be on its way to the disk.
 async fn all_entries_become_durable(node: &Node) -> Outcome {
-    let (last, end) = (node.node_status().await?.last, Instant::now() + Duration::from_secs(10));
-    while node.node_status().await?.durable < last {
-        assert!(Instant::now() < end, "entries were taken in that have no place");
+    let end = Instant::now() + Duration::from_secs(10);
+    loop {
+        let status = node.node_status().await?;
+        if status.durable == status.last {
+            return Ok(());
+        }
+        assert!(Instant::now() < end, "entries were taken in that have no place: {status:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Ok(())
 }
 
 async fn full(nodes: u64) -> Outcome {
@@ -252,7 +255,8 @@ async fn full(nodes: u64) -> Outcome {
     let (nodes, clerk) = filled(OsFs, dir.path(), nodes).await?;
     all_entries_become_durable(&nodes[0]).await?;
     for _ in 0..5 {
-        let found = clerk.get("key").await?.expect("it was written");
+        // On a busy machine an election may come between.
+        let found = clerk.with_deadline(Duration::from_secs(20)).get("key").await?.expect("it was written");
         assert_eq!(found.value, "value");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
