@@ -265,9 +265,8 @@ impl Core {
     pub(super) fn set_places(&mut self, places: Option<u64>, expects_spare: bool) {
         self.expects_spare = expects_spare;
         self.places = places.map(|places| {
-            let (first, last) = (self.disk.durable().next(), self.log.last().index);
-            let heads = (last.0 + 1).saturating_sub(first.0).saturating_mul(frame_len(FRAME_ALIGN));
-            places.saturating_sub(self.log.payload_bytes(first, last)).saturating_sub(heads)
+            let (entries, bytes) = self.disk.unwritten(&self.log);
+            places.saturating_sub(bytes).saturating_sub(entries.saturating_mul(frame_len(FRAME_ALIGN)))
         });
     }
 
@@ -276,7 +275,7 @@ impl Core {
     pub(super) fn claim_place(&mut self, payload_len: usize) -> bool {
         let Some(places) = &mut self.places else { return true };
         let left = places.checked_sub(frame_len(payload_len as u64));
-        let takes = left.is_some() || self.expects_spare && self.disk.durable() == self.log.last().index;
+        let takes = left.is_some() || self.expects_spare && self.disk.unwritten(&self.log).0 == 0;
         if takes {
             *places = left.unwrap_or(0);
         } else if self.disk.is_idle() {

@@ -55,6 +55,7 @@ struct InFlight {
     mark: Option<SnapshotMark>,
     /// Payload bytes of its entries.
     bytes: u64,
+    entries: u64,
     /// Messages to send once this batch is durable.
     then: Vec<Outbound>,
 }
@@ -95,6 +96,15 @@ impl Disk {
 
     pub(super) fn in_flight_bytes(&self) -> u64 {
         self.in_flight_bytes
+    }
+
+    /// The number and payload bytes of the entries that still need disk space. Truncated entries of submitted batches count,
+    /// because they are written all the same.
+    pub(super) fn unwritten(&self, log: &Log) -> (u64, u64) {
+        let last = log.last().index;
+        let in_flight: u64 = self.in_flight.iter().map(|batch| batch.entries).sum();
+        let bytes = self.in_flight_bytes + log.payload_bytes(self.submitted.next(), last);
+        (in_flight + last.0.saturating_sub(self.submitted.0), bytes)
     }
 
     /// Whether every batch was reported durable.
@@ -201,8 +211,8 @@ impl Disk {
         let bytes = batch.entries.iter().map(|entry| entry.payload.len() as u64).sum();
         self.in_flight_bytes += bytes;
         let term = hard_state.map(|state| state.term);
-        let (mark, then) = (batch.snapshot, Vec::new());
-        self.in_flight.push_back(InFlight { number, since: now, through, term, mark, bytes, then });
+        let (mark, entries, then) = (batch.snapshot, batch.entries.len() as u64, Vec::new());
+        self.in_flight.push_back(InFlight { number, since: now, through, term, mark, bytes, entries, then });
         Some((number, batch))
     }
 

@@ -143,6 +143,22 @@ fn an_entry_that_needs_the_next_file_is_taken_only_if_that_file_is_expected() {
     assert_eq!(append(&mut raft), 1);
 }
 
+#[test]
+fn a_truncated_entry_that_is_on_its_way_to_the_disk_still_takes_its_place() {
+    let mut raft = follower_of_two(&[1], 1000);
+    let append = |raft: &mut Raft, prev: Position, term, payload| {
+        let entries = vec![Entry::new(Position::new(prev.index.0 + 1, term), payload)];
+        from_peer(raft, term, Body::Append(Append { number: 1, prev, commit: Index(0), entries }));
+        raft.ready(&mut NoStore).unwrap();
+        raft.status().last
+    };
+    append(&mut raft, Position::new(1, 1), 2, entry::command(&[0; 1_000]));
+    let no_op = append(&mut raft, Position::new(1, 1), 3, entry::no_op());
+    raft.places(Some(1_500), true);
+    assert_eq!(append(&mut raft, no_op, 3, entry::command(&[0; 1_000])), no_op);
+    assert_eq!(append(&mut raft, no_op, 3, entry::command(&[0; 100])), Position::new(3, 3));
+}
+
 /// As many as a bootstrap entry can name, and at least somebody.
 #[test]
 fn a_snapshot_with_too_many_members_is_not_taken() {
