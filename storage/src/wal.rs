@@ -291,16 +291,13 @@ impl<F: Fs> Wal<F> {
         self.no_space != NoSpace::Fine && self.spares.is_empty() || self.unfinished.is_some()
     }
 
-    /// On a nearly full disk, the frame bytes that fit into the allocated segments, not counting the queue. `None` if the disk
-    /// has room for plenty more segments. Accept no more than this: a vote cannot overtake entries that wait for space.
+    /// On a nearly full disk, the frame bytes that are sure to fit into the allocated segments, not counting the queue. `None` if
+    /// the disk has room for plenty more segments. Accept no more than this: a vote cannot overtake entries that wait for space.
     pub fn places(&self) -> Option<u64> {
-        let Options { segment_bytes, .. } = self.options;
-        if self.free / segment_bytes >= PLENTY {
-            return None;
-        }
-        // A frame that does not fit into one segment leaves its end unused.
-        let each = segment_bytes - segment::CAPACITY_MIN - self.active.largest.min(segment_bytes / 2);
-        Some(self.room().saturating_sub(FOR_VOTES) + self.spares.len() as u64 * each)
+        // Only the last segment counts. Any other may be sealed early, for a frame that does not fit or after a snapshot.
+        let last = self.spares.back().map(|spare| spare.header.capacity - segment::CAPACITY_MIN);
+        let is_nearly_full = self.free / self.options.segment_bytes < PLENTY;
+        is_nearly_full.then(|| last.unwrap_or(self.room()).saturating_sub(FOR_VOTES))
     }
 
     /// Whether an entry may wait for the next segment: that is ready, or the disk is not known to lack the space for it.

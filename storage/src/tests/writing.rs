@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::model::{Cut, Effect, Fault, Op};
+use crate::types::frame_len;
 
 #[test]
 fn what_was_synced_is_read_back() {
@@ -366,6 +367,32 @@ fn want_of_space_is_told_and_passes() {
     let last = log.last;
     drop(log);
     assert_eq!(open_model(&fs.kill()).unwrap().recovered.last, last);
+}
+
+/// The active segment is sealed early, with more of it unused than is reserved for votes.
+#[test]
+fn what_a_nearly_full_disk_promises_fits_and_leaves_room_for_a_vote() {
+    let options = Options { segment_bytes: 65_536, payload_max: 32_768, ..options() };
+    for (length, snapshots) in [(100, true), (1_000, true), (9_000, false), (21_000, false)] {
+        let fs = ModelFs::new(1);
+        let mut log = Log::open(&fs, Path::new(DIR), options).unwrap();
+        log.hard_state(1, None);
+        log.entries(2, 1, 60);
+        if snapshots {
+            log.snapshot(1, 1, false);
+        }
+        fs.set_quota(Some(fs.used() + options.segment_bytes + 100));
+        log.settle();
+        let count = log.wal.places().expect("the disk is nearly full") / frame_len(length);
+        assert!(count > 1, "the spare counts");
+        for _ in 0..count.div_ceil(16) {
+            log.entries((count + 2 - log.last.index.0).min(16), 1, length as usize);
+            let _ = log.sync().unwrap();
+        }
+        log.hard_state(2, Some(1));
+        let is_written = (0..3).any(|_| log.sync().is_ok() && !log.wal.queued());
+        assert!(is_written, "{count} entries of {length} bytes block the vote");
+    }
 }
 
 #[test]
