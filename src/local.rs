@@ -37,7 +37,8 @@ pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node
 }
 
 /// Node ids from 1, each with a loopback address that was free a moment ago. No two calls in a process return the same address.
-/// The ports lie outside the ephemeral range, so they stay free until a socket binds them explicitly.
+/// The ports lie outside the ephemeral range, so only a socket that names one can take it. A child process that is starting may
+/// hold a port for a moment longer; a node waits for that.
 ///
 /// # Errors
 /// The system has no free port left.

@@ -126,8 +126,9 @@ fn a_second_node_hears_of_the_first_and_may_run_elsewhere() {
 
 #[test]
 fn an_address_that_another_program_has_is_named_with_what_to_do() {
-    let user = User::new();
-    let _other = UdpSocket::bind(user.address).unwrap();
+    // Not a `free_address`: a process that another test is starting may still hold the socket that probed it.
+    let other = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let user = User { address: other.local_addr().unwrap(), ..User::new() };
     let begun = Instant::now();
     let refused = user.run(&["serve"]).code(4);
     for words in ["another program", &user.address.to_string(), "--listen", "RAFTMAP_ADDRESS"] {

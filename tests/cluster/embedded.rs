@@ -103,13 +103,14 @@ fn without_its_runtime(first: tokio::runtime::Runtime) -> Result<(), Box<dyn Err
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_at_an_address_is_dialled_now_and_then_until_somebody_is() -> Result<(), Box<dyn Error>> {
     const DIALS: u32 = 8;
-    let (dir, addresses) = (tempfile::tempdir()?, raftmap::free_addresses(3)?);
+    let (dir, mut addresses) = (tempfile::tempdir()?, raftmap::free_addresses(2)?);
+    let silent = UdpSocket::bind("127.0.0.1:0")?;
+    addresses.insert(3, silent.local_addr()?);
     let start = async |id: u64| {
         let mut config = NodeConfig::new(id, dir.path().join(id.to_string()), addresses[&id]);
         config.peers = addresses.clone();
         Node::start(config).await
     };
-    let silent = UdpSocket::bind(addresses[&3])?;
     let (one, two) = (start(1).await?, start(2).await?);
     one.wait_ready(Duration::from_secs(10)).await?;
     // The third is the only one that the second dials.

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
-use std::net::UdpSocket;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -126,8 +125,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(dir: &Path) -> Self {
-        let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        Self::at(dir, port.to_string())
+        Self::at(dir, raftmap::free_addresses(1).unwrap()[&1].to_string())
     }
 
     fn at(dir: &Path, address: String) -> Self {
