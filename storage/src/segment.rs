@@ -42,8 +42,9 @@ pub(crate) const CAPACITY_MAX: u64 = 1 << 30;
 pub(crate) const CAPACITY_MIN: u64 = HEADER_LEN + record::OPEN_LEN + record::RESERVE;
 /// The last bytes of a recycled file, until the log overwrites them: what follows the frames may be of an earlier use.
 pub(crate) const RECYCLED: [u8; 8] = *b"RECYCLED";
-/// Zeros are written in pieces of this many bytes.
-const ZEROS_STEP: usize = 1 << 20;
+/// Zeros are written in pieces of this many bytes. Linux caches each piece as one folio, and a small write to a large folio costs
+/// more CPU time at every sync.
+const ZEROS_STEP: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
@@ -304,7 +305,7 @@ mod tests {
     fn a_large_segment_is_synced_as_it_is_filled() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
-        let header = Header { capacity: 3 * ZEROS_STEP as u64 + HEADER_LEN, ..header() };
+        let header = Header { capacity: 3 * Pace::default().bytes() as u64 + HEADER_LEN, ..header() };
         let file = make(&fs, dir, &header, &[], &Pace::default()).unwrap();
         assert_eq!((file.len().unwrap(), fs.count(Op::SyncData)), (header.capacity, 3));
     }
