@@ -62,7 +62,7 @@ fn check_frame(seed: &Seed, file: &[u8], offset: u64) {
     assert_eq!(file.get(start..start + again.len()), Some(&again[..]), "{said:?} is encoded otherwise");
 }
 
-/// Turns the bytes at `offset` into a frame with valid checksums. Kind, index, term and payload stay unchanged.
+/// Turns the bytes at `offset` into a frame with valid checksums. Kind, span, index, term and payload stay unchanged.
 fn seal_frame(seed: &Seed, file: &mut [u8], offset: u64) -> bool {
     const HEADER: usize = FRAME_HEADER as usize;
     let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= HEADER) else {
@@ -82,7 +82,8 @@ fn seal_frame(seed: &Seed, file: &mut [u8], offset: u64) -> bool {
     let padding = rest.len().min(length.next_multiple_of(8) - length);
     rest[..padding].fill(0);
     let crc = payload_crc(Position::new(field(8), field(16)), payload);
-    header[1..4].fill(0);
+    let is_entry = record::kind_name(header[0]) == "ENTRY";
+    header[if is_entry { 2 } else { 1 }..4].fill(0);
     header[4..8].copy_from_slice(&(length as u32).to_le_bytes());
     header[32..36].copy_from_slice(&crc.to_le_bytes());
     let crc = seed.header_crc(offset, &header[..36]);
@@ -186,8 +187,15 @@ fn every_entry(recovered: &Recovered) -> Vec<Entry> {
         let in_tail = recovered.tail.iter().find(|entry| entry.position.index == index).cloned();
         in_tail.or_else(|| crate::find(&recovered.sealed, index)?.entry(index).ok())
     };
-    let entries = (0..recovered.log.len()).map(|at| read(Index(base + 1 + at as u64)));
-    entries.map(|entry| entry.unwrap_or_else(|| panic!("an entry of an opened log is not there"))).collect()
+    // The earlier indexes of a span have length 0, and so has an empty entry.
+    let entries = (base + 1..).zip(&recovered.log).filter_map(|(index, meta)| {
+        let entry = read(Index(index)).filter(|entry| entry.position.index.0 == index);
+        assert!(entry.is_some() || meta.payload_len == 0, "entry {index} of an opened log is not there");
+        entry
+    });
+    let entries: Vec<Entry> = entries.collect();
+    assert!(recovered.log.is_empty() || entries.last().map(|entry| entry.position) == Some(recovered.last));
+    entries
 }
 
 /// The first payload byte of entry 9 in each template log.
@@ -277,12 +285,13 @@ fn seal_in_place(bytes: &mut [u8], offset: u64) {
     }
 }
 
-/// The template logs: just created, a few entries, several segments with a snapshot, one that was killed, and one that ends in a
-/// recycled segment and has a recycled spare.
+/// The template logs: just created, a few entries, several segments with a snapshot, one that was killed, one that ends in a
+/// recycled segment and has a recycled spare, and one of spans.
 fn templates() -> &'static [Template] {
     static TEMPLATES: OnceLock<Vec<Template>> = OnceLock::new();
-    let made = |fs: Option<ModelFs>| Template::of(fs.unwrap_or_else(|| ModelFs::new(1)));
-    TEMPLATES.get_or_init(|| (0..4).map(template).chain([recycled()]).map(made).collect())
+    let made =
+        |fs: Option<ModelFs>| Template::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")));
+    TEMPLATES.get_or_init(|| (0..4).map(template).chain([recycled(), spans()]).map(made).collect())
 }
 
 /// A log, its entries, and the locations of its frames.
@@ -369,6 +378,19 @@ fn recycled() -> Option<ModelFs> {
         }
     }
     assert!(wal.counters().named().contains(&("log_segments_recycled", 2)));
+    Some(fs.kill())
+}
+
+fn spans() -> Option<ModelFs> {
+    let fs = ModelFs::new(5);
+    let (mut wal, _) = open(fs.clone(), dir(), identity(), options()).ok()?;
+    wal.allow_spans(|payload| if payload.first() > Some(&1) { 3 } else { 1 });
+    for index in (1..=58).step_by(3) {
+        append(&mut wal, index)?;
+        if index == 7 {
+            mark_snapshot(&fs, &mut wal, index, b"")?;
+        }
+    }
     Some(fs.kill())
 }
 

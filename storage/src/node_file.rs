@@ -1,10 +1,10 @@
-//! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with format
-//! version 2 once the directory holds data that version 1 readers do not support, so that they refuse to open it.
+//! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with a
+//! later [`Format`] once the directory holds data that earlier readers do not support, so that they refuse to open it.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
 //! | 0      | 8     | magic          | `RAFTNODE`                  |
-//! | 8      | 4     | format version | 1 or 2                      |
+//! | 8      | 4     | format version | 1 to 3                      |
 //! | 12     | 4     | reserved       | 0                           |
 //! | 16     | 16    | disk id        | random, drawn with the file |
 //! | 32     | 16    | cluster id     |                             |
@@ -23,10 +23,19 @@ use crate::types::{ClusterId, DiskId, NodeId};
 pub(crate) const NAME: &str = "NODE";
 const LEN: usize = 64;
 const MAGIC: [u8; 8] = *b"RAFTNODE";
-/// The format version that every release reads.
-const FIRST: u32 = 1;
-/// The log holds `keep` entries (see `open_keeping`), or a snapshot holds a configuration.
-const LATEST: u32 = 2;
+const FIRST: u32 = Format::First as u32;
+const LATEST: u32 = Format::Spans as u32;
+
+/// The format versions of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Format {
+    /// Every release reads it.
+    First = 1,
+    /// The log holds `keep` entries (see `open_keeping`), or a snapshot holds a configuration.
+    Configurations = 2,
+    /// The log holds entries that span several indexes.
+    Spans = 3,
+}
 
 /// The cluster and node that a data directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,16 +104,17 @@ pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), Io
     fs.sync_dir(dir).map_err(IoFailed::naming("sync", dir))
 }
 
-/// Upgrades NODE to format version 2, so that version 1 readers refuse the directory. If there is no space or no file descriptor
-/// for that, the next open does it.
-pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<(), IoFailed> {
-    let raised = still_of(fs, dir, disk).and_then(|node| match node.version {
-        LATEST => Ok(()),
-        _ => write(fs, dir, &NodeFile { version: LATEST, ..node }),
+/// Upgrades NODE to at least `format`, so that earlier readers refuse the directory. If there is no space or no file descriptor
+/// for that, the next segment or open does it.
+pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId, format: Format) -> Result<(), IoFailed> {
+    let version = format as u32;
+    let raised = still_of(fs, dir, disk).and_then(|node| match node.version < version {
+        true => write(fs, dir, &NodeFile { version, ..node }),
+        false => Ok(()),
     });
     match raised {
         Err(failed) if failed.lacks_space() || lacks_descriptors(&failed.source) => {
-            tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot upgrade NODE to format version 2 yet, so older releases are not kept out");
+            tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot upgrade NODE to format version {version} yet, so older releases are not kept out");
             Ok(())
         }
         raised => raised,
@@ -162,13 +172,15 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(NodeFile::decode(&bad, Path::new("NODE")).is_err(), "bit {bit}");
         }
-        let later = NodeFile { version: LATEST, ..node };
-        assert_eq!(later.encode()[..12], *b"RAFTNODE\x02\0\0\0");
-        assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);
-        let unknown = NodeFile { version: 3, ..node }.encode();
+        for (format, byte) in [(Format::Configurations, 2), (Format::Spans, 3)] {
+            let later = NodeFile { version: format as u32, ..node };
+            assert_eq!(later.encode()[8..12], [byte, 0, 0, 0]);
+            assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);
+        }
+        let unknown = NodeFile { version: 4, ..node }.encode();
         let refused = NodeFile::decode(&unknown, Path::new("NODE")).unwrap_err().to_string();
         assert!(
-            refused.contains("version 3, this program reads 2; use the program that wrote it"),
+            refused.contains("version 4, this program reads 3; use the program that wrote it"),
             "{refused}"
         );
     }

@@ -3,7 +3,8 @@
 //! | offset | bytes | field       | note                                                                  |
 //! |--------|-------|-------------|-----------------------------------------------------------------------|
 //! | 0      | 1     | kind        | see [`Record`]; 0 where nothing was written                           |
-//! | 1      | 3     | reserved    | 0                                                                     |
+//! | 1      | 1     | earlier     | how many indexes before `index` an entry spans, else 0                |
+//! | 2      | 2     | reserved    | 0                                                                     |
 //! | 4      | 4     | payload_len | bytes of payload; checked against the file before use                 |
 //! | 8      | 8     | index       | of the entry the frame refers to, else 0                              |
 //! | 16     | 8     | term        | likewise                                                              |
@@ -14,6 +15,8 @@
 //!
 //! Integers are little-endian. The header checksum covers salt, segment and offset, so a frame that was copied, misdirected or
 //! left over from another file or offset fails verification.
+
+use std::ops::RangeInclusive;
 
 use crate::lsn::{Lsn, SegmentId};
 use crate::segment::Header;
@@ -56,8 +59,8 @@ pub(crate) enum Record<'a> {
     HardState(HardState),
     /// 3. The log's new last entry: the only way to roll the log back.
     Truncate(Position),
-    /// 4. The next entry.
-    Entry { position: Position, payload: &'a [u8], payload_crc: u32 },
+    /// 4. The next entry. It spans `earlier` indexes before that of its position.
+    Entry { position: Position, earlier: u8, payload: &'a [u8], payload_crc: u32 },
     /// 5. A snapshot replaces all entries up to its position.
     Snapshot(SnapshotMark),
     /// 6. A witness: carries only its durable_lsn.
@@ -129,6 +132,9 @@ pub(crate) fn encode(record: &Record<'_>, durable: Lsn, seed: &Seed, offset: u64
 
     let header = &mut out[start..start + HEADER];
     header[0] = record.kind();
+    if let Record::Entry { earlier, .. } = record {
+        header[1] = *earlier;
+    }
     header[4..8].copy_from_slice(&(payload_len as u32).to_le_bytes());
     header[8..16].copy_from_slice(&position.index.0.to_le_bytes());
     header[16..24].copy_from_slice(&position.term.0.to_le_bytes());
@@ -158,7 +164,7 @@ fn encode_payload(record: &Record<'_>, out: &mut Vec<u8>) -> (Position, Option<u
             (Position { index: Index(0), term: hard_state.term }, None)
         }
         Record::Truncate(to) => (*to, None),
-        Record::Entry { position, payload, payload_crc } => {
+        Record::Entry { position, payload, payload_crc, .. } => {
             out.extend_from_slice(payload);
             (*position, Some(*payload_crc))
         }
@@ -193,6 +199,7 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState, snapshot: bool) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Frame<'a> {
     pub(crate) kind: u8,
+    pub(crate) earlier: u8,
     pub(crate) position: Position,
     pub(crate) durable: Lsn,
     pub(crate) payload: &'a [u8],
@@ -248,8 +255,8 @@ pub(crate) fn read_frame<'a>(seed: &Seed, rest: &'a [u8], offset: u64) -> Found<
     if padding.iter().any(|&byte| byte != 0) {
         return bad("the padding after the payload is not zero");
     }
-    let Fields { kind, position, durable, payload_crc, .. } = fields;
-    Found::Valid(Frame { kind, position, durable, payload, payload_crc })
+    let Fields { kind, earlier, position, durable, payload_crc, .. } = fields;
+    Found::Valid(Frame { kind, earlier, position, durable, payload, payload_crc })
 }
 
 /// The frame length that `header` claims, unverified.
@@ -259,8 +266,19 @@ pub(crate) fn claimed_len(header: &[u8]) -> usize {
     })
 }
 
+/// The number of earlier indexes that `header` claims for its entry, unverified.
+pub(crate) fn claimed_earlier(header: &[u8]) -> u8 {
+    header.get(1).copied().unwrap_or(0)
+}
+
+/// The indexes of an entry at `position` that spans `earlier` ones before it.
+pub(crate) fn indexes(position: Position, earlier: u8) -> RangeInclusive<u64> {
+    position.index.0.saturating_sub(earlier.into())..=position.index.0
+}
+
 struct Fields {
     kind: u8,
+    earlier: u8,
     payload_len: usize,
     position: Position,
     durable: Lsn,
@@ -269,7 +287,7 @@ struct Fields {
 
 fn fields(seed: &Seed, header: &[u8; HEADER], offset: u64) -> Option<Fields> {
     // Cheap tests first: recovery tries this at every eighth byte.
-    if header[0] == 0 || header[1..4] != [0; 3] {
+    if header[0] == 0 || header[2..4] != [0; 2] {
         return None;
     }
     if seed.header_crc(offset, &header[..36]) != le32(header, 36) {
@@ -277,6 +295,7 @@ fn fields(seed: &Seed, header: &[u8; HEADER], offset: u64) -> Option<Fields> {
     }
     Some(Fields {
         kind: header[0],
+        earlier: header[1],
         payload_len: le32(header, 4) as usize,
         position: Position { index: Index(le64(header, 8)), term: Term(le64(header, 16)) },
         durable: Lsn(le64(header, 24)),
@@ -348,6 +367,7 @@ impl<'a> Frame<'a> {
             )
         };
         match self.kind {
+            kind if kind != 4 && self.earlier > 0 => Err(wrong()),
             1 => decode_open(self.position, self.payload).map(Record::Open).ok_or_else(wrong),
             2 if self.position.index == Index(0) => {
                 decode_hard_state(self.position.term, self.payload).map(Record::HardState).ok_or_else(wrong)
@@ -355,6 +375,7 @@ impl<'a> Frame<'a> {
             3 if self.payload.is_empty() => Ok(Record::Truncate(self.position)),
             4 => Ok(Record::Entry {
                 position: self.position,
+                earlier: self.earlier,
                 payload: self.payload,
                 payload_crc: self.payload_crc,
             }),

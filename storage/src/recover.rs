@@ -29,7 +29,7 @@ use bytes::Bytes;
 use crate::error::{Damage, OpenError};
 use crate::fs::{Claim, File, Fs, LockError};
 use crate::lsn::Lsn;
-use crate::node_file::{self, Identity};
+use crate::node_file::{self, Format, Identity};
 use crate::options::Options;
 use crate::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
@@ -51,7 +51,7 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// The current snapshot; its file exists and was verified.
     pub snapshot: Option<SnapshotId>,
-    /// Every entry above the snapshot, the first at `snapshot.index + 1` (1 without one).
+    /// Every index above the snapshot, the first at `snapshot.index + 1` (1 without one).
     pub log: Vec<EntryMeta>,
     /// The last entry; the snapshot's position where the log is empty.
     pub last: Position,
@@ -130,8 +130,10 @@ fn open_and_keep<F: Fs>(
     }
     let recovered = hand_out(&fs, &survey, &walked, fresh, dropped_tail_bytes)?;
     let kept = std::mem::take(&mut walked.replay.kept);
-    if !kept.is_empty() || !roster.is_empty() {
-        node_file::raise(&fs, dir, survey.node.disk)?;
+    if walked.replay.has_spans {
+        node_file::raise(&fs, dir, survey.node.disk, Format::Spans)?;
+    } else if !kept.is_empty() || !roster.is_empty() {
+        node_file::raise(&fs, dir, survey.node.disk, Format::Configurations)?;
     }
     Ok((resume(fs, options, keep, &survey, walked, cleared, lock)?, recovered, kept))
 }

@@ -145,7 +145,7 @@ impl<F: Fs> Salvaged<F> {
         Ok(snapshots.rev().map(|name| self.dir.join(name)).collect())
     }
 
-    /// The entry at `index`, if it can be read.
+    /// The entry that spans `index`, if it can be read.
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
         let at = self.places.get(&index)?.at?;
         if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
@@ -154,7 +154,9 @@ impl<F: Fs> Salvaged<F> {
         }
         let (_, seed, bytes) = self.loaded.as_ref()?;
         match record::read(seed, bytes, at.offset()) {
-            Found::Valid(frame) if frame.position.index == index => Some(entry(&frame)),
+            Found::Valid(frame) if record::indexes(frame.position, frame.earlier).contains(&index.0) => {
+                Some(entry(&frame))
+            }
             Found::Valid(_) | Found::Zero | Found::Bad { .. } => None,
         }
     }
@@ -174,7 +176,7 @@ impl<F: Fs> Salvaged<F> {
                 Found::Bad { kind: Some(4), position: Some(position), .. } => {
                     let len = record::claimed_len(rest) as u64;
                     self.follow(id.at(offset), len, None);
-                    self.put(position, None);
+                    self.put(position, record::claimed_earlier(rest), None);
                     len
                 }
                 // Most of a spare is zeros: skip them in blocks.
@@ -212,8 +214,8 @@ impl<F: Fs> Salvaged<F> {
             }
             Ok(Record::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
             Ok(Record::Truncate(to)) => self.cut(to.index),
-            Ok(Record::Entry { position, payload, .. }) => {
-                self.put(position, Some(at));
+            Ok(Record::Entry { position, earlier, payload, .. }) => {
+                self.put(position, earlier, Some(at));
                 if payload.first() == Some(&keep) {
                     self.kept.push(entry(frame));
                 }
@@ -228,11 +230,13 @@ impl<F: Fs> Salvaged<F> {
         }
     }
 
-    /// Records an entry, which replaces all entries from its index on: the TRUNCATE frame before it may be lost.
-    fn put(&mut self, position: Position, at: Option<Lsn>) {
-        self.cut(position.index.prev());
+    /// Records an entry, which replaces all entries from its first index on: the TRUNCATE frame before it may be lost.
+    fn put(&mut self, position: Position, earlier: u8, at: Option<Lsn>) {
+        let indexes = record::indexes(position, earlier);
+        self.cut(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
-        self.places.insert(position.index, Place { term: position.term, piece: self.piece, at });
+        let place = Place { term: position.term, piece: self.piece, at };
+        self.places.extend(indexes.map(|index| (Index(index), place)));
     }
 
     /// Records that an entry existed at `position`, even if its frame was not found.

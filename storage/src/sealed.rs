@@ -17,7 +17,7 @@ use crate::types::{Entry, Index};
 /// Read-ahead for consecutive entries, since each read is a system call.
 const AHEAD: usize = 64 * 1024;
 
-/// The offset of each entry in one segment. Entries that a later frame of the same segment truncated are not included.
+/// The offset of the entry at each index in one segment. Entries that a later frame of the same segment truncated are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Table {
     first: Index,
@@ -26,11 +26,11 @@ pub(crate) struct Table {
 
 impl Table {
     /// Records the next entry's offset.
-    pub(crate) fn push(&mut self, index: Index, offset: u64) {
+    pub(crate) fn push(&mut self, indexes: RangeInclusive<u64>, offset: u64) {
         if self.offsets.is_empty() {
-            self.first = index;
+            self.first = Index(*indexes.start());
         }
-        self.offsets.push(offset as u32); // below 2^30: segment::CAPACITY_MAX
+        self.offsets.extend(indexes.map(|_| offset as u32)); // below 2^30: segment::CAPACITY_MAX
     }
 
     /// Removes the entries above `last`.
@@ -47,11 +47,16 @@ impl Table {
         self.offsets.get(at).map(|&offset| u64::from(offset))
     }
 
+    /// Each entry's last index, and its offset.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (Index, u64)> + '_ {
-        self.offsets
-            .iter()
-            .enumerate()
-            .map(|(at, &offset)| (Index(self.first.0 + at as u64), u64::from(offset)))
+        let all = (0..).zip(&self.offsets).map(|(at, &offset)| (Index(self.first.0 + at), u64::from(offset)));
+        all.filter(|(index, _)| !self.continues_after(*index))
+    }
+
+    /// Whether the entry at `index` also spans the next index.
+    fn continues_after(&self, index: Index) -> bool {
+        let next = index.0.checked_add(1).and_then(|next| self.offset(Index(next)));
+        next.is_some() && next == self.offset(index)
     }
 }
 
@@ -122,7 +127,7 @@ impl SealedSegment {
         self.file.read(offset, record::claimed_len(&header))
     }
 
-    /// Reads entry `index`, verifies both checksums and copies the payload to the heap. Blocks on the disk.
+    /// Reads the entry that spans `index`, verifies both checksums and copies the payload to the heap. Blocks on the disk.
     ///
     /// # Errors
     /// [`ReadError::Absent`] if the segment does not hold the entry, [`ReadError::Damaged`] if it is corrupt or unreadable.
@@ -130,13 +135,16 @@ impl SealedSegment {
         self.checked(index, |offset| self.frame(offset))
     }
 
-    /// As [`SealedSegment::entry`] for each index in the range, with fewer reads.
+    /// As [`SealedSegment::entry`] for each entry in the range, with fewer reads.
     pub fn entries(
         &self,
         indexes: RangeInclusive<Index>,
     ) -> impl Iterator<Item = Result<Entry, ReadError>> + '_ {
         let (mut start, mut ahead) = (0, Ok(Bytes::new()));
-        (indexes.start().0..=indexes.end().0).map(move |index| {
+        let last = indexes.end().0;
+        let is_last_of_entry =
+            move |index: &u64| *index == last || !self.table.continues_after(Index(*index));
+        (indexes.start().0..=last).filter(is_last_of_entry).map(move |index| {
             self.checked(Index(index), |offset| {
                 // If read-ahead fails, read frame by frame: a bad sector must not fail earlier entries, or be retried for each.
                 let Ok(bytes) = &ahead else { return self.frame(offset) };
@@ -171,7 +179,9 @@ impl SealedSegment {
             Found::Bad { position, what, .. } => return damaged(position, what.to_owned()),
         };
         match frame.record() {
-            Ok(Record::Entry { position, payload, payload_crc }) if position.index == index => {
+            Ok(Record::Entry { position, earlier, payload, payload_crc })
+                if record::indexes(position, earlier).contains(&index.0) =>
+            {
                 Ok(Entry { position, payload: Bytes::copy_from_slice(payload), payload_crc })
             }
             Ok(_) | Err(_) => {

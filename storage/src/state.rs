@@ -46,8 +46,9 @@ impl LogState {
         Ok(())
     }
 
-    pub(crate) fn append(&mut self, entry: Position) -> Result<(), String> {
-        if self.last.index.0.checked_add(1) != Some(entry.index.0) {
+    /// Appends an entry that spans `earlier` indexes before its own.
+    pub(crate) fn append(&mut self, entry: Position, earlier: u8) -> Result<(), String> {
+        if self.last.index.0.checked_add(1 + u64::from(earlier)) != Some(entry.index.0) {
             return Err(format!("entry {entry} after {}", self.last));
         }
         if entry.term < self.last.term || entry.term > self.hard_state.term {

@@ -57,13 +57,19 @@ pub const fn frame_len(payload_len: u64) -> u64 {
     FRAME_HEADER + payload_len.next_multiple_of(FRAME_ALIGN)
 }
 
+/// The most indexes that one entry spans.
+pub const SPAN_MAX: u64 = 256;
+
 /// One entry of the replicated log. The leader computes `payload_crc` once, and it is verified at every hop: on arrival from a
 /// peer, when read back from disk, and before the entry is applied.
+///
+/// An entry may span several consecutive indexes, of which its position has the last. It is written, replicated, committed and
+/// truncated as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The entry's index and term.
     pub position: Position,
-    /// The entry's data. Raft reads only the first byte (the entry's kind).
+    /// The entry's data. Raft reads only its kind and its span, which come first.
     pub payload: Bytes,
     /// CRC-32 of (index, term, payload): see [`payload_crc`].
     pub payload_crc: u32,
@@ -96,12 +102,12 @@ pub fn payload_crc(position: Position, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// An entry's metadata: enough to look up its term and its size on disk without the payload.
+/// The metadata of one index: enough to look up its entry's term and size on disk without the payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// Bytes of its payload, without frame header and padding.
+    /// Bytes of its payload, without frame header and padding; 0 at all but the last of the indexes that the entry spans.
     pub payload_len: u32,
 }
 

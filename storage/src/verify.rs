@@ -131,7 +131,7 @@ pub enum DumpLine {
     Frame {
         /// Its LSN.
         at: Lsn,
-        /// Its kind's name.
+        /// Its kind's name. `SPAN` is an entry with all indexes after the entry before it, up to `position`.
         kind: &'static str,
         /// The entry it refers to; 0@0 if none.
         position: Position,
@@ -165,7 +165,7 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                 Found::Valid(frame) => {
                     show(DumpLine::Frame {
                         at: id.at(offset),
-                        kind: kind_name(frame.kind),
+                        kind: if frame.earlier > 0 { "SPAN" } else { kind_name(frame.kind) },
                         position: frame.position,
                         payload_len: frame.payload.len() as u64,
                         durable: frame.durable,

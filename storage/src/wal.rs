@@ -33,7 +33,7 @@ pub use stats::{Counters, Stats};
 use crate::error::StoreError;
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
-use crate::node_file;
+use crate::node_file::{self, Format};
 use crate::options::{Options, PAYLOAD_MAX};
 use crate::record::Seed;
 use crate::sealed::{SealedSegment, Table};
@@ -55,8 +55,10 @@ pub struct Wal<F: Fs> {
     fs: F,
     dir: PathBuf,
     options: Options,
-    /// The first payload byte of entries that require format version 2; `None` once NODE has been upgraded.
-    unknown: Option<u8>,
+    /// The first payload byte of entries that require [`Format::Configurations`].
+    keep: Option<u8>,
+    /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
+    format: Format,
     disk: DiskId,
     latch: Latch,
     active: Active<F>,
@@ -168,7 +170,7 @@ impl<F: Fs> DirGuard<F> {
 
     /// As `recognize`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
     pub(crate) fn raise(&self) -> Result<(), IoFailed> {
-        node_file::raise(&self.fs, &self.dir, self.disk)
+        node_file::raise(&self.fs, &self.dir, self.disk, Format::Configurations)
     }
 }
 
@@ -216,7 +218,8 @@ impl<F: Fs> Wal<F> {
             fs: from.fs,
             dir: from.dir,
             options: from.options,
-            unknown: from.keep,
+            keep: from.keep,
+            format: Format::First,
             disk: from.disk,
             latch: Latch::default(),
             active: from.active,
@@ -251,16 +254,31 @@ impl<F: Fs> Wal<F> {
     /// [`StoreError::Failed`] after a failure.
     pub fn push(&mut self, number: u64, batch: Batch) -> Result<(), StoreError> {
         self.latch.check()?;
-        let is_unknown =
-            |entry: &Entry| self.unknown.is_some() && entry.payload.first().copied() == self.unknown;
-        let raises = batch.entries.iter().any(is_unknown);
+        let format = batch.entries.iter().map(|entry| self.format_of(entry)).fold(self.format, Format::max);
         self.queue.push(number, batch, self.options.payload_max)?;
-        if raises {
-            self.unknown = None;
-            node_file::raise(&self.fs, &self.dir, self.disk)
+        if format > self.format {
+            self.format = format;
+            node_file::raise(&self.fs, &self.dir, self.disk, format)
                 .map_err(|IoFailed { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
         }
         Ok(())
+    }
+
+    /// The oldest format whose readers know this entry.
+    fn format_of(&self, Entry { payload, .. }: &Entry) -> Format {
+        if (self.queue.span_of)(payload) > 1 {
+            Format::Spans
+        } else if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
+            Format::Configurations
+        } else {
+            Format::First
+        }
+    }
+
+    /// Accepts entries that span several indexes. `span_of` gives a payload's number of indexes, from 1 to
+    /// [`SPAN_MAX`](crate::types::SPAN_MAX). The first such entry upgrades the directory to format version 3.
+    pub fn allow_spans(&mut self, span_of: fn(&[u8]) -> u64) {
+        self.queue.span_of = span_of;
     }
 
     /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.

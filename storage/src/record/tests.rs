@@ -23,7 +23,12 @@ fn records() -> [Record<'static>; 7] {
         }),
         Record::HardState(hard_state),
         Record::Truncate(Position::new(40, 6)),
-        Record::Entry { position: entry, payload: b"payload", payload_crc: payload_crc(entry, b"payload") },
+        Record::Entry {
+            position: entry,
+            earlier: 0,
+            payload: b"payload",
+            payload_crc: payload_crc(entry, b"payload"),
+        },
         Record::Snapshot(SnapshotMark { snapshot: snapshot(), reset: true }),
         Record::Synced,
         Record::Seal { next: SegmentId(4) },
@@ -158,6 +163,7 @@ fn a_length_beyond_the_file_is_bad_and_tells_its_entry() {
 fn a_sound_frame_that_makes_no_sense_is_an_error() {
     let frame = |kind, payload: &'static [u8]| Frame {
         kind,
+        earlier: 0,
         position: Position::ZERO,
         durable: Lsn(0),
         payload,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::lsn::{Lsn, SegmentId};
-use crate::record::{Frame, Open, Record};
+use crate::record::{self, Frame, Open, Record};
 use crate::sealed::Table;
 use crate::segment::Header;
 use crate::state::LogState;
@@ -26,8 +26,12 @@ pub(crate) struct Replay {
     keep: Option<u8>,
     /// The collected entries above the snapshot, in order.
     pub(crate) kept: Vec<Entry>,
-    /// Metadata of the replayed entries, contiguous from `first`. Entries before the first replayed segment are not included.
+    /// An entry has spanned several indexes.
+    pub(crate) has_spans: bool,
+    /// Metadata of the replayed indexes, contiguous from `first`. Those before the first replayed segment are not included.
     metas: Vec<EntryMeta>,
+    /// For each of `metas`, whether its entry ends at that index.
+    ends: Vec<bool>,
     first: Index,
 }
 
@@ -64,8 +68,8 @@ impl Replay {
             Record::Open(open) => self.open(at, &open, frame.durable)?,
             Record::HardState(hard_state) => self.state.set_hard_state(hard_state)?,
             Record::Truncate(to) => self.truncate(to)?,
-            Record::Entry { position, payload, payload_crc } => {
-                self.append(position, payload.len() as u32, offset)?;
+            Record::Entry { position, earlier, payload, payload_crc } => {
+                self.append(position, earlier, payload.len() as u32, offset)?;
                 if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
                     let payload = Bytes::copy_from_slice(payload);
                     self.kept.push(Entry { position, payload, payload_crc });
@@ -112,12 +116,12 @@ impl Replay {
         }
         let reserve = match record {
             Record::Seal { .. } => 0,
-            Record::Synced => crate::record::SEAL_LEN,
+            Record::Synced => record::SEAL_LEN,
             Record::Open(_)
             | Record::HardState(_)
             | Record::Truncate(_)
             | Record::Entry { .. }
-            | Record::Snapshot(_) => crate::record::RESERVE,
+            | Record::Snapshot(_) => record::RESERVE,
         };
         if at.offset() + frame.len() + reserve > header.capacity {
             return Err("a frame in the space reserved for SYNCED and SEAL".to_owned());
@@ -146,10 +150,21 @@ impl Replay {
         Ok(())
     }
 
-    fn append(&mut self, position: Position, payload_len: u32, offset: u64) -> Result<(), String> {
-        self.state.append(position)?;
-        self.metas.push(EntryMeta { term: position.term, payload_len });
-        self.table()?.push(position.index, offset);
+    fn append(
+        &mut self,
+        position: Position,
+        earlier: u8,
+        payload_len: u32,
+        offset: u64,
+    ) -> Result<(), String> {
+        self.state.append(position, earlier)?;
+        self.has_spans |= earlier > 0;
+        let (term, inner) = (position.term, self.metas.len() + usize::from(earlier));
+        self.metas.resize(inner, EntryMeta { term, payload_len: 0 });
+        self.metas.push(EntryMeta { term, payload_len });
+        self.ends.resize(inner, false);
+        self.ends.push(true);
+        self.table()?.push(record::indexes(position, earlier), offset);
         Ok(())
     }
 
@@ -157,6 +172,7 @@ impl Replay {
         self.agrees(to)?;
         self.state.truncate(to)?;
         self.metas.truncate(to.index.next().0.saturating_sub(self.first.0) as usize);
+        self.ends.truncate(self.metas.len());
         // After a truncation to before the first replayed entry, `metas` starts at the next entry appended.
         self.first = self.first.min(to.index.next());
         self.kept.retain(|entry| entry.position.index <= to.index);
@@ -173,6 +189,7 @@ impl Replay {
         self.kept.retain(|entry| entry.position.index > mark.snapshot.position.index);
         if mark.reset {
             self.metas.clear();
+            self.ends.clear();
             self.kept.clear();
             self.first = self.state.last.index.next();
             self.table()?.clear();
@@ -186,13 +203,14 @@ impl Replay {
         Ok(&mut segment.table)
     }
 
-    /// Checks that the entry at `position.index`, if it was replayed, has `position.term`.
+    /// Checks that the entry at `position.index`, if it was replayed, has `position.term` and ends there.
     fn agrees(&self, position: Position) -> Result<(), String> {
         let at = position.index.0.checked_sub(self.first.0).and_then(|at| usize::try_from(at).ok());
-        match at.and_then(|at| self.metas.get(at)) {
-            Some(meta) if meta.term != position.term => {
+        match at.and_then(|at| self.metas.get(at).zip(self.ends.get(at))) {
+            Some((meta, _)) if meta.term != position.term => {
                 Err(format!("{position} where the log has term {}", meta.term))
             }
+            Some((_, false)) => Err(format!("{position} in the middle of an entry")),
             Some(_) | None => Ok(()),
         }
     }

@@ -52,6 +52,7 @@ impl Forged {
     fn entries(mut self, range: std::ops::RangeInclusive<u64>, len: usize) -> Self {
         for made in entries(range, 1, len) {
             let record = Record::Entry {
+                earlier: 0,
                 position: made.position,
                 payload: &made.payload,
                 payload_crc: made.payload_crc,
@@ -143,7 +144,7 @@ fn room_is_kept_for_synced_and_seal() {
     let payload = vec![b'x'; room - frame + 8];
     let position = Position::new(1, 1);
     let made = Entry::new(position, Bytes::from(payload.clone()));
-    let entry = Record::Entry { position, payload: &payload, payload_crc: made.payload_crc };
+    let entry = Record::Entry { position, earlier: 0, payload: &payload, payload_crc: made.payload_crc };
     refused(&[begun.then(&entry)], "a frame in the space reserved");
 }
 
@@ -237,6 +238,20 @@ fn entries_follow_one_another() {
 }
 
 #[test]
+fn a_span_follows_the_entry_before_it_and_is_never_split() {
+    let span = |last, earlier| {
+        let Entry { position, payload, payload_crc } = entry(last, 1, 60);
+        let three = Forged::first().then(&state(1, None)).entries(1..=3, 60);
+        three.then(&Record::Entry { position, earlier, payload: &payload, payload_crc })
+    };
+    assert_eq!(open_model(&directory(&[span(6, 2).synced()])).unwrap().recovered.last, Position::new(6, 1));
+    refused(&[span(6, 1)], "entry 6@1 after 3@1");
+    refused(&[span(6, 3)], "entry 6@1 after 3@1");
+    refused(&[span(6, 2).then(&Record::Truncate(Position::new(5, 1)))], "in the middle of an entry");
+    refused(&[span(6, 2).then(&mark(4, 1, false))], "in the middle of an entry");
+}
+
+#[test]
 fn a_snapshot_stands_for_what_the_log_holds() {
     let three = || Forged::first().then(&state(2, None)).entries(1..=3, 60);
     refused(&[three().then(&mark(2, 2, false))], "where the log has term 1");
@@ -261,9 +276,9 @@ fn a_sealed_segment_gives_nothing_under_another_number() {
     let forged = begun.then(&state(1, None));
     let first = forged.end().offset();
     let Forged { header, bytes } = forged.entries(1..=2, 60);
-    let sealed = |index, offset| {
+    let sealed = |index: Index, offset| {
         let mut table = crate::sealed::Table::default();
-        table.push(index, offset);
+        table.push(index.0..=index.0, offset);
         let file = Arc::new(Bytes::from(bytes.clone()));
         SealedSegment::new(segment(1), SegmentId(1), Seed::new(&header), table, file).entry(index)
     };
@@ -312,7 +327,7 @@ fn a_sealed_node_file_of_another_kind_or_version_is_told_apart() {
         open_model(&fs).map(|log| log.recovered.last)
     };
     assert!(matches!(change(0, b"RAFTNODF"), Err(OpenError::Damaged(_))));
-    assert!(matches!(change(8, &3u32.to_le_bytes()), Err(OpenError::Version { found: 3, supported: 2, .. })));
+    assert!(matches!(change(8, &4u32.to_le_bytes()), Err(OpenError::Version { found: 4, supported: 3, .. })));
 }
 
 #[test]
@@ -340,7 +355,7 @@ fn a_directory_without_node_in_which_there_is_more_than_a_beginning_is_in_use() 
 #[test]
 fn a_payload_has_exactly_its_fields() {
     let frame = |kind, position, payload: &[u8]| {
-        let frame = record::Frame { kind, position, durable: Lsn(0), payload, payload_crc: 0 };
+        let frame = record::Frame { kind, earlier: 0, position, durable: Lsn(0), payload, payload_crc: 0 };
         frame
             .record()
             .map(|_| ())

@@ -7,6 +7,7 @@ mod os;
 mod recovery;
 mod recycling;
 mod sealed;
+mod spans;
 mod threads;
 mod writing;
 
@@ -132,13 +133,9 @@ impl<F: Fs> Log<F> {
     /// Every entry that recovery found, from the sealed segments and the tail.
     fn all(&self) -> Vec<Entry> {
         let base = self.recovered.snapshot.map_or(0, |snapshot| snapshot.position.index.0);
-        let tail_from = self.recovered.tail.first().map_or(u64::MAX, |entry| entry.position.index.0);
-        (base + 1..=self.recovered.last.index.0)
-            .map(|index| match index.checked_sub(tail_from) {
-                Some(at) => self.recovered.tail[at as usize].clone(),
-                None => self.older(index),
-            })
-            .collect()
+        let tail = &self.recovered.tail;
+        let tail_from = tail.first().map_or(self.recovered.last.index.0 + 1, |entry| entry.position.index.0);
+        (base + 1..tail_from).map(|index| self.older(index)).chain(tail.iter().cloned()).collect()
     }
 }
 

@@ -49,7 +49,7 @@ fn a_segment_does_not_give_what_it_does_not_hold_or_what_has_changed() {
     damaged[at] ^= 1;
     let header = crate::segment::Header::decode(&damaged[..4096]).unwrap();
     let mut table = crate::sealed::Table::default();
-    table.push(Index(7), at as u64 - 40);
+    table.push(7..=7, at as u64 - 40);
     let seed = crate::record::Seed::new(&header);
     let segment = SealedSegment::new(segment(1), SegmentId(1), seed, table, Arc::new(Bytes::from(damaged)));
     match segment.entry(Index(7)) {
@@ -102,7 +102,7 @@ fn entries_in_a_row_take_few_reads_and_a_bad_sector_costs_its_own() {
     };
     let mut table = crate::sealed::Table::default();
     let places = frames(&fs).into_iter().filter(|(segment, _, kind, _)| (*segment, *kind) == (1, "ENTRY"));
-    places.zip(1..).for_each(|((_, offset, ..), index)| table.push(Index(index), offset));
+    places.zip(1..).for_each(|((_, offset, ..), index)| table.push(index..=index, offset));
     let read = |bad| {
         let file = Arc::new(Worn { bytes: bytes.clone(), bad, reads: 0.into(), failed: 0.into() });
         let seed = crate::record::Seed::new(&header);

@@ -12,7 +12,8 @@ use crate::types::{Batch, Entry, HardState, Position, SnapshotMark};
 pub(super) enum Op {
     HardState(HardState),
     Truncate(Position),
-    Entry(Entry),
+    /// With the number of earlier indexes that it spans.
+    Entry(Entry, u8),
     Snapshot(SnapshotMark),
     Nothing,
 }
@@ -22,8 +23,8 @@ impl Op {
         match self {
             Op::HardState(hard_state) => Some(Record::HardState(*hard_state)),
             Op::Truncate(to) => Some(Record::Truncate(*to)),
-            Op::Entry(Entry { position, payload, payload_crc }) => {
-                Some(Record::Entry { position: *position, payload, payload_crc: *payload_crc })
+            &Op::Entry(Entry { position, ref payload, payload_crc }, earlier) => {
+                Some(Record::Entry { position, earlier, payload, payload_crc })
             }
             Op::Snapshot(mark) => Some(Record::Snapshot(*mark)),
             Op::Nothing => None,
@@ -34,7 +35,7 @@ impl Op {
         match self {
             Op::HardState(_) => HARD_STATE_LEN,
             Op::Truncate(_) => TRUNCATE_LEN,
-            Op::Entry(entry) => entry.frame_len(),
+            Op::Entry(entry, _) => entry.frame_len(),
             Op::Snapshot(_) => SNAPSHOT_LEN,
             Op::Nothing => 0,
         }
@@ -44,7 +45,7 @@ impl Op {
         match self {
             Op::HardState(hard_state) => state.set_hard_state(*hard_state),
             Op::Truncate(to) => state.truncate(*to),
-            Op::Entry(entry) => state.append(entry.position),
+            Op::Entry(entry, earlier) => state.append(entry.position, *earlier),
             Op::Snapshot(mark) => state.mark(mark),
             Op::Nothing => Ok(()),
         }
@@ -57,11 +58,13 @@ pub(super) struct Queue {
     ops: VecDeque<(Op, Option<u64>)>,
     /// The log's state after the last queued frame.
     planned: LogState,
+    /// The number of indexes that an entry with this payload spans.
+    pub(super) span_of: fn(&[u8]) -> u64,
 }
 
 impl Queue {
     pub(super) fn new(state: LogState) -> Self {
-        Self { ops: VecDeque::new(), planned: state }
+        Self { ops: VecDeque::new(), planned: state, span_of: |_| 1 }
     }
 
     /// Queues the whole batch, or nothing on error.
@@ -73,7 +76,7 @@ impl Queue {
             return Err(StoreError::TooLarge { index: position.index, len, max });
         }
         let (before, planned) = (self.ops.len(), self.planned);
-        let mut ops = in_order(batch).peekable();
+        let mut ops = in_order(batch, self.span_of).peekable();
         while let Some(op) = ops.next() {
             if let Err(what) = op.apply(&mut self.planned) {
                 self.ops.truncate(before);
@@ -103,8 +106,13 @@ impl Queue {
 }
 
 /// A batch's frames. In this order every prefix is a valid Raft state.
-fn in_order(batch: Batch) -> impl Iterator<Item = Op> {
+fn in_order(batch: Batch, span_of: fn(&[u8]) -> u64) -> impl Iterator<Item = Op> {
     let Batch { hard_state, truncate, entries, snapshot } = batch;
     let head = hard_state.map(Op::HardState).into_iter().chain(truncate.map(Op::Truncate));
-    head.chain(entries.into_iter().map(Op::Entry)).chain(snapshot.map(Op::Snapshot))
+    let entries = entries.into_iter().map(move |entry| {
+        // With a span out of range the entry does not follow the one before it, and is refused for that.
+        let earlier = u8::try_from(span_of(&entry.payload).wrapping_sub(1)).unwrap_or(0);
+        Op::Entry(entry, earlier)
+    });
+    head.chain(entries).chain(snapshot.map(Op::Snapshot))
 }

@@ -131,7 +131,7 @@ impl<F: Fs> Wal<F> {
         let followed = op.apply(&mut self.written);
         assert!(followed.is_ok(), "checked when it was queued: {followed:?}");
         match op {
-            Op::Entry(entry) => active.table.push(entry.position.index, offset),
+            Op::Entry(entry, earlier) => active.table.push(record::indexes(entry.position, earlier), offset),
             Op::Truncate(to) => active.table.truncate(to.index),
             Op::Snapshot(mark) => {
                 active.holds_snapshot = true;
@@ -252,6 +252,7 @@ impl<F: Fs> Wal<F> {
             holds_snapshot: false,
         };
         let full = std::mem::replace(&mut self.active, next);
+        self.format = crate::node_file::Format::First;
         let map = full.file.mapped().map_err(|source| self.latch.fail("map", &full.path, 0, source))?;
         let sealed = SealedSegment::new(full.path, full.header.id, full.seed, full.table, map);
         self.pool.on_sealed(full.header, &sealed);

@@ -74,7 +74,7 @@ fn check_latch(world: &mut World, act: Act, nth: u64, effect: Effect) {
                 pushed.is_err() && wal.sync().is_err() && wal.idle().is_err() && wal.next_chore().is_none();
             assert!(all, "{effect:?} at call {nth}: {act:?} failed, and the log goes on");
         }
-        Append(..) | Vote | Overwrite(_) | Truncate(_) | Snapshot(_) | Install(_) => {}
+        Append(..) | Span(..) | Vote | Overwrite(_) | Truncate(_) | Snapshot(_) | Install(_) => {}
         TakeChore | Reopen | Kill | PowerCut(_) => {}
     }
 }

@@ -24,7 +24,7 @@ fn open_and_read(fs: &ModelFs) -> (Wal<ModelFs>, State) {
 }
 
 fn item(serial: u64, size: usize) -> Item {
-    Item { term: Term(1), serial, size }
+    Item { term: Term(1), serial, size, earlier: 0 }
 }
 
 fn write(wal: &mut Wal<ModelFs>, first: u64, items: &[Item]) {

@@ -21,7 +21,8 @@ fn pick_size(random: &mut Random, payload_max: u32) -> usize {
 
 fn pick_act(random: &mut Random, payload_max: u32) -> Act {
     match random.below(23) {
-        0..=5 => Act::Append(1 + random.below(4) as usize, pick_size(random, payload_max)),
+        5 => Act::Span([1, 2, 255][random.below(3) as usize], pick_size(random, payload_max)),
+        0..=4 => Act::Append(1 + random.below(4) as usize, pick_size(random, payload_max)),
         6 => Act::Append(1 + random.below(12) as usize, 600),
         7 => Act::Vote,
         8 => Act::Overwrite(random.below(6) as usize),

@@ -12,7 +12,8 @@ use Act::*;
 
 /// Fills a segment and purges the one before it. Every round has its frames at the same offsets, so new frames end where old ones
 /// begin.
-const ROUND: &[Act] = &[TO_PAGE_END, Sync, Chores, Append(2, 600), Snapshot(0), Sync, Chores, Idle];
+const ROUND: &[Act] =
+    &[TO_PAGE_END, Sync, Chores, Append(1, 600), Span(2, 600), Snapshot(0), Sync, Chores, Idle];
 /// With OPEN before it and SYNCED after it, this fills a page: no zeros are written behind it.
 const TO_PAGE_END: Act = Append(1, 3880);
 /// More than one page of frames, since recycling clears the first.

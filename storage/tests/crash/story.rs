@@ -12,11 +12,14 @@ pub(crate) struct Item {
     pub(crate) term: Term,
     pub(crate) serial: u64,
     pub(crate) size: usize,
+    /// The indexes that it spans before its own: the payload's eighth byte.
+    pub(crate) earlier: u8,
 }
 
 impl Item {
     pub(crate) fn payload(&self) -> Bytes {
         let mut bytes = self.serial.to_le_bytes().to_vec();
+        bytes[7] = self.earlier;
         bytes.resize(self.size.max(8), self.serial as u8);
         bytes.into()
     }
@@ -27,7 +30,7 @@ impl Item {
 pub(crate) struct State {
     pub(crate) hard_state: HardState,
     pub(crate) snapshot: Option<SnapshotId>,
-    /// Above the snapshot, without holes.
+    /// The entry at each index above the snapshot.
     pub(crate) items: Vec<Item>,
 }
 
@@ -48,6 +51,12 @@ impl State {
             None => self.base(),
             Some(at) => Position { index: Index(index), term: self.items[at as usize].term },
         }
+    }
+
+    /// The end of the entry that lies `back` entries before the last one, or the snapshot.
+    pub(crate) fn back(&self, back: usize) -> Position {
+        let indexes: usize = self.items.chunk_by(Item::eq).rev().take(back).map(<[Item]>::len).sum();
+        self.position(self.last().index.0 - indexes as u64)
     }
 
     fn truncate(&mut self, to: Position) {
@@ -92,10 +101,11 @@ impl Story {
     }
 
     /// A new entry behind the last one.
-    pub(crate) fn propose(&mut self, last: Position, term: Term, size: usize) -> (Entry, Item) {
+    pub(crate) fn propose(&mut self, last: Position, term: Term, size: usize, earlier: u8) -> (Entry, Item) {
         self.serial += 1;
-        let item = Item { term, serial: self.serial, size: size.max(8) };
-        (Entry::new(Position { index: last.index.next(), term }, item.payload()), item)
+        let item = Item { term, serial: self.serial, size: size.max(8), earlier };
+        let index = Index(last.index.0 + 1 + u64::from(earlier));
+        (Entry::new(Position { index, term }, item.payload()), item)
     }
 
     /// Notes a batch, frame by frame in the order in which it is written.
@@ -111,7 +121,7 @@ impl Story {
             states.push(state.clone());
         }
         for item in items {
-            state.items.push(*item);
+            state.items.extend(std::iter::repeat_n(*item, 1 + usize::from(item.earlier)));
             states.push(state.clone());
         }
         if let Some(mark) = &batch.snapshot {

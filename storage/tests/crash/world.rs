@@ -6,7 +6,8 @@ use bytes::Bytes;
 use raftmap_storage::model::{Cut, ModelFs};
 use raftmap_storage::snapshot::{Header, Writer};
 use raftmap_storage::types::{
-    Batch, ClusterId, Entry, HardState, Index, Membership, NodeId, Position, SnapshotId, SnapshotMark, Term,
+    Batch, ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, SnapshotId,
+    SnapshotMark, Term,
 };
 use raftmap_storage::{
     Chore, ChoreDone, Identity, OpenError, Options, Recovered, Wal, find, open, open_keeping,
@@ -37,6 +38,8 @@ pub(crate) fn options() -> Options {
 pub(crate) enum Act {
     /// Queues so many entries of so many bytes, as one batch.
     Append(usize, usize),
+    /// Queues one entry that spans so many indexes before its own, of so many bytes.
+    Span(u8, usize),
     /// Queues a new term with a vote.
     Vote,
     /// Queues one batch with a new term, a truncation by so many entries, and one entry: what a new leader
@@ -99,16 +102,18 @@ pub(crate) struct World {
 pub(crate) fn read_state(recovered: &Recovered) -> Result<State, String> {
     let base = recovered.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
     let mut items = Vec::new();
-    for (at, meta) in recovered.log.iter().enumerate() {
-        let index = Index(base.index.0 + 1 + at as u64);
+    while items.len() < recovered.log.len() {
+        let index = Index(base.index.0 + 1 + items.len() as u64);
         let entry = read_entry(recovered, index)?;
-        let same = entry.position == Position { index, term: meta.term };
-        if !same || entry.payload.len() != meta.payload_len as usize || !entry.is_intact() {
-            return Err(format!("entry {index} is {entry:?}, expected {meta:?}"));
+        let term = entry.position.term;
+        let item = item(&entry.payload, term).ok_or(format!("entry {index} has a payload never proposed"))?;
+        let mut expected = vec![EntryMeta { term, payload_len: 0 }; item.earlier.into()];
+        expected.push(EntryMeta { term, payload_len: item.size as u32 });
+        let same = entry.position.index.0 == index.0 + u64::from(item.earlier);
+        if !same || !recovered.log[items.len()..].starts_with(&expected) || !entry.is_intact() {
+            return Err(format!("entry {index} is {entry:?}, expected {:?}", recovered.log[items.len()]));
         }
-        items.push(
-            item(&entry.payload, meta.term).ok_or(format!("entry {index} has a payload never proposed"))?,
-        );
+        items.extend(std::iter::repeat_n(item, expected.len()));
     }
     let state = State { hard_state: recovered.hard_state, snapshot: recovered.snapshot, items };
     if state.last() != recovered.last {
@@ -118,16 +123,21 @@ pub(crate) fn read_state(recovered: &Recovered) -> Result<State, String> {
 }
 
 fn read_entry(recovered: &Recovered, index: Index) -> Result<Entry, String> {
-    if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
+    let begins_there = |entry: &&Entry| entry.position.index.0 == index.0 + span_of(&entry.payload) - 1;
+    if let Some(entry) = recovered.tail.iter().find(begins_there) {
         return Ok(entry.clone());
     }
     let segment = find(&recovered.sealed, index).ok_or(format!("entry {index} is nowhere"))?;
     segment.entry(index).map_err(|error| error.to_string())
 }
 
+fn span_of(payload: &[u8]) -> u64 {
+    1 + payload.get(7).copied().map_or(0, u64::from)
+}
+
 fn item(payload: &Bytes, term: Term) -> Option<Item> {
-    let serial = u64::from_le_bytes(*payload.first_chunk()?);
-    let item = Item { term, serial, size: payload.len() };
+    let serial = u64::from_le_bytes(*payload.first_chunk()?) << 8 >> 8;
+    let item = Item { term, serial, size: payload.len(), earlier: payload[7] };
     (item.payload() == payload).then_some(item)
 }
 
@@ -138,9 +148,14 @@ pub(crate) fn open_and_read(fs: &ModelFs) -> Result<(Wal<ModelFs>, State), Strin
 
 pub(crate) fn open_and_read_with(fs: &ModelFs, options: Options) -> Result<(Wal<ModelFs>, State), String> {
     let opened = open_keeping(fs.clone(), dir(), identity(), options, KEEP);
-    let (wal, recovered, kept) = opened.map_err(|error| error.to_string())?;
+    let (mut wal, recovered, kept) = opened.map_err(|error| error.to_string())?;
+    wal.allow_spans(span_of);
     let state = read_state(&recovered)?;
-    let payloads = state.items.iter().map(Item::payload).filter(|payload| payload.first() == Some(&KEEP));
+    let payloads = state
+        .items
+        .chunk_by(Item::eq)
+        .map(|same| same[0].payload())
+        .filter(|payload| payload.first() == Some(&KEEP));
     if !payloads.eq(kept.iter().map(|entry| entry.payload.clone())) {
         return Err(format!("other entries were kept: {kept:?}"));
     }
@@ -266,10 +281,11 @@ impl World {
         self.acting = Some(act);
         self.note();
         match act {
-            Act::Append(count, size) => self.append(count, size),
-            Act::Vote => self.batch(None, 0, 0, true),
-            Act::Overwrite(back) => self.batch(Some(back), 1, 40, true),
-            Act::Truncate(back) => self.batch(Some(back), 0, 0, false),
+            Act::Append(count, size) => self.append(&vec![0; count], size),
+            Act::Span(earlier, size) => self.append(&[earlier], size),
+            Act::Vote => self.batch(None, &[], 0, true),
+            Act::Overwrite(back) => self.batch(Some(back), &[0], 40, true),
+            Act::Truncate(back) => self.batch(Some(back), &[], 0, false),
             Act::Snapshot(back) => self.snapshot(back),
             Act::Install(beyond) => self.install(beyond),
             Act::Sync => self.sync_all(),
@@ -301,27 +317,29 @@ impl World {
         self.wal.as_mut().expect("open between steps")
     }
 
-    fn append(&mut self, count: usize, size: usize) -> Result<(), String> {
-        self.batch(None, count, size, self.story.now().hard_state.term.0 == 0)
+    fn append(&mut self, earlier: &[u8], size: usize) -> Result<(), String> {
+        self.batch(None, earlier, size, self.story.now().hard_state.term.0 == 0)
     }
 
-    /// One batch: a new term if `vote`, a truncation if `back`, and entries of that term.
-    fn batch(&mut self, back: Option<usize>, count: usize, size: usize, vote: bool) -> Result<(), String> {
+    /// One batch: a new term if `vote`, a truncation if `back`, and an entry of that term for each number of `earlier` indexes.
+    fn batch(&mut self, back: Option<usize>, earlier: &[u8], size: usize, vote: bool) -> Result<(), String> {
         let mut state = self.story.now().clone();
         let mut batch = Batch::default();
         if vote {
-            state.hard_state =
-                HardState { term: state.hard_state.term.next(), vote: Some(NodeId(count as u64 + 1)) };
+            state.hard_state = HardState {
+                term: state.hard_state.term.next(),
+                vote: Some(NodeId(earlier.len() as u64 + 1)),
+            };
             batch.hard_state = Some(state.hard_state);
         }
         let mut last = state.last();
         if let Some(back) = back {
-            last = state.position(last.index.0.saturating_sub(back as u64).max(state.base().index.0));
+            last = state.back(back);
             batch.truncate = Some(last);
         }
         let mut items = Vec::new();
-        for _ in 0..count {
-            let (entry, item) = self.story.propose(last, state.hard_state.term, size);
+        for earlier in earlier {
+            let (entry, item) = self.story.propose(last, state.hard_state.term, size, *earlier);
             last = entry.position;
             batch.entries.push(entry);
             items.push(item);
@@ -339,8 +357,7 @@ impl World {
 
     fn snapshot(&mut self, back: usize) -> Result<(), String> {
         let state = self.story.now();
-        let index = state.last().index.0.saturating_sub(back as u64).max(state.base().index.0);
-        let position = state.position(index);
+        let position = state.back(back);
         if position == state.base() {
             return Ok(());
         }

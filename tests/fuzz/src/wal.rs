@@ -59,7 +59,8 @@ fn live(mut input: Input<'_>) -> Result<(), String> {
 
 fn act(number: u8, input: &mut Input<'_>, payload_max: u32) -> Act {
     match number {
-        5..=12 => Act::Append(1 + input.below(6), size(input, payload_max)),
+        12 => Act::Span(input.byte(), size(input, payload_max)),
+        5..=11 => Act::Append(1 + input.below(6), size(input, payload_max)),
         13 => Act::Append(1 + input.below(12), 600),
         14 => Act::Vote,
         15 => Act::Overwrite(input.below(6)),
