@@ -117,6 +117,12 @@ pub fn members(rows: &[Row]) -> &Members {
     known.max_by_key(rank).map_or(&EMPTY, |row| &row.members)
 }
 
+/// The cluster version according to the node that reported `members`. Before 0.3.0, its level is its cluster version.
+pub fn cluster_version(rows: &[Row], members: &Members) -> u64 {
+    let row = rows.iter().find(|row| row.members == *members);
+    row.and_then(|row| row.counters.get("raft_cluster_version")).copied().unwrap_or(members.level.into())
+}
+
 /// The servers, grouped by the cluster id that they report.
 pub fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
     let mut clusters = BTreeMap::<_, Vec<_>>::new();
@@ -184,6 +190,7 @@ pub fn object(rows: &[Row]) -> Value {
         "leader": leader.map(|node| node.id.0),
         "nodes": nodes,
         "level": level,
+        "cluster_version": level.map(|_| cluster_version(rows, members)),
         "voters": level.map(|_| members.voters()),
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,

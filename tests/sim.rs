@@ -63,6 +63,7 @@ fn worlds_with_packs() {
         "a write batch held several writes",
         "a client with write batches called a released server",
         "a write batch was split into single calls",
+        "several writes shared an entry",
         "a voter that keeps no leadership began a transfer",
     ];
     assert!(tally.worlds < 12 || tally.missed(usual.into_iter()).next().is_none());

@@ -1,6 +1,6 @@
 //! Write batches: consecutive writes of one session, kept in their encoded form, so that a write needs no allocation of its own.
 //!
-//! A batch is not atomic. It means the same as its writes sent one by one: each has its own sequence number, log entry, version
+//! A batch is not atomic. It means the same as its writes sent one by one: each has its own sequence number, log index, version
 //! and reply.
 
 use bytes::Bytes;

@@ -14,6 +14,7 @@ use super::query::scan::{Page, Scan};
 use super::session::{Executed, Sessions};
 use super::snapshot::format::{FIRST_VERSION, VERSION};
 use super::snapshot::write::Image;
+use super::span::{Span, SpanWrite};
 use super::store::pairs::{Pairs, Versioned};
 use super::store::tree::PREFETCH_KEYS;
 use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
@@ -110,6 +111,25 @@ impl StateMachine {
         };
         self.begin(position, at, EXPIRED_PER_ENTRY, &mut observer);
         Ok(self.execute(owner, id, change, &mut observer))
+    }
+
+    /// As [`StateMachine::apply_bytes`], for the write at `place` of a span, from 0.
+    ///
+    /// # Panics
+    /// As [`StateMachine::apply`], and if the span has no such write.
+    pub fn apply_from_span(
+        &mut self,
+        position: Position,
+        span: &Span<'_>,
+        place: usize,
+        mut observer: impl FnMut(&[u8], Effect<'_>),
+    ) -> Outcome {
+        if place.is_multiple_of(PREFETCH_KEYS) {
+            self.prefetch_keys(span.writes[place..].iter().map(|write| write.change.key));
+        }
+        let SpanWrite { owner, id, change } = span.writes[place];
+        self.begin(position, span.at, EXPIRED_PER_ENTRY, &mut observer);
+        self.execute(owner, id, change, &mut observer)
     }
 
     /// Brings into the processor's cache what [`StateMachine::apply_bytes`] will need for the writes among the first

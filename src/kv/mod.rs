@@ -16,6 +16,7 @@ mod prefix;
 mod query;
 mod session;
 mod snapshot;
+mod span;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,8 @@ pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, Want
 pub use self::query::watch::{Changed, Through, WatchRequest, WatchResponse};
 pub use self::snapshot::read::{Restore, RestoreError};
 pub use self::snapshot::write::{Chunks, Image};
+pub use self::span::{MalformedSpan, Span};
+pub(crate) use self::span::{SpanBuilder, SpanWrite};
 pub use self::store::footprint::Growth;
 pub use self::store::pairs::Versioned;
 pub use self::store::tree::PREFETCH_KEYS;

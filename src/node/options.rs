@@ -127,7 +127,7 @@ impl NodeOptions {
     pub fn join(self, members: impl IntoIterator<Item = Address>) -> Self {
         let join: Vec<Address> = members.into_iter().collect();
         let max_protocol =
-            if join.is_empty() { self.max_protocol } else { self.max_protocol.max(Version::NEWEST) };
+            if join.is_empty() { self.max_protocol } else { self.max_protocol.max(Version::V2) };
         Self { join, max_protocol, ..self }
     }
 
@@ -188,8 +188,8 @@ impl NodeOptions {
         Self { memory: Some(bytes), ..self }
     }
 
-    /// The newest protocol version that this node uses. While one member is limited to 1, all can be downgraded to the previous
-    /// release. Members can only be added, removed and replaced once all support 2.
+    /// The newest protocol version that this node uses. While one member is limited to 1 or 2, all can be downgraded to release
+    /// 0.1.0 or 0.2.0. Membership changes need 2 on every member, and concurrent writes share log entries with 3.
     #[must_use]
     pub fn max_protocol(self, protocol: u32) -> Self {
         Self { max_protocol: Version(protocol), ..self }
@@ -276,8 +276,8 @@ mod tests {
     #[test]
     fn every_option_is_checked_against_its_neighbours() {
         assert!(options().validate().is_ok());
-        refuse(options().max_protocol(0), "protocol 0 is not supported: use 1 to 2");
-        refuse(options().max_protocol(3), "protocol 3");
+        refuse(options().max_protocol(0), "protocol 0 is not supported: use 1 to 3");
+        refuse(options().max_protocol(4), "protocol 4");
         refuse(options().peers([(0, address("a:1")), (4, address("b:1"))]), "begin at 1");
         refuse(options().peers([(3, address("a:1"))]), "not among its own peers [3]");
         refuse(

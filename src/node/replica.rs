@@ -2,6 +2,7 @@
 //! [`Replica::step`] takes inputs; [`Replica::advance`] carries out their effects through a [`Host`], in the order that safety
 //! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
+mod apply;
 mod expiry;
 mod log_growth;
 mod members;
@@ -15,6 +16,7 @@ mod requests;
 mod responses;
 mod rounds;
 mod snapshots;
+mod spans;
 mod stages;
 mod status;
 mod watches;
@@ -38,6 +40,7 @@ use self::quota::Accounting;
 pub use self::quota::automatic_quota;
 use self::rounds::{Queued, Rounds};
 use self::snapshots::SnapshotState;
+use self::spans::OpenSpan;
 use self::stages::Stages;
 use self::status::Counts;
 use self::watches::Watches;
@@ -47,6 +50,7 @@ use super::log::sync_times::SyncTimes;
 use super::membership::{Membership, PeerEvent};
 use super::stop::{StopReason, chain};
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
+use crate::raft::entry;
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
 use crate::wire::client::{Refusal, Response};
 
@@ -85,6 +89,7 @@ pub struct Replica {
     no_lead: NoLead,
     rounds: Rounds,
     payloads: Payloads,
+    span: OpenSpan,
     waiting: Waiting,
     watches: Watches,
     read_snapshots: ReadSnapshots,
@@ -172,6 +177,7 @@ impl Replica {
             no_lead: NoLead::default(),
             rounds: Rounds::default(),
             payloads: Payloads::default(),
+            span: OpenSpan::default(),
             waiting: Waiting::new(config.waiting_max),
             config,
             expiry,
@@ -350,7 +356,8 @@ impl Replica {
     /// do, so that a quorum still responds to the leader if all disks stall at once.
     fn may_wait_for(&self, batch: &Batch) -> bool {
         let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
-        let is_small = (1..=SMALL_ENTRIES).contains(&entries.len())
+        let indexes = entries.iter().map(|entry| entry::span(&entry.payload) as usize).sum();
+        let is_small = (1..=SMALL_ENTRIES).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= SMALL_BYTES);
         is_small && (self.raft.may_fall_silent() || self.raft.configuration().named().count() == 1)
     }

@@ -8,7 +8,7 @@ use raftmap_storage::types::{
 };
 
 use super::Version;
-use super::entry::VOTERS_MAX;
+use super::entry::{self, VOTERS_MAX};
 use super::membership::configuration::{Address, Configuration};
 use super::membership::history::Configurations;
 use super::startup_check::remembered::Start;
@@ -240,6 +240,9 @@ impl Restored {
             }
             at = next;
         }
+        if self.log.last().is_some_and(|meta| meta.payload_len == 0) {
+            return Err(ConfigError::Restored { at, what: "the entry is empty" });
+        }
         if at.term > self.hard_state.term {
             return Err(ConfigError::Restored { at, what: "its term is above the node's" });
         }
@@ -248,7 +251,8 @@ impl Restored {
 
     fn check_tail(&self) -> Result<(), ConfigError> {
         let last = Index(self.base().index.0.saturating_add(self.log.len() as u64));
-        let Some(skipped) = self.log.len().checked_sub(self.tail.len()) else {
+        let spanned: u64 = self.tail.iter().map(|entry| entry::span(&entry.payload)).sum();
+        let Some(skipped) = self.log.len().checked_sub(spanned as usize) else {
             let at = self.tail.first().map_or(Position::ZERO, |entry| entry.position);
             return Err(ConfigError::Restored { at, what: "the tail has more entries than the log" });
         };
@@ -257,10 +261,13 @@ impl Restored {
             let at = Position { index, ..Position::ZERO };
             return Err(ConfigError::Restored { at, what: "the entry is neither sealed nor in memory" });
         }
-        for (meta, entry) in self.log.iter().skip(skipped).zip(&self.tail) {
+        let found = self.tail.iter().flat_map(|entry| {
+            entry::positions(entry).map(|at| (at, if at == entry.position { entry.payload.len() } else { 0 }))
+        });
+        for (meta, found) in self.log.iter().skip(skipped).zip(found) {
             index = index.next();
             let expected = Position { index, term: meta.term };
-            if entry.position != expected || entry.payload.len() as u64 != u64::from(meta.payload_len) {
+            if found != (expected, meta.payload_len as usize) {
                 return Err(ConfigError::Restored {
                     at: expected,
                     what: "the entry differs from its metadata",

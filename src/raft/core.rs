@@ -57,8 +57,9 @@ pub(super) struct Core {
     pub(super) awaits_older: Option<u64>,
     /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
     pub(super) met: BTreeMap<NodeId, Acquaintance>,
-    /// This process bootstrapped the cluster, and has met no member that is limited to protocol version 1.
-    pub(super) is_new: bool,
+    /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
+    /// member was upgraded to that version, so none needs time to roll back. Otherwise version 1.
+    pub(super) bootstrapped_with: Version,
     pub(super) greetings: Greetings,
     /// The cluster id that this node, as leader, writes into the first version 2 configuration. `None`: use a random origin.
     pub(super) cluster_id: Option<ClusterUuid>,
@@ -100,6 +101,8 @@ impl Core {
         let hard_state = restored.hard_state;
         let configurations = restored.configurations();
         let log = Log::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
+        // The host may have written the bootstrap entry itself.
+        let bootstrapped_with = if log.last().index == Index(1) { config.max_protocol } else { Version::V1 };
         let random = Random::new(config.seed ^ config.id.0.rotate_left(32));
         Self {
             configurations,
@@ -112,7 +115,7 @@ impl Core {
             applied: base.index,
             awaits_older: None,
             met: BTreeMap::new(),
-            is_new: false,
+            bootstrapped_with,
             greetings: Greetings::default(),
             cluster_id: None,
             initial_voters: Vec::new(),
@@ -251,9 +254,16 @@ impl Core {
         HARD_STATE_FRAME.saturating_add(self.log.bytes())
     }
 
-    /// The log's size limit, if it has been reached.
+    /// The log's size limit, if it has been reached. A follower cannot take half a span, so space for one is held in reserve.
     pub(super) fn log_bound_reached(&self) -> Option<u64> {
-        self.config.log_bytes_max.filter(|max| self.raft_state_bytes() >= *max)
+        let reserve =
+            if self.configuration().cluster_version.has_spans() { self.span_frame_max() } else { 0 };
+        self.config.log_bytes_max.filter(|max| self.raft_state_bytes().saturating_add(reserve) >= *max)
+    }
+
+    /// The size of the largest span in the log. Beyond 64 KiB, sharing a frame saves nothing.
+    fn span_frame_max(&self) -> u64 {
+        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(64 << 10)
     }
 
     /// Whether both the log's size limit and the disk leave room for more entries.
@@ -283,6 +293,13 @@ impl Core {
             self.disk.ask();
         }
         takes
+    }
+
+    /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
+    pub(super) fn room_for_span(&self) -> u64 {
+        let in_log = if self.log_bound_reached().is_some() { 0 } else { self.span_frame_max() };
+        let frame = in_log.min(self.places.unwrap_or(u64::MAX));
+        frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
     }
 
     /// Whether a follower appends `entry`. A full log refuses entries, with exceptions: it must accept a new leader's no-op, and the entries of
@@ -357,7 +374,7 @@ impl Core {
     }
 
     pub(super) fn met(&mut self, incarnation: Incarnation, max_protocol: Version, address: SocketAddr) {
-        self.is_new &= max_protocol.has_dynamic_membership();
+        self.bootstrapped_with = self.bootstrapped_with.min(max_protocol);
         let before = self.met.get(&incarnation.id).filter(|before| before.max_protocol == max_protocol);
         let since = before.map_or(self.now, |before| before.since);
         if self.met.len() < MEMBERS_MAX || self.met.contains_key(&incarnation.id) {
@@ -376,7 +393,8 @@ impl Core {
         }
         self.configurations.reset(Index(0), Arc::new(configuration));
         self.log.append(bootstrap);
-        self.is_new = self.met.values().all(|met| met.max_protocol.has_dynamic_membership());
+        self.bootstrapped_with =
+            self.met.values().map(|met| met.max_protocol).fold(self.config.max_protocol, Version::min);
     }
 
     /// Appends an entry. A configuration takes effect as soon as it is appended, committed or not (thesis 4.1).
@@ -419,9 +437,9 @@ impl Core {
         Position { index: self.committed, term }
     }
 
-    /// Raises the commit index to `index`, capped at the end of this log.
+    /// Raises the commit index to `index`, capped at the end of this log. An entry is committed as a whole.
     pub(super) fn commit(&mut self, index: Index) {
-        self.committed = self.committed.max(index.min(self.log.last().index));
+        self.committed = self.committed.max(self.log.round_down(index.min(self.log.last().index)));
     }
 
     /// Installs a snapshot from the leader. It replaces the log up to its position, which is above our commit index.

@@ -6,17 +6,27 @@
 //! | 1    | command       | opaque to Raft                                                                       |
 //! | 2    | bootstrap     | [`Bootstrap`]; only at index 1                                                       |
 //! | 3    | configuration | [`Configuration`](super::membership::configuration::Configuration): the new members  |
-//! | 4..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
+//! | 4    | span          | its number of indexes less one (1 to 255), then a command for each, opaque to Raft   |
+//! | 5..  | reserved      | refused, so that no member acts on an entry that it cannot read                      |
+//!
+//! A *span* is one entry with several consecutive indexes, of which its position has the last. Many writes then share a frame
+//! and a checksum, and each keeps a log index as its version. Logs end, match, commit and are compacted only where an entry ends.
 
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raftmap_storage::types::{ClusterId, Entry, Membership, NodeId, Position};
+use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Position};
 
 /// Maximum number of voters in a bootstrap entry.
 pub const VOTERS_MAX: usize = 64;
 /// Maximum size of the replicated limits in a bootstrap entry, in bytes.
 pub const LIMITS_BYTES_MAX: usize = 4096;
+
+/// A span is padded with zeros to this many bytes per index. Each index takes memory and replay time, which the log's size
+/// limit must bound.
+pub const INDEX_BYTES_MIN: usize = 64;
+/// Bytes of a span before its commands.
+pub const SPAN_HEAD: usize = 2;
 
 const NO_OP: u8 = 0;
 /// The first byte of a command's payload.
@@ -24,6 +34,7 @@ pub(crate) const COMMAND: u8 = 1;
 const BOOTSTRAP: u8 = 2;
 /// The first byte of a configuration entry.
 pub const CONFIGURATION: u8 = 3;
+const SPAN: u8 = 4;
 const BOOTSTRAP_VERSION: u8 = 1;
 
 /// The kind of a log entry.
@@ -37,6 +48,8 @@ pub enum Kind {
     Bootstrap,
     /// A new cluster configuration.
     Configuration,
+    /// Several commands, each with an index of its own. Needs cluster version 3.
+    Span,
 }
 
 /// Why a payload is not a valid entry.
@@ -51,6 +64,11 @@ pub enum KindError {
     /// A no-op with trailing bytes.
     #[error("no-op entry of {0} bytes is malformed: a no-op entry has exactly one byte")]
     NoOpTooLong(usize),
+    /// A span with one index, or without its padding.
+    #[error(
+        "span entry of {0} bytes is malformed: it has several indexes, and {INDEX_BYTES_MIN} bytes for each"
+    )]
+    SpanTooShort(usize),
 }
 
 /// The kind of a payload.
@@ -65,8 +83,52 @@ pub fn kind(payload: &[u8]) -> Result<Kind, KindError> {
         [COMMAND, ..] => Ok(Kind::Command),
         [BOOTSTRAP, ..] => Ok(Kind::Bootstrap),
         [CONFIGURATION, ..] => Ok(Kind::Configuration),
+        [SPAN, 1..=u8::MAX, ..] if payload.len() as u64 >= span(payload) * INDEX_BYTES_MIN as u64 => {
+            Ok(Kind::Span)
+        }
+        [SPAN, ..] => Err(KindError::SpanTooShort(payload.len())),
         [reserved, ..] => Err(KindError::Reserved(*reserved)),
     }
+}
+
+/// The number of indexes that an entry with this payload spans.
+pub fn span(payload: &[u8]) -> u64 {
+    match payload {
+        [SPAN, earlier, ..] => u64::from(*earlier) + 1,
+        _ => 1,
+    }
+}
+
+/// The first index that an entry spans.
+pub fn first_index(entry: &Entry) -> Index {
+    Index(entry.position.index.0.saturating_sub(span(&entry.payload) - 1))
+}
+
+/// The position of each index that an entry spans.
+pub fn positions(entry: &Entry) -> impl Iterator<Item = Position> + use<> {
+    let Position { index: last, term } = entry.position;
+    (first_index(entry).0..=last.0).map(move |index| Position { index: Index(index), term })
+}
+
+/// The payload bytes of a span of `count` commands that take `body_len` bytes.
+pub fn span_len(count: usize, body_len: usize) -> usize {
+    (SPAN_HEAD + body_len).max(count * INDEX_BYTES_MIN)
+}
+
+/// The payload of a span of `count` commands, from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). [`kind`] refuses the
+/// result of another count.
+pub fn span_of(count: usize, body: &[u8]) -> Bytes {
+    let length = span_len(count, body.len());
+    let mut payload = Vec::with_capacity(length);
+    payload.extend_from_slice(&[SPAN, u8::try_from(count.wrapping_sub(1)).unwrap_or(0)]);
+    payload.extend_from_slice(body);
+    payload.resize(length, 0);
+    payload.into()
+}
+
+/// The number of commands in a span, and their bytes with the padding.
+pub fn span_body(payload: &[u8]) -> (usize, &[u8]) {
+    (span(payload) as usize, payload.get(SPAN_HEAD..).unwrap_or_default())
 }
 
 /// The payload of a no-op.
@@ -86,7 +148,7 @@ pub fn command(body: &[u8]) -> Bytes {
 pub fn command_body(payload: &Bytes) -> Option<Bytes> {
     match kind(payload) {
         Ok(Kind::Command) => Some(payload.slice(1..)),
-        Ok(Kind::NoOp | Kind::Bootstrap | Kind::Configuration) | Err(_) => None,
+        Ok(Kind::NoOp | Kind::Bootstrap | Kind::Configuration | Kind::Span) | Err(_) => None,
     }
 }
 
@@ -251,8 +313,20 @@ mod tests {
         check(&[1, 9, 9], Ok(Kind::Command));
         check(&[2], Ok(Kind::Bootstrap));
         check(&[3, 1], Ok(Kind::Configuration));
-        check(&[4], Err(KindError::Reserved(4)));
+        check(&[4], Err(KindError::SpanTooShort(1)));
+        check(&span_of(1, b"a"), Err(KindError::SpanTooShort(64)));
+        check(&span_of(2, b"ab"), Ok(Kind::Span));
+        check(&span_of(2, b"ab")[..127], Err(KindError::SpanTooShort(127)));
+        check(&span_of(256, b"ab"), Ok(Kind::Span));
+        check(&span_of(257, b"ab"), Err(KindError::SpanTooShort(257 * 64)));
+        check(&[5], Err(KindError::Reserved(5)));
         check(&[255, 1], Err(KindError::Reserved(255)));
+    }
+
+    #[test]
+    fn span_bytes_are_fixed_for_ever() {
+        assert_eq!(span_of(3, b"abc"), [&[4, 2][..], b"abc", &[0; 187]].concat());
+        assert_eq!(span_of(2, &[7; 200]), [&[4, 1][..], &[7; 200]].concat());
     }
 
     #[test]

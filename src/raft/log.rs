@@ -3,23 +3,28 @@
 //! ```text
 //!        base          snapshot                     last
 //!          |  trailing    |          live             |
-//! metas:   [..............|...........................]     every entry after `base`
+//! metas:   [..............|...........................]     every index after `base`
 //! tail:            [......|...........................]     the last entries, with payloads, on the heap
 //! ```
 //! Entries after the snapshot are live: they count in [`Log::bytes`] and are on disk. Trailing entries, which the snapshot
 //! covers, are kept for slightly lagging followers as long as they are on the heap. If a follower awaits more of them, to
 //! continue after the snapshot that it is being sent, they stay readable in their segments, up to the size of a snapshot. When
 //! the tail is over its limit, it evicts its oldest entry if that entry can be read from disk, or is trailing and not awaited.
+//!
+//! An entry that spans several indexes has its length at the last of them, and length 0 at the others: no payload is empty.
+//! `base`, `snapshot` and `last` are always the end of an entry.
 
 use std::collections::VecDeque;
 
 use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len};
 
+use super::entry::{first_index, span};
 use super::{EvictedEntries, ReadError};
 
 /// Limits on one batch of entries. The first limit reached applies, and one entry always fits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
+    /// Indexes.
     pub(super) count_max: usize,
     /// Payload bytes.
     pub(super) bytes_max: usize,
@@ -121,7 +126,28 @@ impl Log {
 
     /// Whether the entry at this position is in this log.
     pub(super) fn holds(&self, position: Position) -> bool {
-        self.term_at(position.index) == Some(position.term)
+        self.term_at(position.index) == Some(position.term) && !self.splits_entry(position.index)
+    }
+
+    /// Whether the entry at `index` also spans the next index.
+    pub(super) fn splits_entry(&self, index: Index) -> bool {
+        self.meta(index).is_some_and(|meta| meta.payload_len == 0)
+    }
+
+    /// The highest index up to `index` at which an entry ends.
+    pub(super) fn round_down(&self, mut index: Index) -> Index {
+        while self.splits_entry(index) {
+            index = index.prev();
+        }
+        index
+    }
+
+    /// The last index of the entry that spans `index`.
+    fn round_up(&self, mut index: Index) -> Index {
+        while self.splits_entry(index) {
+            index = index.next();
+        }
+        index
     }
 
     /// Payload bytes of the entries in `from..=through`.
@@ -151,12 +177,14 @@ impl Log {
 
     pub(super) fn append(&mut self, entry: Entry) {
         let last = self.last();
-        assert!(entry.position.index == last.index.next(), "appending {} after {last}", entry.position);
+        assert!(first_index(&entry) == last.index.next(), "appending {} after {last}", entry.position);
         assert!(entry.position.term >= last.term, "appending {} after {last}", entry.position);
         let payload_len = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX); // frames are far smaller
         let meta = EntryMeta { term: entry.position.term, payload_len };
         self.bytes += meta_frame_len(&meta);
         self.tail_bytes += entry.payload.len();
+        let earlier = span(&entry.payload) as usize - 1;
+        self.metas.extend(std::iter::repeat_n(EntryMeta { payload_len: 0, ..meta }, earlier));
         self.metas.push_back(meta);
         self.tail.push_back(entry);
         self.shrink_tail();
@@ -165,13 +193,12 @@ impl Log {
     /// Makes `last` the last index.
     pub(super) fn truncate(&mut self, last: Index) {
         assert!(last >= self.snapshot, "truncating to {last}, below the snapshot at {}", self.snapshot);
+        assert!(!self.splits_entry(last), "truncating to {last}, in the middle of an entry");
         while self.last().index > last {
-            if let Some(meta) = self.metas.pop_back() {
-                self.bytes -= meta_frame_len(&meta);
-            }
-            if let Some(entry) = self.tail.pop_back() {
-                self.tail_bytes -= entry.payload.len();
-            }
+            self.bytes -= self.metas.pop_back().as_ref().map_or(0, meta_frame_len);
+        }
+        while self.tail.back().is_some_and(|entry| entry.position.index > last) {
+            self.tail_bytes -= self.tail.pop_back().map_or(0, |entry| entry.payload.len());
         }
         self.sealed = self.sealed.min(last);
     }
@@ -224,9 +251,9 @@ impl Log {
     fn drop_unawaited(&mut self) {
         while self.base.index < self.snapshot
             && self.first_on_heap() > self.base.index.next()
-            && !self.is_awaited(self.base.index.next())
+            && !self.is_awaited(self.round_up(self.base.index.next()))
         {
-            self.drop_first_meta();
+            self.drop_first_entry();
         }
     }
 
@@ -247,13 +274,21 @@ impl Log {
 
     /// The first index of the tail, or the next index if the tail is empty.
     fn first_on_heap(&self) -> Index {
-        Index(self.last().index.0 + 1 - self.tail.len() as u64)
+        self.tail.front().map_or_else(|| self.last().index.next(), first_index)
     }
 
-    fn drop_first_meta(&mut self) {
-        if let Some(meta) = self.metas.pop_front() {
+    /// The entries on the heap, from the one that spans `from`.
+    fn tail_from(&self, from: Index) -> impl Iterator<Item = &Entry> {
+        self.tail.range(self.tail.partition_point(|entry| entry.position.index < from)..)
+    }
+
+    fn drop_first_entry(&mut self) {
+        while let Some(meta) = self.metas.pop_front() {
             self.trailing -= meta_frame_len(&meta);
             self.base = Position { index: self.base.index.next(), term: meta.term };
+            if meta.payload_len > 0 {
+                return;
+            }
         }
     }
 
@@ -275,13 +310,11 @@ impl Log {
 
     /// The entries on the heap from `from` to the end. Entries not yet submitted to the disk are always on the heap.
     pub(super) fn on_heap_from(&self, from: Index) -> Vec<Entry> {
-        let skipped = from.0.saturating_sub(self.first_on_heap().0);
-        self.tail.iter().skip(skipped as usize).cloned().collect()
+        self.tail_from(from).cloned().collect()
     }
 
-    /// Reads entries from `from` on: at least one, at most `count_max`, none after `through`, and a second one only within
-    /// `bytes_max` payload bytes. `from` must be after the base and not after the end. `None` while they are being read from
-    /// disk.
+    /// Reads the entry that spans `from`, and those after it that end by `through` and are within the limits. `from` must be
+    /// after the base and not after the end. `None` while they are being read from disk.
     pub(super) fn read(
         &self,
         from: Index,
@@ -291,37 +324,37 @@ impl Log {
     ) -> Result<Option<Vec<Entry>>, ReadError> {
         let heap = self.first_on_heap();
         let through = through.min(Index(from.0.saturating_add(count_max as u64).saturating_sub(1)));
+        let through = through.max(self.round_up(from));
         if from < heap {
             let through = through.min(heap.prev());
             let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
             sometimes!("entries were read back from a segment");
-            entries.truncate(usize::try_from(through.0.saturating_sub(from.0) + 1).unwrap_or(usize::MAX));
+            let wanted = entries.iter().take_while(|entry| entry.position.index <= through).count();
+            entries.truncate(wanted.max(1));
             self.check_read(from, &entries)?;
-            return Ok(Some(entries));
+            return if entries.is_empty() { Err(ReadError::Missing { from }) } else { Ok(Some(entries)) };
         }
-        let wanted = (through.0 + 1).saturating_sub(from.0) as usize;
         let mut bytes = 0;
         let within = |entry: &&Entry| {
             let first = bytes == 0;
             bytes += entry.payload.len().max(1);
-            first || bytes <= bytes_max
+            first || bytes <= bytes_max && entry.position.index <= through
         };
-        let skipped = (from.0 - heap.0) as usize;
-        let entries = self.tail.range(skipped.min(self.tail.len())..).take(wanted).take_while(within);
-        Ok(Some(entries.cloned().collect()))
+        Ok(Some(self.tail_from(from).take_while(within).cloned().collect()))
     }
 
     /// Checks entries read from disk against the in-memory metadata. Entries that differ must never be sent or applied.
-    fn check_read(&self, from: Index, entries: &[Entry]) -> Result<(), ReadError> {
-        if entries.is_empty() {
-            return Err(ReadError::Missing { from });
-        }
-        let mut index = from;
+    fn check_read<'a>(
+        &self,
+        from: Index,
+        entries: impl IntoIterator<Item = &'a Entry>,
+    ) -> Result<(), ReadError> {
+        let mut index = self.round_down(from.prev()).next();
         for entry in entries {
-            if self.position_at(index) != Some(entry.position) {
+            if first_index(entry) != index || self.position_at(self.round_up(index)) != Some(entry.position) {
                 return Err(ReadError::Mismatch { wanted: index, found: entry.position });
             }
-            index = index.next();
+            index = entry.position.index.next();
         }
         Ok(())
     }
@@ -334,7 +367,11 @@ impl Log {
         let heap = self.first_on_heap();
         assert!(heap.prev() <= self.sealed.max(self.base.index), "{heap} is the first on the heap, {self:?}");
         let first = self.tail.front().map(|entry| entry.position);
-        assert!(first.is_none_or(|first| first.index == heap && self.holds(first)), "{first:?}, not {heap}");
+        assert!(first.is_none_or(|first| self.holds(first)), "{first:?} is the first on the heap");
+        assert!(
+            ![self.snapshot, heap.prev(), last.index].iter().any(|end| self.splits_entry(*end)),
+            "{self:?}"
+        );
         let newest = self.tail.back().map(|entry| entry.position);
         assert!(newest.is_none_or(|newest| newest == last), "{newest:?} is the newest, and the end {last}");
         let before = self.term_at(last.index.prev());
@@ -357,12 +394,11 @@ impl Log {
             assert!(meta.term >= term, "terms of the log go back from {term} to {}", meta.term);
             term = meta.term;
         }
-        for (entry, index) in self.tail.iter().zip(self.first_on_heap().0..) {
-            assert_eq!(Some(entry.position), self.position_at(Index(index)), "heap against records");
-        }
+        let checked = self.check_read(self.first_on_heap(), &self.tail);
+        assert!(checked.is_ok(), "heap against records: {checked:?}");
     }
 }
 
 fn meta_frame_len(meta: &EntryMeta) -> u64 {
-    frame_len(u64::from(meta.payload_len))
+    if meta.payload_len == 0 { 0 } else { frame_len(u64::from(meta.payload_len)) }
 }

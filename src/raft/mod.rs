@@ -246,6 +246,15 @@ impl Raft {
         }
     }
 
+    /// The payload bytes of the largest [span](entry) that [`Raft::propose`] accepts now, without passing any limit. 0 on a node
+    /// that does not lead, and below cluster version 3.
+    pub fn room_for_span(&self) -> u64 {
+        match &self.role {
+            Role::Leader(leader) => leader.room_for_span(&self.core),
+            Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => 0,
+        }
+    }
+
     /// Starts a leadership transfer, if this node leads (see `role::transfer`). Proposals are refused meanwhile. Returns whether
     /// there is another member to transfer to.
     pub fn transfer_leadership(&mut self) -> bool {

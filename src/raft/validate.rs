@@ -127,7 +127,8 @@ fn are_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
     let mut before = prev;
     for entry in entries {
         let position = entry.position;
-        let follows = position.index == before.index.next() && position.term >= before.term;
+        let follows = before.index.0.checked_add(entry::span(&entry.payload)) == Some(position.index.0)
+            && position.term >= before.term;
         if !follows || !is_place(position, term) || !is_entry(entry) {
             return false;
         }
@@ -138,7 +139,7 @@ fn are_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
 
 fn is_entry(entry: &Entry) -> bool {
     let known = match entry::kind(&entry.payload) {
-        Ok(Kind::NoOp | Kind::Command | Kind::Configuration) => true,
+        Ok(Kind::NoOp | Kind::Command | Kind::Configuration | Kind::Span) => true,
         Ok(Kind::Bootstrap) => entry.position.index == Index(1),
         Err(_) => false,
     };

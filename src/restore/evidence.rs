@@ -42,7 +42,7 @@ pub(super) struct Evidence {
     pub(super) has_data: bool,
     /// The disk id of the source, and all disk ids in its configurations.
     pub(super) disks: BTreeSet<DiskId>,
-    /// The entries that can be read.
+    /// The entries that can be read, under each of their indexes.
     pub(super) entries: BTreeMap<Index, Fingerprint>,
     /// Entries that the source knows to be committed.
     pub(super) committed: Vec<Position>,
@@ -108,11 +108,15 @@ impl Evidence {
     }
 
     fn read_entries<F: Fs>(&mut self, log: &mut Salvaged<F>) {
-        for entry in log.indexes().into_iter().filter_map(|index| log.entry(index)) {
+        let mut read = Index(0);
+        for index in log.indexes() {
+            let Some(entry) = (index > read).then(|| log.entry(index)).flatten() else { continue };
             let is_write = is_write(&entry);
             let is_unique = is_write || entry::kind(&entry.payload) == Ok(Kind::Configuration);
-            let Position { index, term } = entry.position;
-            self.entries.insert(index, Fingerprint { term, checksum: entry.payload_crc, is_unique });
+            let fingerprint =
+                Fingerprint { term: entry.position.term, checksum: entry.payload_crc, is_unique };
+            self.entries.extend(entry::positions(&entry).map(|position| (position.index, fingerprint)));
+            read = entry.position.index;
             self.has_data |= is_write;
         }
     }
@@ -196,5 +200,6 @@ fn id_in_entry<F: Fs>(log: &mut Salvaged<F>) -> Option<(Position, ClusterUuid)> 
 fn is_write(entry: &Entry) -> bool {
     let proposal =
         entry::command_body(&entry.payload).and_then(|it| Proposal::decode(&it, &Limits::WIDEST).ok());
-    proposal.is_some_and(|it| matches!(it.request, Request::Write { .. } | Request::Transact { .. }))
+    entry::kind(&entry.payload) == Ok(Kind::Span)
+        || proposal.is_some_and(|it| matches!(it.request, Request::Write { .. } | Request::Transact { .. }))
 }

@@ -100,11 +100,12 @@ impl<F: Fs> Left<F> {
                 Err(unknown) => (self.missing, limit) = (Some(unknown), unknown.prev()),
             }
         };
-        for index in (base.index.0 + 1..=last.0).map(Index) {
+        while self.map.applied().index < last {
+            let index = self.map.applied().index.next();
             let whole = logs.iter_mut().enumerate().find_map(|(at, log)| {
                 let (_, piece) = log.place(index)?;
                 belongs.get(&(at, piece)).filter(|highest| **highest >= index)?;
-                log.entry(index)
+                log.entry(index).filter(|entry| entry.position.index <= last)
             });
             match whole.filter(|entry| entry.position.term >= self.map.applied().term) {
                 Some(entry) => self.execute(&entry)?,

@@ -9,7 +9,7 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
-use crate::kv::{Limits, Proposal, StateMachine};
+use crate::kv::{Limits, Proposal, Span, StateMachine};
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
@@ -131,6 +131,9 @@ impl SnapshotHeader {
 pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Configuration>, RestoreError> {
     let position = entry.position;
     let unknown = |what: String| RestoreError::Entry { index: position.index.0, what };
+    if entry::first_index(entry) != map.applied().index.next() {
+        return Err(unknown(format!("it does not follow entry {}", map.applied())));
+    }
     match entry::kind(&entry.payload).map_err(|error| unknown(error.to_string()))? {
         Kind::NoOp | Kind::Bootstrap => map.skip(position),
         Kind::Configuration => {
@@ -143,6 +146,13 @@ pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Conf
             let body = entry.payload.get(1..).unwrap_or_default();
             let proposal = Proposal::decode(body, map.limits());
             map.apply(position, proposal.map_err(|error| unknown(error.to_string()))?);
+        }
+        Kind::Span => {
+            let (count, body) = entry::span_body(&entry.payload);
+            let span = Span::decode(count, body).map_err(|error| unknown(error.to_string()))?;
+            for (position, proposal) in entry::positions(entry).zip(span.proposals()) {
+                map.apply(position, proposal);
+            }
         }
     }
     Ok(None)

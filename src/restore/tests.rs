@@ -186,6 +186,46 @@ fn what_was_replaced_in_a_lost_part_of_a_log_does_not_count() {
     assert_eq!(found.0.map.digest(), maps[&20].digest());
 }
 
+/// The writes from `first` to `last`, which are of one term, as one entry.
+fn agreed_span(first: u64, last: u64) -> Entry {
+    let mut span = crate::kv::SpanBuilder::default();
+    for entry in (first..=last).map(agreed) {
+        let proposal = Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap();
+        let Request::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
+        span.push(proposal.at, crate::kv::SpanWrite { owner, id: write.id, change: (&write.command).into() });
+    }
+    Entry::new(agreed(last).position, entry::span_of(span.count(), span.bytes()))
+}
+
+#[test]
+fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index() {
+    let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
+    let dirs = [temp.path().join("1"), temp.path().join("2")];
+    for ((dir, id), corrupt) in dirs.iter().zip(1..).zip([14, 19]) {
+        let identity = Identity { cluster: CLUSTER, node: NodeId(id) };
+        let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+        let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
+        wal.allow_spans(entry::span);
+        let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| agreed_span(first, last));
+        let entries = (1..=2).map(agreed).chain(spans).collect();
+        let hard_state = Some(HardState { term: Term(20), vote: None });
+        wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
+        open::settle(&mut wal).unwrap();
+        let path = dir.join("seg-0000000000000001.wal");
+        let mut bytes = fs::read(&path).unwrap();
+        let value = bytes.windows(60).position(|window| window == [corrupt; 60]).unwrap();
+        bytes[value] ^= 1;
+        fs::write(&path, bytes).unwrap();
+    }
+    for (dirs, index, missing) in
+        [(&dirs[..], 22, None), (&dirs[..1], 9, Some(10)), (&dirs[1..], 14, Some(15))]
+    {
+        let found = look(dirs).unwrap();
+        assert_eq!((found.index(), found.missing()), (index, missing));
+        assert_eq!(found.0.map.digest(), maps[&index].digest());
+    }
+}
+
 #[test]
 fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());

@@ -15,7 +15,7 @@ use raftmap_storage::types::{Entry, Index, Membership, Position, SnapshotId, Ter
 use super::WireError;
 use crate::codec;
 use crate::raft::membership::configuration::MEMBERS_MAX;
-use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start};
+use crate::raft::{Append, AppendOutcome, Body, Greeting, Incarnation, Known, Message, Start, entry};
 
 /// Maximum size of a head in bytes. A head with [`ENTRIES_MAX`] entries takes less than a tenth of it.
 const HEAD_MAX: usize = 1 << 20;
@@ -234,12 +234,12 @@ fn take_entries(
     let mut index = prev;
     let mut entries = Vec::with_capacity(heads.len());
     for head in heads {
-        index = index.next();
         let payload_len = head.payload_len as usize;
         if payload_len > payloads.len() {
             return Err(WireError::Malformed { what: "message", length });
         }
         let payload = payloads.split_to(payload_len);
+        index = Index(index.0.saturating_add(entry::span(&payload)));
         let entry =
             Entry { position: Position { index, term: head.term }, payload, payload_crc: head.payload_crc };
         if !entry.is_intact() {

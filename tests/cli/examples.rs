@@ -90,7 +90,7 @@ fn changes_are_printed_and_reads_are_chosen() {
     assert_eq!(told, ["put\tw/a\tone\\ttwo", "delete\tw/a", "put\tw/b\t", "expire\tw/b"]);
     let first = map.call(&["watch", "w/", "--after", "0", "--limit", "1", "--json"]).code(0).json();
     assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
-    assert!(map.call(&["status"]).text().contains("cluster version 2; the only voter may not fail"));
+    assert!(map.call(&["status"]).text().contains("cluster version 3; the only voter may not fail"));
     std::thread::scope(|scope| {
         for op in ["add", "transfer", "follow", "lock"] {
             let address = &map.address;

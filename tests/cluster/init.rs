@@ -26,6 +26,10 @@ async fn state((_, address): &(u64, Address)) -> BootstrapState {
     admin::cluster_info(address.socket().unwrap(), &ConnectOptions::default(), PATIENCE).await.unwrap().state
 }
 
+async fn cluster_version(node: &Node) -> u64 {
+    node.metrics().await.unwrap().counters["raft_cluster_version"]
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_needs_every_node_under_its_id_and_may_be_raced_and_repeated() {
     let (dir, members) = (tempfile::tempdir().unwrap(), members(3));
@@ -37,14 +41,19 @@ async fn init_needs_every_node_under_its_id_and_may_be_raced_and_repeated() {
     assert_eq!([state(&members[0]).await, state(&members[1]).await], [BootstrapState::AwaitsInit; 2]);
 
     let three = start(dir.path(), 3, &members).await;
+    let begun = std::time::Instant::now();
     let (first, second) = tokio::join!(init(&members, PATIENCE), init(&members, PATIENCE));
     let (first, second) = (first.unwrap(), second.unwrap());
     assert!(
         first.cluster_id == second.cluster_id && !(first.created && second.created),
         "{first:?} {second:?}"
     );
-    assert_eq!(one.members().await.unwrap().voters(), 3);
+    assert_eq!(one.members().await.map(|members| (members.voters(), members.level)).unwrap(), (3, 2));
     three.put("color", "green").await.unwrap();
+    while cluster_version(&one).await < 3 {
+        assert!(begun.elapsed() < PATIENCE / 2, "a new cluster waits for no rollback");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
     let again = init(&members, PATIENCE).await.unwrap();
     assert_eq!((again.cluster_id, again.created), (first.cluster_id, false));
     assert_eq!(one.get("color").await.unwrap().unwrap().value, "green");
@@ -81,4 +90,15 @@ async fn a_list_that_is_wrong_in_itself_is_refused_at_once() {
     check(&[(0, at.clone())], "node ids begin at 1").await;
     check(&[(1, at.clone()), (1, at.clone())], "listed twice").await;
     check(&[(1, at.clone()), (2, at)], "the same address").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_keeps_to_the_protocol_of_its_most_limited_member() {
+    let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+    let config = NodeConfig::new(2, dir.path().join("2"), members[1].1.socket().unwrap());
+    let limited =
+        NodeOptions::of(config).max_protocol(2).join(members.iter().map(|(_, address)| address.clone()));
+    let (one, _two) = (start(dir.path(), 1, &members).await, Node::start(limited).await.unwrap());
+    init(&members, PATIENCE).await.unwrap();
+    assert_eq!((one.members().await.unwrap().voters(), cluster_version(&one).await), (2, 2));
 }

@@ -27,3 +27,30 @@ async fn a_refused_pair_ends_the_call_and_every_outcome_is_told() -> Result<(), 
     assert_eq!((error.failed, map.len().await?), (1, 1));
     Ok(())
 }
+
+/// Without spans, each write has a frame header of 40 bytes, and the 16 of its session's owner.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_writes_share_entries_unless_a_member_is_limited_to_protocol_2()
+-> Result<(), Box<dyn Error>> {
+    for (protocol, bytes_per_write) in [(2, 164..250), (3, 110..140)] {
+        let (dir, listen) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
+        let options =
+            raftmap::NodeOptions::of(raftmap::NodeConfig::new(1, dir.path(), listen)).max_protocol(protocol);
+        let node = raftmap::Node::start(options.clone()).await?;
+        node.add("needs cluster version 2", 1).await?;
+        assert_eq!(node.members().await?.level, 2, "released programs wait for exactly that");
+        assert_eq!(node.metrics().await?.counters["raft_cluster_version"], u64::from(protocol));
+        let versions = node.put_many((0..4_000).map(|number| (format!("key/{number:04}"), [7; 100]))).await?;
+        let written = node.metrics().await?.counters["log_bytes"] / 4_000;
+        assert!(bytes_per_write.contains(&written), "{written} bytes a write with protocol {protocol}");
+        node.crash();
+        let node = raftmap::Node::start(options).await?;
+        for number in [0, 1, 2_345, 3_999] {
+            assert_eq!(
+                node.get(format!("key/{number:04}")).await?.ok_or("absent")?.version,
+                versions[number]
+            );
+        }
+    }
+    Ok(())
+}

@@ -527,7 +527,8 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
     let shown = |at: usize| {
         ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
     };
-    assert_eq!([shown(0), shown(1)], [r#""voter" 2 2 1"#, r#""waiting" null 2 1"#]);
+    assert_eq!([shown(0), shown(1)], [r#""voter" 2 3 1"#, r#""waiting" null 3 1"#]);
+    assert_eq!(status["cluster_version"], 3);
 }
 
 /// After a power cut node 2 has lost a write that only node 1 shares, and node 1 is the last to boot.

@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 
 use raftmap::status::{
-    Row, add_readiness, answered, bootstrap_state, clusters, lag, leader, members, object, seat, usage,
+    Row, add_readiness, answered, bootstrap_state, cluster_version, clusters, lag, leader, members, object,
+    seat, usage,
 };
 use raftmap::{Address, Members, NodeStatus, admin};
 use serde_json::Value;
@@ -224,7 +225,9 @@ fn table(rows: &[Row]) -> String {
     match members.level {
         0 => {}
         1 => lines.push(format!("cluster version 1; {}; {}", tolerance(members), why_level_1(rows))),
-        level => lines.push(format!("cluster version {level}; {}", tolerance(members))),
+        _ => {
+            lines.push(format!("cluster version {}; {}", cluster_version(rows, members), tolerance(members)))
+        }
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.extend(usage(rows).map(|(used, quota)| quota::usage(used, quota)));

@@ -103,8 +103,8 @@ impl Reading {
                 if bytes > bytes_max && !entries.is_empty() {
                     return Ok(entries);
                 }
+                index = entry.position.index.next();
                 entries.push(entry);
-                index = index.next();
             }
         }
         Ok(entries)

@@ -136,7 +136,7 @@ impl Admission {
         let mut hello = self.own.hello.clone().of_log(&self.log.newest, &self.log.settled);
         if self.log.awaits_leader {
             // No peer may count this node among those that bootstrap with it.
-            hello.protocol_min = hello.protocol_min.max(Version::NEWEST);
+            hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
         let named = self.log.newest.disk_of(peer).filter(|disk| *disk != ANY_DISK);
         hello.knowing(named.or_else(|| Some(self.peers.get(peer)?.last_start?.disk)))
@@ -206,6 +206,13 @@ impl Admission {
             return Err(Cause::Incompatible.because(format!(
                 "this cluster has a quota, which node {} is too old to read: upgrade it",
                 contact.id
+            )));
+        }
+        // Release 0.2.0 claims any cluster version that it finds in its log.
+        if self.log.settled.cluster_version.has_spans() && contact.extension().is_none() {
+            return Err(Cause::Incompatible.because(format!(
+                "this cluster has cluster version {}, for which node {} is too old: upgrade it",
+                self.log.settled.cluster_version, contact.id
             )));
         }
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {

@@ -206,6 +206,8 @@ impl Membership {
         }
         tracing::info!("bootstrapping a new cluster for raftmap init");
         self.bootstrap_or_join(raft, host);
+        // The core must know of the other members before it chooses a cluster version.
+        self.add_initial_members(raft, host);
         Ok(())
     }
 
@@ -240,7 +242,8 @@ impl Membership {
             let wanted_role = WantedRole::Vote { replacing: None };
             let joiner = Joiner {
                 incarnation: member.incarnation,
-                max_protocol: Version::V2,
+                // Its handshake was checked against the cluster version, and is again at each connection.
+                max_protocol: Version::NEWEST,
                 address: member.address,
                 wanted_role,
                 origin: None,

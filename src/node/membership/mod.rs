@@ -291,7 +291,9 @@ impl Membership {
         if self.has_writes && self.proposed_id.is_none() && !id_entry::is_pristine(map) {
             return;
         }
-        match id_entry::cluster_id(map, entry.payload.get(1..).unwrap_or_default()) {
+        match crate::raft::entry::command_body(&entry.payload)
+            .and_then(|body| id_entry::cluster_id(map, &body))
+        {
             Some(id) if self.cluster_id().is_none() => {
                 self.update_record(host, |record| {
                     (record.id, record.id_entry) = (Some(id), Some(CommitMark::of(entry)))

@@ -107,7 +107,7 @@ impl Replica {
         Members {
             node: status.id.0,
             leader: status.leader.map(|leader| leader.0),
-            level: configuration.cluster_version.short(),
+            level: configuration.cluster_version.level(),
             era: configuration.era,
             origin: configuration.origin,
             index: status.configuration.0,

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::codec::CodecError;
-use crate::kv::{Change, Limits, LogTime, Owner, Proposal, RequestId};
+use crate::kv::{Limits, LogTime, Proposal, SpanWrite};
 use crate::raft::entry::COMMAND;
 
 const BLOCK_BYTES: usize = 16 << 10;
@@ -30,9 +30,7 @@ impl Payloads {
     pub(super) fn encode_write(
         &mut self,
         at: LogTime,
-        owner: Owner,
-        id: RequestId,
-        change: Change<'_>,
+        SpanWrite { owner, id, change }: SpanWrite<'_>,
     ) -> Bytes {
         self.scratch.clear();
         self.scratch.push(COMMAND);

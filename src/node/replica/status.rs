@@ -90,6 +90,7 @@ impl Replica {
         let quota = self.quota();
         let own = [
             ("map_used_bytes_now", quota.used),
+            ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
             ("raft_leader_changes", self.counts.leader_changes),
             ("node_snapshots_written", self.counts.snapshots_written),
             ("node_write_batches", self.counts.write_batches),

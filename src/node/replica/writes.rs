@@ -1,22 +1,16 @@
-//! Writes: from a request to its entry, and from a committed entry to the map and the response.
+//! Writes on the leader: from a request to its entry.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap_storage::types::{Entry, Position};
+use raftmap_storage::types::Position;
 
-use super::responses::Responses;
 use super::rounds::Writes;
 use super::{Asker, Host, Replica};
-use crate::kv::{self, Change, LogTime, Owner, Proposal, RequestId, Write};
+use crate::kv::{self, LogTime, Proposal, SpanWrite, Write};
 use crate::node::membership::{NotServing, id_entry};
-use crate::node::stop::StopReason;
-use crate::raft::entry::{self, Kind};
 use crate::raft::{ProposeError, RoleKind};
-use crate::wire::client::{Refusal, Response, answer_to};
-
-/// Responses leave after this many entries, so that in-process callers run while the next entries are applied.
-const ENTRIES_PER_REPLY: usize = 64;
+use crate::wire::client::{Refusal, Response};
 
 impl Replica {
     /// Proposes the writes that have waited for this round, or refuses them.
@@ -26,24 +20,24 @@ impl Replica {
         }
         for queued in self.rounds.take() {
             let (askers, arrived) = (queued.askers(), queued.arrived);
-            let mut refuse =
-                |Asker { client, id }, refusal| host.reply(client, Response { id, body: Err(refusal) });
             match (self.check_leadership(), queued.writes) {
-                (Err(refusal), _) => askers.for_each(|asker| refuse(asker, refusal.clone())),
+                (Err(refusal), _) => askers.for_each(|asker| refuse(asker, refusal.clone(), host)),
                 (Ok(()), Writes::One(request)) => self
-                    .propose(now, queued.asker, request, arrived)
-                    .unwrap_or_else(|refusal| refuse(queued.asker, refusal)),
+                    .propose(now, queued.asker, request, arrived, host)
+                    .unwrap_or_else(|refusal| refuse(queued.asker, refusal, host)),
                 (Ok(()), Writes::Batch(owner, batch)) => {
                     let at = self.expiry.stamp(now);
                     for (Asker { client, id }, (number, change)) in askers.zip(batch.changes()) {
-                        match self.propose_batched(at, owner, number, change, arrived) {
+                        match self.propose_batched(at, SpanWrite { owner, id: number, change }, arrived, host)
+                        {
                             Ok(position) => self.waiting.batched_write(position, (client, id), arrived),
-                            Err(refusal) => refuse(Asker { client, id }, refusal),
+                            Err(refusal) => refuse(Asker { client, id }, refusal, host),
                         }
                     }
                 }
             }
         }
+        self.propose_span(host);
         self.rounds.began(now, self.raft.last_index());
     }
 
@@ -77,6 +71,7 @@ impl Replica {
         asker: Asker,
         request: kv::Request,
         arrived: Duration,
+        host: &mut impl Host,
     ) -> Result<(), Refusal> {
         let Asker { client, id } = asker;
         let write = request.id().zip(request.fingerprint());
@@ -90,22 +85,33 @@ impl Replica {
         self.check_room()?;
         let growth = request.growth_bound();
         self.check_quota(growth, || request.clone())?;
-        let position = self.append(now, request)?;
+        let position = match &request {
+            &kv::Request::Write { owner, write: Write { id, ref command } }
+                if command.check(self.map.limits()).is_ok() =>
+            {
+                let at = self.expiry.stamp(now);
+                self.append_write(at, SpanWrite { owner, id, change: command.into() }, host)?
+            }
+            _ => {
+                self.propose_span(host);
+                self.append(now, request)?
+            }
+        };
         self.accounting.reserve(position.index, growth);
         self.waiting.write(position, write, (client, id), arrived);
         self.stages.proposed(arrived);
         Ok(())
     }
 
-    /// Proposes one write of a batch, as the same entry that it would become alone.
+    /// Proposes one write of a batch.
     fn propose_batched(
         &mut self,
         at: LogTime,
-        owner: Owner,
-        id: RequestId,
-        change: Change<'_>,
+        write: SpanWrite<'_>,
         arrived: Duration,
+        host: &mut impl Host,
     ) -> Result<Position, Refusal> {
+        let SpanWrite { owner, id, change } = write;
         change.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
         self.check_room()?;
         let growth = change.growth_bound();
@@ -113,8 +119,7 @@ impl Replica {
             owner,
             write: Write { id, command: change.into() },
         })?;
-        let payload = self.payloads.encode_write(at, owner, id, change);
-        let position = self.append_payload(payload)?;
+        let position = self.append_write(at, write, host)?;
         self.accounting.reserve(position.index, growth);
         self.stages.proposed(arrived);
         Ok(position)
@@ -147,7 +152,7 @@ impl Replica {
         self.append_payload(payload.map_err(|error| Refusal::TooLarge { what: error.to_string() })?)
     }
 
-    fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {
+    pub(super) fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {
         self.raft.propose(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(),
             ProposeError::LogFull { .. } if self.snapshot.no_space() => {
@@ -180,74 +185,8 @@ impl Replica {
             let _refused_while_it_hands_over = self.append(now, kv::Request::Tick);
         }
     }
+}
 
-    pub(super) fn apply(
-        &mut self,
-        now: Duration,
-        committed: Vec<Entry>,
-        host: &mut impl Host,
-    ) -> Result<(), StopReason> {
-        let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
-        self.stages.committed(last, now);
-        committed
-            .chunks(ENTRIES_PER_REPLY)
-            .try_for_each(|entries| self.apply_and_reply(now, entries, host))?;
-        self.raft.applied(last);
-        self.accounting.release(last);
-        self.pace_snapshot(host);
-        committed.last().into_iter().for_each(|entry| self.membership.applied(entry, self.soft.term));
-        Ok(())
-    }
-
-    fn apply_and_reply(
-        &mut self,
-        now: Duration,
-        entries: &[Entry],
-        host: &mut impl Host,
-    ) -> Result<(), StopReason> {
-        let (begun, mut answers) = (host.time(), Responses::default());
-        let applied = entries.chunks(kv::PREFETCH_KEYS).try_for_each(|entries| {
-            self.map.prefetch(entries.iter().filter_map(|entry| entry.payload.get(1..)));
-            entries.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut answers))
-        });
-        let done = host.time();
-        host.reply_all(answers.list);
-        self.stages.answered(answers.answered, done.saturating_sub(begun), host.time().saturating_sub(done));
-        applied
-    }
-
-    /// Applies one entry, and appends its responses to `answers`.
-    fn apply_one(
-        &mut self,
-        now: Duration,
-        entry: &Entry,
-        host: &mut impl Host,
-        answers: &mut Responses,
-    ) -> Result<(), StopReason> {
-        let position = entry.position;
-        let undecodable =
-            |what: String| StopReason::Entry { index: position.index, term: position.term, what };
-        match entry::kind(&entry.payload).map_err(|error| undecodable(error.to_string()))? {
-            Kind::NoOp => {
-                self.map.skip(position);
-                if self.soft.role == RoleKind::Leader && position.term == self.soft.term {
-                    // All entries of earlier terms are applied: log time continues from the latest of them.
-                    self.expiry.lead_from(now, self.map.log_time());
-                }
-            }
-            Kind::Bootstrap | Kind::Configuration => self.map.skip(position),
-            Kind::Command => {
-                self.membership.before_command(entry, &self.map, &mut self.raft, host);
-                let body = entry.payload.get(1..).unwrap_or_default();
-                let outcome = self.map.apply_bytes(position, body, |key, effect| {
-                    self.watches.changed(position.index.0, key, effect)
-                });
-                let body = answer_to(outcome.map_err(|error| undecodable(error.to_string()))?);
-                let is_batched = self.waiting.next_is_batched();
-                let askers = self.waiting.take_write(now, position, host);
-                askers.for_each(|(client, id)| answers.push(client, id, &body, is_batched));
-            }
-        }
-        Ok(())
-    }
+fn refuse(Asker { client, id }: Asker, refusal: Refusal, host: &mut impl Host) {
+    host.reply(client, Response { id, body: Err(refusal) });
 }

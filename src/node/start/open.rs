@@ -25,7 +25,7 @@ use crate::node::replica::{BOOTSTRAP_HARD_STATE, LogGrowth, Replica, ReplicaConf
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
 use crate::raft::Version;
-use crate::raft::entry::{Bootstrap, CONFIGURATION, LIMITS_BYTES_MAX, VOTERS_MAX};
+use crate::raft::entry::{self, Bootstrap, CONFIGURATION, LIMITS_BYTES_MAX, VOTERS_MAX};
 use crate::raft::membership::configuration::{CONFIGURATION_BYTES_MAX, ClusterUuid, Configuration};
 use crate::raft::{Config, Raft, Restored, Start};
 use crate::wire::cluster::CommitMark;
@@ -163,6 +163,7 @@ pub fn open_sized<F: Fs>(
     let identity = Identity { cluster, node: NodeId(config.id) };
     let (mut wal, mut recovered, kept) =
         raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, CONFIGURATION)?;
+    wal.allow_spans(entry::span);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
     wal.recycle_segments(if options.log_growth == LogGrowth::Fixed { log_bytes_max } else { u64::MAX });
@@ -520,7 +521,7 @@ fn raft(
 
 /// The last index that is only in sealed segments: the one before the in-memory tail.
 fn sealed_through(recovered: &Recovered) -> Index {
-    recovered.tail.first().map_or(recovered.last.index, |entry| entry.position.index.prev())
+    recovered.tail.first().map_or(recovered.last.index, |first| entry::first_index(first).prev())
 }
 
 /// The random numbers of one run.

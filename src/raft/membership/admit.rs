@@ -131,7 +131,7 @@ impl Leader {
     /// The newest configuration with the joiner as a member.
     fn with_joiner(&self, core: &Core, joiner: &Joiner) -> Result<Option<Configuration>, AdminError> {
         let (configuration, incarnation) = (core.configuration(), joiner.incarnation);
-        if joiner.max_protocol.has_static_membership() {
+        if joiner.max_protocol < configuration.cluster_version.max(Version::V2) {
             return Err(AdminError::Older { ids: vec![incarnation.id] });
         }
         if configuration.cluster_version.has_static_membership() {
@@ -193,7 +193,7 @@ impl Leader {
         Err(AdminError::Taken { address: address.map(Address::to_string).unwrap_or_default(), heard_ms })
     }
 
-    /// The first configuration with disk ids (cluster version 2). Unreachable members in `lost` do not block it: if their disk id
+    /// The first configuration with disk ids (cluster version 2 or later). Unreachable members in `lost` do not block it: if their disk id
     /// is unknown they get [`GONE`], which no data directory has.
     pub(in crate::raft) fn with_disks(
         &self,
@@ -211,7 +211,7 @@ impl Leader {
             return Err(AdminError::Older { ids: older });
         }
         let mut next = core.configuration().clone();
-        next.cluster_version = Version::V2;
+        next.cluster_version = if self.all_support_spans(core) { Version::V3 } else { Version::V2 };
         for (id, member) in &mut next.members {
             let disk = self.first_disk(core, *id);
             let gone = || is_lost(id).then_some(GONE);

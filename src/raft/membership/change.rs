@@ -87,7 +87,7 @@ impl Leader {
         let next = match core.configuration().cluster_version {
             Version::V1 if !self.is_upgraded(core) => None,
             Version::V1 => self.with_disks(core, &self.never_came(core)).ok(),
-            _ => self.next_configuration(core),
+            _ => self.next_configuration(core).or_else(|| self.with_next_version(core)),
         };
         let Some(next) = next else { return };
         // Check even if this leader must transfer leadership first: the next leader would lack the quorum too.
@@ -115,18 +115,35 @@ impl Leader {
     /// Whether the upgrade is final: the cluster was bootstrapped with this version, or all voters have supported it for long
     /// enough. An unreachable voter may be in the middle of a rollback.
     fn is_upgraded(&self, core: &Core) -> bool {
-        let (is_new, absent) = (self.is_first() || core.is_new, self.never_came(core));
-        let is_long = |since: u64| is_new || core.now.saturating_sub(since) >= core.config.probation();
-        let max_protocol = |id| core.met.get(&id).is_some_and(|met| is_long(met.since));
-        let heard = |id| self.peers.get(&id).and_then(Progress::heard_at);
-        let patience = u64::from(core.config.patience());
-        let is_here = |id| heard(id).is_some_and(|at| core.now.saturating_sub(at) <= patience);
-        core.config.max_protocol.has_dynamic_membership()
-            && is_long(0)
-            && core
-                .other_voters()
-                .into_iter()
-                .all(|id| max_protocol(id) && is_here(id) || absent.contains(&id))
+        let is_new = self.is_first() || core.bootstrapped_with.has_dynamic_membership();
+        let absent = self.never_came(core);
+        let is_ready = |id| self.supports(core, id, Version::V2, is_new) || absent.contains(&id);
+        core.configuration().members.keys().copied().all(is_ready)
+    }
+
+    /// Whether a member is reachable and supports `version`: for long enough to call its upgrade final, unless `at_once`.
+    fn supports(&self, core: &Core, id: NodeId, version: Version, at_once: bool) -> bool {
+        let is_final = |since: u64| at_once || core.now.saturating_sub(since) >= core.config.probation();
+        if id == core.id() {
+            return core.config.max_protocol >= version && is_final(0);
+        }
+        let heard = self.peers.get(&id).and_then(Progress::heard_at);
+        heard.is_some_and(|at| core.now.saturating_sub(at) <= u64::from(core.config.patience()))
+            && core.met.get(&id).is_some_and(|met| met.max_protocol >= version && is_final(met.since))
+    }
+
+    /// Whether all members support cluster version 3 for good, also those without a vote. `init` must have added its members.
+    pub(super) fn all_support_spans(&self, core: &Core) -> bool {
+        let at_once = core.bootstrapped_with.has_spans();
+        core.initial_voters.is_empty()
+            && core.configuration().named().all(|(id, _)| self.supports(core, *id, Version::V3, at_once))
+    }
+
+    /// The newest configuration at cluster version 3, once the upgrade to it is final.
+    fn with_next_version(&self, core: &Core) -> Option<Configuration> {
+        let configuration = core.configuration();
+        let is_due = !configuration.cluster_version.has_spans() && self.all_support_spans(core);
+        is_due.then(|| Configuration { cluster_version: Version::V3, ..configuration.clone() })
     }
 
     /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;

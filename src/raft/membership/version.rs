@@ -14,10 +14,12 @@ pub struct Version(pub u32);
 impl Version {
     /// Release 0.1.0. Every new log begins at this cluster version.
     pub const V1: Self = Self(1);
-    /// Releases 0.2.0 and later.
+    /// Release 0.2.0.
     pub const V2: Self = Self(2);
+    /// Releases 0.3.0 and later.
+    pub const V3: Self = Self(3);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::V2;
+    pub const NEWEST: Self = Self::V3;
 
     /// Whether the bootstrap entry is the only configuration: it names node ids, and no data directories.
     pub fn has_static_membership(self) -> bool {
@@ -34,7 +36,17 @@ impl Version {
         self >= Self::V2
     }
 
-    /// The version as the `u16` that configurations and [`Members`](crate::Members) store.
+    /// Whether an entry may span several indexes.
+    pub fn has_spans(self) -> bool {
+        self >= Self::V3
+    }
+
+    /// [`Members::level`](crate::Members::level). Released programs wait for it to equal 2, and version 3 adds nothing for them.
+    pub fn level(self) -> u16 {
+        self.min(Self::V2).short()
+    }
+
+    /// The version as the `u16` that configurations store.
     pub fn short(self) -> u16 {
         u16::try_from(self.0).unwrap_or(u16::MAX)
     }

@@ -168,9 +168,10 @@ fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
         agrees_with_commit(core, position)?;
         let known = position.index <= core.committed || core.log.holds(position);
         if !known {
-            if core.log.last().index >= position.index {
+            if core.log.last().index > matched {
                 // Truncate only on a real conflict. A short or late append is not a conflict (Raft paper 5.3).
-                let last = core.log.position_at(position.index.prev()).ok_or(position)?;
+                let last =
+                    core.log.position_at(matched).filter(|_| matched >= core.committed).ok_or(position)?;
                 core.truncate(last);
             }
             if !core.takes(&entry, commit.min(matched)) {

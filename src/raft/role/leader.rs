@@ -65,7 +65,8 @@ impl Leader {
     }
 
     pub(in crate::raft) fn append(&mut self, core: &mut Core, payload: Bytes) -> Position {
-        let position = Position { index: core.log.last().index.next(), term: core.term() };
+        let position =
+            Position { index: Index(core.log.last().index.0 + entry::span(&payload)), term: core.term() };
         self.uncommitted_bytes += payload.len() as u64;
         core.append(Entry::new(position, payload));
         position
@@ -78,7 +79,10 @@ impl Leader {
     ) -> Result<Position, ProposeError> {
         match entry::kind(&payload)? {
             Kind::Command => {}
-            Kind::NoOp | Kind::Bootstrap | Kind::Configuration => return Err(ProposeError::OwnKind),
+            Kind::Span if allows_spans(core) => {}
+            Kind::NoOp | Kind::Bootstrap | Kind::Configuration | Kind::Span => {
+                return Err(ProposeError::OwnKind);
+            }
         }
         if self.is_transferring_leadership() {
             return Err(ProposeError::TransferringLeadership);
@@ -87,9 +91,7 @@ impl Leader {
             sometimes!("a proposal was refused for a full log");
             return Err(ProposeError::LogFull { bytes: core.raft_state_bytes(), max });
         }
-        // If the followers' disks are faster, committed entries may still be waiting for our disk.
-        let bytes = self.uncommitted_bytes.max(core.disk.in_flight_bytes());
-        let max = core.config.uncommitted_bytes_max;
+        let (bytes, max) = (self.pending_bytes(core), core.config.uncommitted_bytes_max);
         if bytes > 0 && bytes.saturating_add(payload.len() as u64) > max {
             sometimes!("a proposal was refused for what is not committed");
             return Err(ProposeError::Busy { bytes, max });
@@ -99,6 +101,19 @@ impl Leader {
             return Err(ProposeError::Busy { bytes, max: bytes });
         }
         Ok(self.append(core, payload))
+    }
+
+    /// If the followers' disks are faster, committed entries may still be waiting for our disk.
+    fn pending_bytes(&self, core: &Core) -> u64 {
+        self.uncommitted_bytes.max(core.disk.in_flight_bytes())
+    }
+
+    /// See [`Raft::room_for_span`](crate::raft::Raft::room_for_span).
+    pub(in crate::raft) fn room_for_span(&self, core: &Core) -> u64 {
+        if self.is_transferring_leadership() || !allows_spans(core) {
+            return 0;
+        }
+        core.room_for_span().min(core.config.uncommitted_bytes_max.saturating_sub(self.pending_bytes(core)))
     }
 
     pub(in crate::raft) fn read_index(&mut self, core: &mut Core) -> Result<ReadId, ReadIndexError> {
@@ -302,7 +317,9 @@ impl Leader {
         peer.heard(incarnation.disk, core.now);
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
-                if !peer.accepted(matched, full, core.log.base().index, core.committed) {
+                if core.log.splits_entry(matched)
+                    || !peer.accepted(matched, full, core.log.base().index, core.committed)
+                {
                     core.dropped += 1;
                     return;
                 }
@@ -453,6 +470,11 @@ pub(in crate::raft) fn window(core: &Core) -> Limits {
     Limits { count_max: core.config.inflight_appends_max, bytes_max: core.config.inflight_bytes_max }
 }
 
+/// Whether every member can read spans, by a configuration that cannot be rolled back.
+fn allows_spans(core: &Core) -> bool {
+    core.configurations.settled(core.committed).cluster_version.has_spans()
+}
+
 /// The last entry that a follower may be sent.
 fn end_for(core: &Core, peer: &Progress) -> Index {
     if peer.has_vote { core.log.last().index } else { core.committed }
@@ -472,6 +494,8 @@ fn send_append(
     peer: &mut Progress,
     evicted: &mut dyn EvictedEntries,
 ) -> Result<bool, ReadError> {
+    // The end of a log that differs from ours, or a step back by one, may lie inside one of our entries.
+    peer.back_to(core.log.round_down(peer.next().prev()).next());
     let Some(prev) = core.log.position_at(peer.next().prev()) else {
         sometimes!("a follower's next entry was gone");
         ask_for_snapshot(core, to, peer);

@@ -202,6 +202,14 @@ impl Progress {
         self.next
     }
 
+    /// Moves the next index back to `first`, where its entry begins. `matched` is the end of an entry, and so stays below it.
+    pub(in crate::raft) fn back_to(&mut self, first: Index) {
+        if first < self.next {
+            sometimes!("a probe went back to the start of a span");
+            self.next = first;
+        }
+    }
+
     pub(in crate::raft) fn sending(&self) -> Sending {
         self.sending
     }

@@ -9,7 +9,7 @@ use raftmap_storage::types::{
     DiskId, Entry, HardState, Index, Membership, NodeId, Position, SnapshotId, Term,
 };
 
-use super::files::{Disk, Queue, frames};
+use super::files::{Disk, Queue, at_each_index, frames};
 use crate::raft::Version;
 use crate::raft::log::Limits;
 use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
@@ -254,13 +254,15 @@ impl Cluster {
             from -= 1;
             bytes += member.disk.log[from].payload.len();
         }
+        let mut tail = member.disk.log[from..].to_vec();
+        tail.dedup();
         let restored = Restored {
             hard_state: member.disk.hard_state,
             snapshot: member.disk.snapshot,
             membership: Membership { voters },
             configurations: snapshot.into_iter().chain(configurations(&member.disk.log)).collect(),
             log: member.disk.metas(),
-            tail: member.disk.log[from..].to_vec(),
+            tail,
             sealed_through: member.disk.last().index,
         };
         member.machine = match base.index {
@@ -336,8 +338,12 @@ impl Cluster {
     fn apply(&mut self, id: NodeId, entries: Vec<Entry>) {
         for entry in entries {
             let member = self.members.get_mut(&id).unwrap();
-            assert_eq!(entry.position.index.0, member.machine.len() as u64 + 1, "n{id} skips or repeats");
-            member.machine.push(entry);
+            assert_eq!(
+                entry::first_index(&entry).0,
+                member.machine.len() as u64 + 1,
+                "n{id} skips or repeats"
+            );
+            member.machine.extend(at_each_index(entry));
         }
         let member = self.members.get_mut(&id).unwrap();
         let applied = Index(member.machine.len() as u64);

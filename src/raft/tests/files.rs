@@ -4,14 +4,14 @@ use std::collections::{BTreeSet, VecDeque};
 
 use raftmap_storage::types::{Batch, Entry, EntryMeta, HardState, Index, Position, SnapshotId, SnapshotMark};
 
-use crate::raft::{BatchNumber, EvictedEntries, ReadError};
+use crate::raft::{BatchNumber, EvictedEntries, ReadError, entry};
 
 /// What a node finds after a crash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) hard_state: HardState,
     pub(super) snapshot: Option<SnapshotId>,
-    /// Entries above the snapshot.
+    /// Entries above the snapshot, each once for every index that it spans.
     pub(super) log: Vec<Entry>,
     /// Entries covered by the snapshot that no leader replaced: whoever has their segments open can still read them.
     pub(super) evicted: Vec<Entry>,
@@ -30,6 +30,12 @@ pub(super) enum Frame {
     Truncate(Position),
     Entry(Entry),
     Snapshot(SnapshotMark),
+}
+
+/// A copy of the entry for each index that it spans.
+pub(super) fn at_each_index(entry: Entry) -> impl Iterator<Item = Entry> {
+    let span = entry::span(&entry.payload) as usize;
+    std::iter::repeat_n(entry, span)
 }
 
 /// The frames of a batch, in the order of the file.
@@ -66,9 +72,11 @@ impl Disk {
     }
 
     pub(super) fn metas(&self) -> Vec<EntryMeta> {
-        let meta =
-            |entry: &Entry| EntryMeta { term: entry.position.term, payload_len: entry.payload.len() as u32 };
-        self.log.iter().map(meta).collect()
+        let meta = |(index, entry): (u64, &Entry)| {
+            let payload_len = if index == entry.position.index.0 { entry.payload.len() as u32 } else { 0 };
+            EntryMeta { term: entry.position.term, payload_len }
+        };
+        (self.base().index.0 + 1..).zip(&self.log).map(meta).collect()
     }
 
     /// What was being read is here.
@@ -93,11 +101,11 @@ impl Disk {
             }
             Frame::Entry(entry) => {
                 let (last, position) = (self.last(), entry.position);
-                assert_eq!(position.index, last.index.next(), "{position} behind {last}");
+                assert_eq!(entry::first_index(&entry), last.index.next(), "{position} behind {last}");
                 assert!(position.term >= last.term, "{position} behind {last}");
                 assert!(position.term <= self.hard_state.term, "{position} above the term on disk");
                 assert!(entry.is_intact());
-                self.log.push(entry);
+                self.log.extend(at_each_index(entry));
             }
             Frame::Snapshot(SnapshotMark { snapshot, reset }) => {
                 let position = snapshot.position;
@@ -132,7 +140,8 @@ impl EvictedEntries for Disk {
         let skipped = from.0.checked_sub(first).ok_or(ReadError::Missing { from })?;
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for entry in self.evicted.iter().chain(&self.log).skip(skipped as usize) {
+        let all = (from.0..).zip(self.evicted.iter().chain(&self.log).skip(skipped as usize));
+        for (_, entry) in all.filter(|(index, entry)| *index == entry.position.index.0) {
             bytes += entry.payload.len();
             if entry.position.index > through || (!entries.is_empty() && bytes > bytes_max) {
                 break;

@@ -23,7 +23,7 @@ pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: WantedRole) -> 
     let origin = (!configuration.members.is_empty()).then_some(configuration.origin);
     Joiner {
         incarnation: cluster.incarnation(id),
-        max_protocol: Version::V2,
+        max_protocol: cluster.members[&id].config.max_protocol.max(Version::V2),
         address: address(id),
         wanted_role,
         origin,
@@ -107,10 +107,11 @@ pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let incarnation = cluster.incarnation(id);
     let incarnations: Vec<Incarnation> =
         cluster.ids().into_iter().map(|id| cluster.incarnation(id)).collect();
+    let protocol = cluster.members[&id].config.max_protocol.max(Version::V2);
     let raft = cluster.raft(leader).unwrap();
     if raft.configuration().cluster_version.has_static_membership() {
         let others = incarnations.into_iter().filter(|incarnation| incarnation.id != leader);
-        others.for_each(|incarnation| raft.met(incarnation, Version::V2, ([127, 0, 0, 1], 7000).into()));
+        others.for_each(|incarnation| raft.met(incarnation, protocol, ([127, 0, 0, 1], 7000).into()));
         let _under_way = raft.admin_request(&AdminRequest::Revoke([1; 32]));
         return;
     }

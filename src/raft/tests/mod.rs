@@ -10,5 +10,6 @@ mod noise;
 mod random;
 mod script;
 mod scripts;
+mod spans;
 mod trace;
 mod units;

@@ -35,13 +35,24 @@ impl Drop for Named {
 
 #[test]
 fn a_cluster_in_a_storm_keeps_its_promises_and_recovers() {
-    each_world(|seed| storm(seed, false));
+    each_world(|seed| drop(storm(seed, false, Version::V2)));
 }
 
 /// Disks are lost and replaced, nodes come, voters go, and the lead is handed over.
 #[test]
 fn members_come_and_go_in_a_storm() {
-    each_world(|seed| storm(seed, true));
+    each_world(|seed| drop(storm(seed, true, Version::V2)));
+}
+
+/// The cluster begins at version 3, and half of its proposals span several indexes.
+#[test]
+fn spans_stay_whole_in_a_storm() {
+    let mut spans = 0;
+    each_world(|seed| {
+        let chosen = storm(seed, seed % 2 == 1, Version::V3).chosen;
+        spans += chosen.iter().filter(|entry| entry::span(&entry.payload) > 1).count();
+    });
+    assert!(spans > 0, "no span was committed");
 }
 
 fn each_world(world: impl FnMut(u64)) {
@@ -53,10 +64,10 @@ fn each_world(world: impl FnMut(u64)) {
     (0..worlds).for_each(world);
 }
 
-fn storm(seed: u64, changes: bool) {
+fn storm(seed: u64, changes: bool, protocol: Version) -> Cluster {
     let _named = Named(seed);
     let mut dice = Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5DEE_CE66);
-    let mut cluster = build(&mut dice, seed);
+    let mut cluster = build(&mut dice, seed, protocol);
     cluster.quiet = true;
     let lost = dice.below(150);
     let trouble = 1 + dice.below(4);
@@ -73,9 +84,10 @@ fn storm(seed: u64, changes: bool) {
     }
     calm(&mut cluster, changes);
     cluster.check_everything();
+    cluster
 }
 
-fn build(dice: &mut Dice, seed: u64) -> Cluster {
+fn build(dice: &mut Dice, seed: u64, protocol: Version) -> Cluster {
     let size = [1, 2, 3, 3, 3, 3, 5, 5][dice.below(8)];
     let bounded = dice.per_mille(600);
     let lowest = [LOG_BYTES, 400][dice.below(2)];
@@ -85,7 +97,7 @@ fn build(dice: &mut Dice, seed: u64) -> Cluster {
     let mut cluster = Cluster::new(size, |id| {
         let mut config = config(id);
         config.seed = seed;
-        config.max_protocol = Version::V2;
+        config.max_protocol = protocol;
         config.append_entries_max = entries;
         config.inflight_appends_max = window;
         config.append_bytes_max = 200;
@@ -187,7 +199,12 @@ fn propose(cluster: &mut Cluster, id: NodeId, step: usize, size: usize) {
     let mut body = format!("{step} ").into_bytes();
     body.resize(body.len() + size, b'.');
     if let Some(raft) = cluster.raft(id) {
-        let _busy_or_follower = raft.propose(entry::command(&body));
+        let span = entry::span_of(2 + size % 3, &body);
+        if step.is_multiple_of(2) && span.len() as u64 <= raft.room_for_span() {
+            raft.propose(span).expect("there is room for it");
+        } else {
+            let _busy_or_follower = raft.propose(entry::command(&body));
+        }
     }
     cluster.pump(id);
 }

@@ -88,6 +88,7 @@ fn describe_entry(entry: &Entry) -> String {
             let body = String::from_utf8_lossy(&entry.payload[1..]).into_owned();
             body.trim_end_matches('.').to_owned()
         }
+        Ok(Kind::Span) => format!("span of {}", entry::span(&entry.payload)),
         Err(error) => error.to_string(),
     };
     if what == entry.position.to_string() { what } else { format!("{}:{what}", entry.position) }

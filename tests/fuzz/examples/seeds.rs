@@ -34,6 +34,7 @@ fn main() {
     read_snapshots();
     snapshots();
     config();
+    spans();
     certificates();
     ["wal_ops", "raft_step", "session_table"].into_iter().for_each(noise);
     // The numbers of messages that are made.
@@ -44,6 +45,18 @@ fn save(target: &str, name: &str, parts: &[&[u8]]) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(target);
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join(name), parts.concat()).unwrap();
+}
+
+/// Two runs of session 1 each: the second repeats a sequence number of the first, or continues it.
+fn spans() {
+    let commands: [&[u8]; 4] = [b"\0\x01k\x01v", b"\x01\x01k\x01w", b"\x02\x01k", b"\x03\x01k\x02\x01x"];
+    for (number, command) in commands.into_iter().enumerate() {
+        for again in [2, 3] {
+            let run = |more: u8, sequence: u8| [&[more][..], &[7; 16], &[1, sequence, 1]].concat();
+            let parts = [&[2, 9][..], &run(1, 1), commands[0], command, &run(0, again), command];
+            save("span", &format!("command-{number}-sequence-{again}"), &parts);
+        }
+    }
 }
 
 /// Targets that read any bytes as steps begin with bytes of no meaning.

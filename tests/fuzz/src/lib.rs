@@ -23,6 +23,7 @@ mod raft_step;
 mod resp;
 mod session_table;
 mod snapshot;
+mod span;
 mod wal;
 mod words;
 
@@ -52,6 +53,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "snapshot", run: snapshot::snapshot },
     Target { name: "raft_step", run: raft_step::raft_step },
     Target { name: "session_table", run: session_table::session_table },
+    Target { name: "span", run: span::span },
     Target { name: "config", run: config::config },
     Target { name: "resp", run: resp::resp },
 ];

@@ -81,8 +81,10 @@ fn entries(input: &mut Input<'_>, prev: Position, term: Term) -> Vec<Entry> {
             let payload = match shape % 8 {
                 0 => entry::no_op(),
                 1 => bytes::Bytes::copy_from_slice(input.take(usize::from(shape / 8))),
+                2 => entry::span_of(2 + usize::from(shape / 8 % 3), &[shape]),
                 _ => entry::command(&[shape; 40][..usize::from(shape % 41)]),
             };
+            at.index.0 = at.index.0.saturating_add(entry::span(&payload) - 1);
             Entry::new(at, payload)
         })
         .collect()

@@ -37,6 +37,35 @@ async fn members_are_replaced_in_a_mixed_cluster_under_load() {
     upgrade.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
+    let (old, new) = (RELEASE.server(), Program::new());
+    let folder = unpack();
+    let mut upgrade = Upgrade::begin(cluster(folder.path()), RELEASE, client::v0_2::run).await;
+    for id in IDS {
+        upgrade.change(id, &new).await;
+    }
+    let begun = std::time::Instant::now();
+    while !String::from_utf8_lossy(&upgrade.cluster.call(&new, &["status"])).contains("cluster version 3") {
+        assert!(
+            begun.elapsed() < std::time::Duration::from_secs(60) + PATIENCE,
+            "{}",
+            upgrade.cluster.logs()
+        );
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    }
+    upgrade.all_go_on().await;
+    upgrade.change(2, &new).await;
+    upgrade.replace(4, &new).await;
+    let backup = folder.path().join("by-the-release").display().to_string();
+    upgrade.cluster.call(&old, &["backup", "--out", &backup]);
+    upgrade.cluster.call(&old, &["member", "list"]);
+    let upgraded = upgrade.cluster.directory(1).display().to_string();
+    upgrade.end().await;
+    let refused = old.command().args(["log", "verify", "--dir", &upgraded]).output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("version 3"), "{refused:?}");
+}
+
 /// Behind the end of such a log lie intact frames of the segment's earlier use.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {

@@ -326,6 +326,10 @@ fn is_witness(bytes: &[u8]) -> bool {
 
 /// Bytes of the frames above the snapshot, and of one hard state.
 fn frames_of(recovered: &Recovered) -> u64 {
-    let entries = recovered.log.iter().map(|meta| frame_len(u64::from(meta.payload_len)));
+    let entries = recovered
+        .log
+        .iter()
+        .filter(|meta| meta.payload_len > 0)
+        .map(|meta| frame_len(u64::from(meta.payload_len)));
     entries.sum::<u64>() + frame_len(16)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use raftmap::storage::types::{Entry, Index, NodeId, Term};
 
-use crate::shadow::{Log, Mark};
+use crate::shadow::{Log, Mark, marks};
 
 /// Every entry that was ever written: its checksum, and the term of the one before it where that was known.
 #[derive(Debug, Default)]
@@ -20,11 +20,10 @@ impl Entries {
 
     /// A node writes these; `log` is its log with them.
     pub fn written(&mut self, id: NodeId, log: &Log, entries: &[Entry]) -> Result<(), String> {
-        for entry in entries {
-            let (index, term) = (entry.position.index, entry.position.term);
+        for (index, (term, own)) in entries.iter().flat_map(marks) {
             let before = log.term_at(index.prev());
-            let (crc, first) = self.0.entry((index, term)).or_insert((entry.payload_crc, before));
-            if *crc != entry.payload_crc {
+            let (crc, first) = self.0.entry((index, term)).or_insert((own, before));
+            if *crc != own {
                 return Err(format!(
                     "{id} writes another entry {index} of term {term} than a node before it"
                 ));

@@ -147,6 +147,7 @@ pub const RARE: &[&str] = &[
     "a node will die in the midst of writing",
     "a pack held several requests",
     "a pre-vote was refused near a leader or by a stuck disk",
+    "a probe went back to the start of a span",
     "a proposal was refused for a full log",
     "a proposal was refused for what is not committed",
     "a purge made room for a spare",
@@ -217,6 +218,7 @@ pub const RARE: &[&str] = &[
     "quarantined files were deleted after a refill",
     "recovery removed what a purge had left",
     "restore refused its sources",
+    "several writes shared an entry",
     "the atlas kept a disk from harm",
     "the operator made a mistake",
 ];

@@ -275,9 +275,11 @@ impl World {
         let (clock, sync) = (self.setup.clocks[0], self.setup.syncs[0]);
         let mut node = Node::new(config, self.setup.sizes, disk, clock, sync);
         (node.inbox, node.wanted_role, node.speaks) = (self.setup.inbox, wanted_role, 2);
+        // The cluster may have reached version 3 by now.
+        node.third_from = if self.setup.third_from == u64::MAX { u64::MAX } else { 0 };
         node.log_follows_map = self.setup.log_follows_map;
         node.join = self.machines().map(address).collect();
-        node.says_short_hello = self.setup.short_hellos >> (at % 64) & 1 == 1;
+        node.says_short_hello = node.third_from > 0 && self.setup.short_hellos >> (at % 64) & 1 == 1;
         self.nodes.push(node);
         at
     }

@@ -10,10 +10,9 @@ use raftmap::kv::{
     Proposal, Reply, Request, RequestId, Scan, SessionError, SessionId, StateMachine, Step, Transact,
     Transacted, Transaction, Versioned, Write,
 };
-use raftmap::raft::entry::{Kind, kind};
 use raftmap::storage::types::{Entry, Index};
 
-use crate::shadow::Mark;
+use crate::shadow::{Mark, marks, proposals};
 
 #[path = "../../../src/kv/tests/naive.rs"]
 #[expect(dead_code, reason = "this model is never restored from a snapshot")]
@@ -33,8 +32,8 @@ pub struct Applied {
 pub struct Model {
     naive: naive::Model,
     limits: Limits,
-    /// Payloads that may still be committed.
-    written: BTreeMap<(u64, Mark), Bytes>,
+    /// Proposals that may still be committed.
+    written: BTreeMap<(u64, Mark), Proposal>,
     /// From index 1 on.
     log: Vec<Applied>,
     /// The entries that changed each key.
@@ -57,21 +56,19 @@ impl Model {
     }
 
     pub fn written(&mut self, entries: &[Entry]) {
-        for entry in entries.iter().filter(|entry| kind(&entry.payload) == Ok(Kind::Command)) {
-            let mark = (entry.position.term, entry.payload_crc);
-            self.written.entry((entry.position.index.0, mark)).or_insert_with(|| entry.payload.slice(1..));
+        for entry in entries {
+            let places = marks(entry).map(|(index, mark)| (index.0, mark));
+            self.written.extend(places.zip(proposals(entry, &self.limits)));
         }
     }
 
     pub fn catch_up(&mut self, at: Duration, committed: &[Mark]) {
         for mark in &committed[self.log.len()..] {
             let index = self.index() + 1;
-            let outcome = self.written.remove(&(index, *mark)).map(|payload| {
-                self.naive.apply(
-                    &self.limits,
-                    &Proposal::decode(&payload, &self.limits).expect("a leader wrote it"),
-                )
-            });
+            let outcome = self
+                .written
+                .remove(&(index, *mark))
+                .map(|proposal| self.naive.apply(&self.limits, &proposal));
             self.naive.index = index;
             let changes = self.changes(index);
             changes.keys().for_each(|key| self.changed.entry(key.clone()).or_default().push(index));

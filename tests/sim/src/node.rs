@@ -78,6 +78,8 @@ pub struct Node {
     pub locked_out: bool,
     /// The newest protocol that it speaks.
     pub speaks: u32,
+    /// See [`Setup::third_from`](crate::Setup::third_from).
+    pub third_from: u64,
     /// What it wants to be where it is no member.
     pub wanted_role: WantedRole,
     /// Where it asks to be let in, if it never founds a cluster.
@@ -299,6 +301,7 @@ impl Node {
             failing: None,
             locked_out: false,
             speaks: 1,
+            third_from: u64::MAX,
             wanted_role: WantedRole::Vote { replacing: None },
             join: Vec::new(),
             repaired_by: Vec::new(),
@@ -383,8 +386,9 @@ impl Node {
     }
 
     fn options(&self, config: NodeConfig) -> NodeOptions {
+        let is_third = self.speaks == 2 && self.lives >= self.third_from && !self.says_short_hello;
         let options = NodeOptions::of(config)
-            .max_protocol(self.speaks)
+            .max_protocol(if is_third { 3 } else { self.speaks })
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
         let options = match self.wanted_role {
             WantedRole::Copy => options.without_vote(),

@@ -26,6 +26,8 @@ pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
     pub speaks: Speaks,
+    /// From which of its lives on a node of the second protocol speaks the third; 0 is the first.
+    pub third_from: u64,
     pub timing: Timing,
     pub max_raft_state: Option<u64>,
     /// Whether members have bounds of their own, none above this one, and others after each start.
@@ -239,6 +241,7 @@ impl Setup {
         }
         let mut setup = Self::fixed(seed);
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);
+        setup.third_from = Self::draw_third_from(seed);
         let mut dice = Dice::new(seed, "manners");
         (setup.log_follows_map, setup.dozes) = (dice.below(3) == 0, dice.below(4) > 0);
         setup.load.keeps_up = true;
@@ -349,6 +352,7 @@ impl Setup {
             seed,
             nodes,
             speaks: Speaks::First,
+            third_from: u64::MAX,
             log_follows_map: false,
             dozes: false,
             recipes: false,
@@ -391,6 +395,11 @@ impl Setup {
         // A read of the log brings one append: here, as in production, a good part of what may wait.
         self.sizes.append_bytes = self.sizes.append_bytes.max(self.sizes.uncommitted_bytes as usize / 4);
         self
+    }
+
+    /// Most clusters begin at version 3, some are upgraded to it by their restarts, and some stay at 2.
+    pub fn draw_third_from(seed: u64) -> u64 {
+        Dice::new(seed, "third protocol").pick(&[0, 0, 0, 0, 0, 1, 1, u64::MAX])
     }
 
     /// The same with clients that have many calls in flight and pack them, beside members and clients of earlier releases.

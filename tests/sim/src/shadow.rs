@@ -3,11 +3,30 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use raftmap::kv::{Limits, Proposal, Span};
+use raftmap::raft::entry::{Kind, command_body, kind, positions, span_body};
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{Recovered, find};
 
 /// An entry's term and checksum: enough to tell it from any other.
 pub type Mark = (Term, u32);
+
+/// An entry's mark at each index that it spans.
+pub fn marks(entry: &Entry) -> impl Iterator<Item = (Index, Mark)> + use<> {
+    let crc = entry.payload_crc;
+    positions(entry).map(move |Position { index, term }| (index, (term, crc)))
+}
+
+/// The proposal at each index of an entry; none for an entry of Raft's own.
+pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
+    if kind(&entry.payload) == Ok(Kind::Span) {
+        let (count, body) = span_body(&entry.payload);
+        return Span::decode(count, body).expect("a leader wrote it").proposals().collect();
+    }
+    Vec::from_iter(
+        command_body(&entry.payload).map(|body| Proposal::decode(&body, limits).expect("a leader wrote it")),
+    )
+}
 
 /// Marks of entries without a gap between them.
 #[derive(Clone, Debug, Default)]
@@ -63,12 +82,11 @@ struct Change {
 
 impl Change {
     fn of(number: u64, batch: &Batch) -> Self {
-        let mark = |entry: &Entry| (entry.position.index, (entry.position.term, entry.payload_crc));
         Self {
             number,
             hard_state: batch.hard_state,
             truncate: batch.truncate,
-            entries: batch.entries.iter().map(mark).collect(),
+            entries: batch.entries.iter().flat_map(marks).collect(),
             snapshot: batch.snapshot,
         }
     }
@@ -125,7 +143,7 @@ impl Log {
     pub fn of(recovered: &Recovered) -> Result<Self, String> {
         let base = recovered.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
         let tail: BTreeMap<Index, u32> =
-            recovered.tail.iter().map(|entry| (entry.position.index, entry.payload_crc)).collect();
+            recovered.tail.iter().flat_map(marks).map(|(index, (_, crc))| (index, crc)).collect();
         let mut entries = Marks::default();
         let mut index = base.index;
         for meta in &recovered.log {

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use raftmap::kv::{Limits, Proposal, Request, SessionId};
 use raftmap::node::replica::ClientId;
-use raftmap::raft::entry::command_body;
 use raftmap::raft::{AppendOutcome, Body, Message};
-use raftmap::storage::types::{Batch, Entry, Index, Term};
+use raftmap::storage::types::{Batch, Index, Term};
 use raftmap::wire::client::Response;
 
 use crate::dice::Dice;
+use crate::shadow::{marks, proposals};
 
 /// The client that a script proposes as. No connection has this number.
 pub const SCRIPT: ClientId = ClientId(u64::MAX);
@@ -69,16 +69,16 @@ impl Tap {
     /// matching).
     pub fn submitted(&mut self, batch: &Batch) {
         for entry in &batch.entries {
-            let place = (entry.position.index, entry.position.term);
-            let number = self.number(entry);
-            let (crc, _) = *self.entries.entry(place).or_insert((entry.payload_crc, number));
-            assert_eq!(crc, entry.payload_crc, "two entries at {}", entry.position);
+            let mut numbers = proposals(entry, &self.limits).into_iter().map(Self::number);
+            for (index, (term, own)) in marks(entry) {
+                let (crc, _) = *self.entries.entry((index, term)).or_insert((own, numbers.next().flatten()));
+                assert_eq!(crc, own, "two entries at {index} in term {term}");
+            }
         }
     }
 
-    fn number(&self, entry: &Entry) -> Option<Number> {
-        let body = command_body(&entry.payload)?;
-        match Proposal::decode(&body, &self.limits).expect("it was proposed").request {
+    fn number(proposal: Proposal) -> Option<Number> {
+        match proposal.request {
             Request::Write { write, .. } => Some((write.id.session, write.id.sequence)),
             Request::Transact { transact, .. } => Some((transact.id.session, transact.id.sequence)),
             Request::Open { .. } | Request::Close { .. } | Request::Tick => None,

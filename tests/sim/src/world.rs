@@ -424,7 +424,7 @@ impl World {
             node.inbox = setup.inbox;
             node.log_follows_map = setup.log_follows_map;
             node.no_lead = setup.no_lead >> at & 1 == 1;
-            node.speaks = setup.speaks.of(at);
+            (node.speaks, node.third_from) = (setup.speaks.of(at), setup.third_from);
             node.says_short_hello = setup.short_hellos >> at & 1 == 1;
             node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));
             node.ahead = setup.offsets.get(at).copied().unwrap_or_default();

@@ -58,6 +58,14 @@ fn logs_of_two_origins_have_nothing_to_do_with_each_other() {
     refuse(&ours, &old(2), Cause::Incompatible, &["upgrade the older one"]);
 }
 
+/// Release 0.2.0 announces protocol 3 if its log has that cluster version, and cannot read a span.
+#[test]
+fn a_released_member_is_refused_at_cluster_version_3_whatever_it_announces() {
+    let third = |id| Plan::level_2(id, Configuration { cluster_version: Version::V3, ..named(A, THREE) });
+    refuse(&third(1), &third(2), Cause::Incompatible, &["cluster version 3", "node 2 is too old"]);
+    refuse(&third(1), &Plan::level_2(2, named(A, THREE)), Cause::Incompatible, &["upgrade the older one"]);
+}
+
 #[test]
 fn a_restored_cluster_takes_no_log_of_level_1() {
     let ours = Plan::level_2(1, Configuration { era: 1, ..named(A, THREE) });

@@ -89,6 +89,8 @@ impl Setup {
         setup.syncs = (0..nodes).map(|_| dice.time(millis(1) / 10, millis(10))).collect();
         setup.offsets = vec![Duration::ZERO; nodes];
         (setup.speaks, setup.watched, setup.dozes, setup.rebound) = (Speaks::Second, false, true, false);
+        // An operator's new machine runs what the others do.
+        setup.third_from = if Self::draw_third_from(seed) == 0 { 0 } else { u64::MAX };
         (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
         // What is slow to catch up is the business of other worlds.
         setup.sizes = raftmap::node::start::open::Sizes {

@@ -1,0 +1,108 @@
+//! Entries that span several indexes, and the cluster version that allows them. `random` has them in a storm.
+
+use raftmap_storage::types::{Entry, Index, NodeId, Position};
+
+use super::cluster::{Cluster, config};
+use super::members;
+use super::units::{NoStore, follower_of_two, from_leader};
+use crate::raft::membership::request::{AdminError, AdminRequest, WantedRole};
+use crate::raft::{Append, AppendOutcome, Body, Config, Message, ProposeError, Raft, Version, entry};
+
+fn run(cluster: &mut Cluster, ticks: u64) {
+    for _ in 0..ticks {
+        for id in cluster.ids() {
+            cluster.tick(id);
+            cluster.snapshot(id);
+        }
+        while let Some(envelope) = cluster.network.pop_front() {
+            cluster.deliver(envelope);
+        }
+    }
+}
+
+/// Three members that have a leader. The third supports protocols up to `third`, the others 3.
+fn three(third: Version) -> Cluster {
+    let max_protocol = |id: NodeId| if id.0 == 3 { third } else { Version::V3 };
+    let mut cluster = Cluster::new(3, |id| Config { max_protocol: max_protocol(id), ..config(id) });
+    cluster.ids().into_iter().for_each(|id| cluster.connect(id));
+    run(&mut cluster, 100);
+    cluster
+}
+
+fn leader(cluster: &mut Cluster) -> &mut Raft {
+    let id = cluster.leader().unwrap();
+    cluster.raft(id).unwrap()
+}
+
+fn restart(cluster: &mut Cluster, id: NodeId, max_protocol: Version) {
+    cluster.crash(id, usize::MAX);
+    cluster.member(id).config.max_protocol = max_protocol;
+    cluster.start(id);
+    cluster.connect(id);
+}
+
+#[test]
+fn spans_wait_until_every_member_has_supported_them_for_the_whole_probation() {
+    let (mut cluster, probation) = (three(Version::V2), config(NodeId(1)).probation());
+    let version_after = |cluster: &mut Cluster, ticks| {
+        run(cluster, ticks);
+        let raft = leader(cluster);
+        let version = raft.configuration().cluster_version;
+        assert_eq!(raft.room_for_span() > 0, version == Version::V3);
+        let refusal = raft.propose(entry::span_of(2, b"")).err();
+        assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
+        version
+    };
+    assert_eq!(version_after(&mut cluster, probation + 100), Version::V2);
+    restart(&mut cluster, NodeId(3), Version::V3);
+    assert_eq!(version_after(&mut cluster, probation - 100), Version::V2);
+    cluster.crash(NodeId(3), usize::MAX);
+    assert_eq!(version_after(&mut cluster, probation + 100), Version::V2, "it may be rolled back just now");
+    restart(&mut cluster, NodeId(3), Version::V3);
+    assert_eq!(version_after(&mut cluster, probation + 100), Version::V3);
+}
+
+#[test]
+fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
+    let mut cluster = three(Version::V3);
+    cluster.join(NodeId(4), None);
+    cluster.member(NodeId(4)).config.max_protocol = Version::V2;
+    let join = AdminRequest::Join(members::joiner(&cluster, NodeId(4), WantedRole::Copy));
+    let raft = leader(&mut cluster);
+    assert_eq!(raft.configuration().cluster_version, Version::V3);
+    assert_eq!(raft.admin_request(&join), Err(AdminError::Older { ids: vec![NodeId(4)] }));
+}
+
+#[test]
+fn an_acknowledgement_of_half_a_span_counts_for_nothing() {
+    let mut cluster = three(Version::V3);
+    let id = cluster.leader().unwrap();
+    let from = cluster.incarnation(NodeId(id.0 % 3 + 1));
+    let last = leader(&mut cluster).propose(entry::span_of(3, b"")).unwrap();
+    cluster.pump(id);
+    let raft = leader(&mut cluster);
+    let mut matched_after = |matched| {
+        let body = Body::AppendReply(AppendOutcome::Accepted { matched, full: false });
+        raft.step(from, Message { term: last.term, body });
+        raft.status().peers.iter().find(|peer| peer.id == from.id).unwrap().matched
+    };
+    assert_eq!(matched_after(last.index.prev()), Index(last.index.0 - 3));
+    assert_eq!(matched_after(last.index), last.index);
+}
+
+#[test]
+fn a_follower_commits_and_matches_only_whole_spans() {
+    let mut raft = follower_of_two(&[1], 1000);
+    let mut append = |prev, commit, entries| {
+        from_leader(&mut raft, 2, Body::Append(Append { number: 1, prev, commit: Index(commit), entries }));
+        raft.ready(&mut NoStore).unwrap();
+        raft.check_invariants();
+        (raft.status().last.index.0, raft.status().committed.0)
+    };
+    let span = |last, count| vec![Entry::new(Position::new(last, 2), entry::span_of(count, b""))];
+    assert_eq!(append(Position::new(1, 1), 1, span(3, 3)), (1, 0), "its index and its span disagree");
+    assert_eq!(append(Position::new(1, 1), 3, span(4, 3)), (4, 1));
+    assert_eq!(append(Position::new(3, 2), 3, span(5, 2)), (4, 1), "no entry ends at index 3");
+    assert_eq!(append(Position::new(4, 2), 4, Vec::new()), (4, 4));
+    assert_eq!(append(Position::new(3, 2), 4, span(5, 2)), (4, 4), "it overlaps a committed span");
+}

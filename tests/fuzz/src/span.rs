@@ -1,0 +1,34 @@
+//! The payload of a span entry: refused, or applied exactly as an entry for each of its writes would be.
+
+use raftmap::kv::{Limits, LogTime, Proposal, Request, Span, StateMachine};
+use raftmap::raft::entry::{self, Kind};
+use raftmap_storage::types::Position;
+
+use crate::memory;
+
+/// Input: a payload without its kind and its padding.
+pub(crate) fn span(data: &[u8]) {
+    let Some((&earlier, body)) = data.split_first() else { return };
+    let payload = entry::span_of(usize::from(earlier) + 1, body);
+    assert_eq!(entry::kind(&payload) == Ok(Kind::Span), earlier > 0);
+    let (count, body) = entry::span_body(&payload);
+    let decoded = memory::within(8 * payload.len() + memory::SLACK, "a span", || Span::decode(count, body));
+    let Ok(span) = decoded else { return };
+    assert_eq!(span.proposals().count(), count);
+
+    // Session 1 belongs to the owner of the first write.
+    let mut joined = StateMachine::new(Limits::default());
+    let Some(Request::Write { owner, .. }) = span.proposals().next().map(|first| first.request) else {
+        panic!("a span holds writes")
+    };
+    joined.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } });
+    let mut single = joined.clone();
+    for (place, proposal) in span.proposals().enumerate() {
+        let position = Position::new(2 + place as u64, 1);
+        assert_eq!(
+            joined.apply_from_span(position, &span, place, |_, _| {}),
+            single.apply(position, proposal)
+        );
+    }
+    assert_eq!(joined.digest(), single.digest());
+}
