@@ -91,6 +91,17 @@ fn an_acknowledgement_of_half_a_span_counts_for_nothing() {
 }
 
 #[test]
+fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
+    let mut cluster = three(Version::V3);
+    let raft = leader(&mut cluster);
+    raft.core.config.log_bytes_max = Some(4_000);
+    while let Some(body_len) = (raft.room_for_span() as usize).checked_sub(entry::SPAN_HEAD) {
+        raft.propose(entry::span_of(2, &vec![1; body_len])).unwrap();
+    }
+    assert!((3_500..=4_000).contains(&raft.raft_state_bytes()), "{}", raft.raft_state_bytes());
+}
+
+#[test]
 fn a_follower_commits_and_matches_only_whole_spans() {
     let mut raft = follower_of_two(&[1], 1000);
     let mut append = |prev, commit, entries| {

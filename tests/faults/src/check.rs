@@ -134,9 +134,9 @@ impl Found {
             return None;
         }
         let tail = &self.recovered.tail;
-        let nth = tail.first().and_then(|first| index.0.checked_sub(first.position.index.0));
-        if let Some(nth) = nth {
-            return tail.get(usize::try_from(nth).ok()?).map(|entry| entry.payload.clone());
+        if tail.first().is_some_and(|first| raftmap::raft::entry::first_index(first) <= index) {
+            let spanning = tail.partition_point(|entry| entry.position.index < index);
+            return tail.get(spanning).map(|entry| entry.payload.clone());
         }
         let segment = storage::find(&self.recovered.sealed, index)?;
         segment.entry(index).ok().map(|entry| entry.payload)
