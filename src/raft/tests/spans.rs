@@ -91,6 +91,25 @@ fn an_acknowledgement_of_half_a_span_counts_for_nothing() {
 }
 
 #[test]
+fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
+    let mut cluster = three(Version::V3);
+    let deposed = cluster.leader().unwrap();
+    let lost = [(); 3].map(|()| leader(&mut cluster).propose(entry::command(b"lost")).unwrap())[2];
+    cluster.pump(deposed);
+    cluster.network.clear();
+    cluster.crash(deposed, usize::MAX);
+    run(&mut cluster, 100);
+    let last = leader(&mut cluster).propose(entry::span_of(8, b"")).unwrap();
+    run(&mut cluster, 10);
+    cluster.start(deposed);
+    assert_eq!(cluster.raft(deposed).unwrap().status().last, lost);
+    assert!(leader(&mut cluster).core.log.splits_entry(lost.index));
+    cluster.connect(deposed);
+    run(&mut cluster, 20);
+    assert_eq!(cluster.raft(deposed).unwrap().status().last, last);
+}
+
+#[test]
 fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
     let mut cluster = three(Version::V3);
     let raft = leader(&mut cluster);
