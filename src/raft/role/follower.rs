@@ -105,7 +105,8 @@ impl Follower {
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
                 self.left_out = full;
-                self.verified = self.verified.max(matched);
+                // A faulty leader may have truncated its own entries.
+                self.verified = self.verified.max(matched).min(core.log.last().index);
                 core.commit(commit.min(matched)); // Raft paper, Figure 2: the last *new* entry
                 core.holds_all(matched, commit);
             }
