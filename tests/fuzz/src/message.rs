@@ -224,7 +224,7 @@ fn made(numbers: &[u8]) {
     if let Body::Append(Append { prev, entries, .. }) = &mut sent.body {
         let mut index = prev.index;
         for entry in entries {
-            index = index.next();
+            index.0 = index.0.saturating_add(raftmap::raft::entry::span(&entry.payload));
             entry.position.index = index;
             *entry = raftmap_storage::types::Entry::new(entry.position, entry.payload.clone());
         }

@@ -100,7 +100,7 @@ fn start(config: &Config, disk: &Disk) -> Raft {
         membership,
         configurations: Vec::new(),
         log: disk.metas(),
-        tail: disk.log.clone(),
+        tail: disk.log.chunk_by(PartialEq::eq).map(|same| same[0].clone()).collect(),
         sealed_through: disk.base().index,
     };
     Raft::new(config.clone(), restored).expect("what a core wrote, a core takes back")
@@ -250,7 +250,11 @@ impl Member {
             self.raft.applied(self.applied);
         }
         for entry in &ready.committed {
-            assert_eq!(entry.position.index, self.delivered.index.next(), "handed out twice, or left out");
+            assert_eq!(
+                entry::first_index(entry),
+                self.delivered.index.next(),
+                "handed out twice, or left out"
+            );
             assert!(entry.position.term >= self.delivered.term && entry.is_intact());
             self.delivered = entry.position;
         }
