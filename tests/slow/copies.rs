@@ -94,12 +94,19 @@ async fn the_last_copy_of_a_write_is_kept(mut cluster: Cluster) {
     cluster.put(&[1, 3], "acknowledged");
     cluster.wait_all_applied().await;
     cluster.stop_each(&[1, 3]).await;
+    let term =
+        raftmap::storage::verify(raftmap::storage::os::OsFs, &cluster.node_dir(1), |_| ()).unwrap().last.term;
     cluster.mount(3);
     cluster.spawn_each(&[2, 3]);
-    // One more than node 1 has, so that both logs have an entry at the index of its write.
-    for key in ["meanwhile", "more"] {
-        cluster.put(&[2, 3], key);
+    cluster.put(&[2, 3], "meanwhile");
+    // After a split vote or a leadership transfer, node 1 has the later term: it would be elected, and the other two fenced.
+    while cluster.status(2).await.unwrap().term < term {
+        cluster.stop_each(&[2, 3]).await;
+        cluster.spawn_each(&[2, 3]);
+        cluster.put(&[2, 3], "meanwhile");
     }
+    // One more than node 1 has, so that both logs have an entry at the index of its write.
+    cluster.put(&[2, 3], "more");
     cluster.spawn(1);
     cluster.wait_fenced(1, "may hold the last copy of acknowledged writes").await;
     assert_eq!(cluster.restored_keys(&cluster.node_dir(1)), ["acknowledged"]);

@@ -84,7 +84,18 @@ fn a_machine_that_is_lost_for_good_is_replaced_under_load() {
     nothing_is_wrong(&ended);
     passes(&ended, 3);
     assert_eq!(count(&json, "replaced", "one") + count(&json, "replaced", "leader"), 1, "{json}");
+}
+
+/// No fault of this run ends a process, which would lose its counter.
+#[test]
+fn the_load_has_write_batches() {
+    let ended = run(&["torture", "--minutes", "0.2", "--clients", "4", "--faults", "partition", "--json"]);
+    let json = ended.json();
+    nothing_is_wrong(&ended);
     assert!(json["write_batches_min"].as_u64() > Some(0), "{json}");
+    if !json["says_nothing"].is_null() {
+        forget(&json);
+    }
 }
 
 /// Mostly waiting: for nodes that act on silence, and for disks to count as lost.
