@@ -78,7 +78,7 @@ pub struct Node {
     pub locked_out: bool,
     /// The newest protocol that it speaks.
     pub speaks: u32,
-    /// See [`Setup::third_from`](crate::Setup::third_from).
+    /// See [`Setup::third_from`](crate::setup::Setup::third_from).
     pub third_from: u64,
     /// What it wants to be where it is no member.
     pub wanted_role: WantedRole,
