@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::replica::LogGrowth;
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, ticks};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::WantedRole;
@@ -37,6 +37,7 @@ pub struct NodeOptions {
     pub(crate) wanted_role: WantedRole,
     pub(crate) repair: Repair,
     pub(crate) startup_wait: Duration,
+    wait_unit: Option<Duration>,
     pub(crate) max_protocol: Version,
     pub(crate) log_growth: LogGrowth,
     pub(crate) memory: Option<u64>,
@@ -106,6 +107,7 @@ impl NodeOptions {
             wanted_role: WantedRole::Vote { replacing: None },
             repair: Repair::default(),
             startup_wait: Duration::ZERO,
+            wait_unit: None,
             max_protocol: Version::NEWEST,
             log_growth: LogGrowth::Fixed,
             memory: None,
@@ -180,6 +182,14 @@ impl NodeOptions {
         Self { startup_wait: wait, ..self }
     }
 
+    /// For tests. The waits before a majority bootstraps, a silent member is replaced and the cluster version is raised are 10,
+    /// 20 and 120 of the longest election timeouts. This shortens them, and leaves the election timeouts long.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn wait_unit(self, unit: Duration) -> Self {
+        Self { wait_unit: Some(unit), ..self }
+    }
+
     /// The bytes of memory that this node may use, if it shares its process or machine. The [quota](crate::Clerk::quota) and the
     /// bounds of its queues are derived from it. The default and the maximum are the smallest of the machine's RAM, the cgroup's
     /// limit and the process's resource limits.
@@ -226,6 +236,11 @@ impl NodeOptions {
             }
             _ => Ok(()),
         }
+    }
+
+    /// See [`wait_unit`](Self::wait_unit).
+    pub(crate) fn wait_unit_ticks(&self) -> u32 {
+        ticks(self.wait_unit.unwrap_or(self.config.timing.election_max))
     }
 
     /// The members by id, this one included, with their addresses.

@@ -291,6 +291,7 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
         tick_ms: 10,
         election_ticks: (25, 50),
         startup_wait_ticks: 0,
+        wait_unit_ticks: 50,
         heartbeat_ticks: 5,
         append_bytes_max: 1 << 20,
         append_entries_max: 100,

@@ -36,6 +36,9 @@ pub struct Config {
     pub heartbeat_ticks: u32,
     /// How long the startup check waits for the peers' greetings, if that is to exceed twice the maximum election timeout.
     pub startup_wait_ticks: u32,
+    /// The unit of the waits before a member is replaced and before the cluster version is raised. Outside tests, the maximum
+    /// election timeout.
+    pub wait_unit_ticks: u32,
     /// Payload bytes in one append; one entry always fits.
     pub append_bytes_max: usize,
     /// Entries in one append.
@@ -140,7 +143,7 @@ impl Config {
 
     /// Ticks without contact after which a new incarnation may replace a member: 10 s by default.
     pub(super) fn silence(&self) -> u64 {
-        20 * u64::from(self.election_ticks.1)
+        20 * u64::from(self.wait_unit_ticks)
     }
 
     /// Ticks for which all voters must have supported a version before the leader raises the cluster version automatically: a

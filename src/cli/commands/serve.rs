@@ -169,6 +169,9 @@ pub(crate) struct Args {
     /// Stop at EOF on standard input, so that the node exits with a parent that holds the pipe, even if the parent is killed
     #[arg(long, hide = true)]
     exit_with_stdin: bool,
+    /// For tests: count the waits for bootstrap and replacement in this unit, not in maximum election timeouts
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive)]
+    wait_unit: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -254,6 +257,9 @@ impl Args {
         }
         if let Some(wait) = self.startup_wait {
             options = options.startup_wait(wait);
+        }
+        if let Some(unit) = self.wait_unit {
+            options = options.wait_unit(unit);
         }
         if let Some(bytes) = self.memory {
             options = options.memory(bytes);

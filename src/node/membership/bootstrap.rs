@@ -56,10 +56,10 @@ pub(super) enum Verdict {
 }
 
 /// The tick from which a majority of the initial members is enough.
-pub(super) fn deadline(bootstrap: &Bootstrap, longest_election: u32) -> u64 {
+pub(super) fn deadline(bootstrap: &Bootstrap, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
         1 => ticks(ALONE_TIMEOUT).into(),
-        _ => u64::from(longest_election) * u64::from(MAJORITY_TIMEOUT),
+        _ => u64::from(wait_unit_ticks) * u64::from(MAJORITY_TIMEOUT),
     }
 }
 

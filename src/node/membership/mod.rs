@@ -61,8 +61,8 @@ pub struct Settings {
     pub wanted_role: WantedRole,
     /// The first log entry, if the node bootstraps from its command line.
     pub bootstrap: Bootstrap,
-    /// Ticks of the longest election timeout.
-    pub longest_election: u32,
+    /// The unit of the wait for missing initial members. Outside tests, the longest election timeout.
+    pub wait_unit_ticks: u32,
     /// A random cluster id, in case this node is the one to propose it.
     pub drawn_id: ClusterUuid,
 }
@@ -134,7 +134,7 @@ pub struct Membership {
 impl Membership {
     /// The membership of a node that starts with this log and this map.
     pub fn new(settings: Settings, found: Found, raft: &mut Raft, map: &StateMachine) -> Self {
-        let Settings { own, dir, wanted_role, bootstrap, longest_election, drawn_id } = settings;
+        let Settings { own, dir, wanted_role, bootstrap, wait_unit_ticks, drawn_id } = settings;
         let Found { record, commit_mark, last_starts, quarantine, has_writes, bootstrapped_alone } = found;
         let (is_empty, joins) = (!raft.has_begun(), !own.join.is_empty());
         let may_bootstrap = is_empty && !joins && record.is_none() && quarantine.is_none();
@@ -161,7 +161,7 @@ impl Membership {
             record,
             is_unrecorded: false,
             quarantine,
-            bootstraps_at: may_bootstrap.then(|| bootstrap::deadline(&bootstrap, longest_election)),
+            bootstraps_at: may_bootstrap.then(|| bootstrap::deadline(&bootstrap, wait_unit_ticks)),
             bootstrap,
             bootstrapped_alone,
             proposed_id: (admission.speaks_extension() && id_entry::is_pristine(map)).then_some(drawn_id),

@@ -190,7 +190,7 @@ impl Plan {
             dir: "/data".into(),
             wanted_role: WantedRole::Vote { replacing: None },
             bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
-            longest_election: ELECTION,
+            wait_unit_ticks: ELECTION,
             drawn_id: ClusterUuid::from_bytes([self.id as u8; 16]),
         };
         Membership::new(settings, self.found.clone(), raft, map)

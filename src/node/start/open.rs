@@ -215,7 +215,7 @@ pub fn open_sized<F: Fs>(
         dir: config.dir.display().to_string(),
         wanted_role: options.wanted_role,
         bootstrap: asked,
-        longest_election: config.timing.ticks().2,
+        wait_unit_ticks: options.wait_unit_ticks(),
         drawn_id: cluster_id,
     };
     // An empty log may catch up from a cluster with any limits.
@@ -487,6 +487,7 @@ fn raft_config(
         tick_ms: TICK.as_millis() as u64,
         election_ticks: (election_min, election_max),
         startup_wait_ticks: ticks(options.startup_wait),
+        wait_unit_ticks: options.wait_unit_ticks(),
         heartbeat_ticks,
         append_bytes_max: sizes.append_bytes,
         append_entries_max: sizes.append_entries,

@@ -86,6 +86,7 @@ pub(super) fn config(id: NodeId) -> Config {
         tick_ms: 10,
         election_ticks: (10, 20),
         startup_wait_ticks: 0,
+        wait_unit_ticks: 20,
         heartbeat_ticks: 3,
         append_bytes_max: 1000,
         append_entries_max: 8,

@@ -240,7 +240,7 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
             voters: [hello.node].into(),
             limits: Default::default(),
         },
-        longest_election: 1,
+        wait_unit_ticks: 1,
         drawn_id: ClusterUuid::from_bytes([1; 16]),
     };
     Membership::new(settings, Found::default(), &mut raft, &StateMachine::new(Limits::default()))

@@ -61,6 +61,7 @@ pub(crate) fn config(input: &mut Input<'_>) -> Config {
         tick_ms: 10,
         election_ticks: (10, 20),
         startup_wait_ticks: 0,
+        wait_unit_ticks: 20,
         heartbeat_ticks: 3,
         append_bytes_max: 100 << input.below(4),
         append_entries_max: 1 + input.below(8),
