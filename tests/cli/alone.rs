@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::cluster::{Ended, PATIENCE, free_address, raftmap};
+use support::{DEADLINE, Ended, free_address, raftmap};
 
 /// Less than a start waits for an address that is being given back.
 const AT_ONCE: Duration = Duration::from_secs(8);
@@ -60,7 +60,7 @@ impl Serving {
             if said.contains(words) {
                 return said;
             }
-            assert!(begun.elapsed() < PATIENCE, "not said: {words}\n{said}");
+            assert!(begun.elapsed() < DEADLINE, "not said: {words}\n{said}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -171,7 +171,7 @@ fn a_shell_completes_what_is_typed() {
         [(&["com"][..], "completions"), (&["serve", "--li"], "--limit-key --limit-value --listen")]
     {
         let mut bash = Command::new("bash");
-        bash.args(["-c", complete, env!("CARGO_BIN_EXE_raftmap")]).args(typed);
+        bash.args(["-c", complete]).arg(support::Program::current().path()).args(typed);
         let ended = Ended::of(bash.output().unwrap()).code(0);
         let mut words: Vec<&str> = ended.text().split_whitespace().collect();
         words.sort_unstable();

@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use super::cluster::{Ended, raftmap, run};
+use support::{Ended, raftmap, run};
 
 /// What two clients did: everything in it can be true.
 fn history() -> Vec<Value> {

@@ -4,8 +4,8 @@ use std::io::Write;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use super::cluster::{Ended, PATIENCE, raftmap, run};
-use super::single::{Alone, Running};
+use support::{Alone, Running};
+use support::{DEADLINE, Ended, raftmap, run};
 
 fn cluster_id(map: &Alone) -> String {
     map.call(&["put", "color", "green"]).code(0);
@@ -39,7 +39,7 @@ fn an_import_ends_where_the_cluster_changes_and_a_watch_goes_on() {
     feed("old");
     let begun = Instant::now();
     while call(&["scan", "old"]).code(0).text().lines().count() < 256 {
-        assert!(begun.elapsed() < PATIENCE, "the first batch is not put");
+        assert!(begun.elapsed() < DEADLINE, "the first batch is not put");
         std::thread::sleep(Duration::from_millis(20));
     }
     watch.says("old255");

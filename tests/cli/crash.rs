@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use raftmap::Clerk;
 
-use super::cluster::{Cluster, PATIENCE, STOP_MAX};
 use super::load::{Done, Load};
+use support::{Cluster, DEADLINE};
 
 const ORDERS: [[u64; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
@@ -35,19 +35,13 @@ async fn all_killed_at_once_and_restarted_in_each_order() {
 
 /// Once it answers anybody, the one that was started first neither reads nor writes nor leads.
 async fn serves_nobody_alone(cluster: &Cluster, id: u64) {
-    let begun = Instant::now();
-    let status = loop {
-        if let Some(status) = cluster.status(id).await {
-            break status;
-        }
-        assert!(begun.elapsed() < PATIENCE, "node {id} does not come back\n{}", cluster.logs());
-    };
+    let status = cluster.status(id).await;
     assert_ne!(status.role, "leader", "node {id} alone");
     let alone = Clerk::connect(&[cluster.addresses[&id]], &cluster.options()).unwrap();
     let alone = alone.with_deadline(Duration::from_millis(500));
     let (read, written) = tokio::join!(alone.get("alone"), alone.put("alone", "in the world"));
     assert!(read.is_err() && written.is_err(), "node {id} alone: {read:?} {written:?}");
-    let status = cluster.status(id).await.expect("it runs");
+    let status = cluster.status(id).await;
     assert_ne!(status.role, "leader", "node {id} alone");
 }
 
@@ -59,20 +53,20 @@ async fn a_follower_that_missed_the_log_comes_back_by_snapshot() {
     cluster.wait_all_applied().await;
     let leader = cluster.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
-    let had = cluster.status(follower).await.unwrap().last;
+    let had = cluster.status(follower).await.last;
     cluster.kill(follower);
 
     let value = [b'v'; 1_024];
     for number in 0..400 {
         clerk.put(format!("key-{}", number % 50), value).await.unwrap();
     }
-    let leads = cluster.status(cluster.leader().await).await.unwrap();
+    let leads = cluster.status(cluster.leader().await).await;
     assert!(leads.snapshot > had, "the log the follower needs is gone: {leads:?}");
     assert!(leads.raft_state_bytes < 2 * 64 * 1_024 + 4_096, "{leads:?}");
 
     cluster.spawn(follower);
     cluster.wait_all_applied().await;
-    let back = cluster.status(follower).await.unwrap();
+    let back = cluster.status(follower).await;
     assert!(back.snapshot > had, "it took a snapshot over: {back:?}");
     cluster.wait_equal().await;
     // It counts again: with it and without the old leader there is a majority.
@@ -90,11 +84,11 @@ async fn a_node_told_to_stop_while_it_still_reads_its_disk_stops() {
     cluster.spawn(1);
     let begun = Instant::now();
     while !dir.join("NODE").exists() {
-        assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let (took, status) = cluster.terminate(1).await;
-    assert!(took < STOP_MAX && status.code() == Some(0), "{took:?} {status}\n{}", cluster.logs());
+    let status = cluster.terminate(1).await;
+    assert!(status.code() == Some(0), "{status}\n{}", cluster.logs());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,8 +99,8 @@ async fn a_node_told_to_stop_under_load_stops_and_every_call_ends() {
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(400)).await;
         let leader = cluster.leader().await;
-        let (took, status) = cluster.terminate(leader).await;
-        assert!(took < STOP_MAX && status.code() == Some(0), "{took:?} {status}\n{}", cluster.logs());
+        let status = cluster.terminate(leader).await;
+        assert!(status.code() == Some(0), "{status}\n{}", cluster.logs());
         cluster.spawn(leader);
         cluster.wait_all_applied().await;
     }

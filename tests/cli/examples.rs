@@ -1,45 +1,35 @@
 //! The programs of `examples/`, and the commands that follow, beside a node alone.
 
-use std::path::Path;
-use std::process::Command;
-
 use serde_json::json;
 
-use super::cluster::{free_address, raftmap, run};
-use super::single::{Alone, Running};
+use support::{Alone, Program, Running, free_address, run};
 
-impl Alone {
-    /// `cargo test` builds the examples, unless it is told which tests to run.
-    fn example(&self, name: &str) -> Running {
-        let program = Path::new(env!("CARGO_BIN_EXE_raftmap")).with_file_name("examples").join(name);
-        assert!(program.exists(), "no {}: cargo build --examples", program.display());
-        let environment = raftmap(&[]);
-        let environment = environment.get_envs().filter_map(|(name, value)| Some((name, value?)));
-        Running::start(Command::new(program).arg(&self.address).envs(environment))
-    }
+/// A program of `examples/` that uses this node.
+fn example(map: &Alone, name: &str) -> Running {
+    Running::start(Program::example(name).command().arg(&map.address))
 }
 
 #[test]
 fn each_program_does_what_it_says() {
     let map = Alone::start(&[]);
     map.call(&["put", "alice", "15"]).code(0);
-    map.example("transfer").says("alice has 5 left");
-    map.example("transfer").says("alice has too little");
+    example(&map, "transfer").says("alice has 5 left");
+    example(&map, "transfer").says("alice has too little");
     assert_eq!(map.call(&["get", "bob"]).text(), "10");
 
-    map.example("lock").says("Done");
+    example(&map, "lock").says("Done");
     assert!(map.call(&["get", "report"]).text().starts_with("written under token"));
 
-    map.example("cache").says("<h1>/home</h1>");
+    example(&map, "cache").says("<h1>/home</h1>");
     map.call(&["append", "pages/home", " from the cache"]).code(0);
-    map.example("cache").says("</h1> from the cache");
+    example(&map, "cache").says("</h1> from the cache");
 
-    let config = map.example("config");
+    let config = example(&map, "config");
     config.says("log level None, 0 settings");
     map.call(&["put", "config/log-level", "debug"]).code(0);
     config.says("log level Some(b\"debug\"), 1 settings");
 
-    let discovery = map.example("discovery");
+    let discovery = example(&map, "discovery");
     discovery.says("web/a at b\"10.0.0.7:80\"");
     map.call(&["put", "web/b", "10.0.0.8:80"]).code(0);
     discovery.says("web/b at");
@@ -48,10 +38,10 @@ fn each_program_does_what_it_says() {
 #[test]
 fn a_killed_workers_job_is_given_to_another() {
     let map = Alone::start(&[]);
-    let first = map.example("queue");
+    let first = example(&map, "queue");
     first.says("working on wash");
     drop(first);
-    let (second, _third) = (map.example("queue"), map.example("queue"));
+    let (second, _third) = (example(&map, "queue"), example(&map, "queue"));
     second.says("working on");
     let done = map.call(&["watch", "queue/done/", "--after", "0", "--limit", "9"]).code(0);
     let mut results: Vec<_> =
@@ -65,7 +55,7 @@ fn a_killed_workers_job_is_given_to_another() {
 #[test]
 fn the_user_store_keeps_addresses_unique_and_pages_consistent() {
     let map = Alone::start(&[]);
-    let users = map.example("users");
+    let users = example(&map, "users");
     users.says("Adam saved: false");
     let page = users.says("second page:");
     assert!(page.contains("Cy") && !page.contains("Di"), "{page}");

@@ -1,7 +1,7 @@
 //! `raftmap init` without certificates. Races, kills and refusals are in `tests/slow/init.rs`.
 
-use super::cluster::{free_address, raftmap, run};
-use super::single::Running;
+use support::Running;
+use support::{free_address, raftmap, run};
 
 #[test]
 fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {

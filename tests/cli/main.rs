@@ -13,13 +13,9 @@
 
 mod alone;
 mod check;
-#[allow(dead_code, reason = "tests/slow uses the rest")]
-mod cluster;
 mod cluster_id;
 mod crash;
 mod examples;
 mod init;
 mod load;
 mod mapreduce;
-#[allow(dead_code, reason = "tests/slow uses the rest")]
-mod single;

@@ -97,7 +97,6 @@ fn the_directory_becomes_the_first_member_of_a_cluster_with_certificates() {
     }
 }
 
-#[cfg(feature = "json")]
 #[test]
 fn typed_maps_share_a_snapshot_whatever_their_prefixes() {
     let dir = tempfile::tempdir().unwrap();

@@ -18,7 +18,6 @@
 )]
 
 mod blocking;
-#[cfg(feature = "redis")]
 mod cluster_id;
 mod embedded;
 mod faults;

@@ -11,7 +11,7 @@
 )]
 
 mod arena;
-#[path = "../../net/tests/wire/bare.rs"]
+#[path = "../wire/bare.rs"]
 #[allow(dead_code, reason = "the transport's own tests use the rest")]
 mod bare;
 mod member;

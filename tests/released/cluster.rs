@@ -26,7 +26,7 @@ pub(crate) struct Program(PathBuf);
 impl Program {
     /// This one.
     pub(crate) fn new() -> Self {
-        Self(env!("CARGO_BIN_EXE_raftmap").into())
+        Self(support::Program::current().path().into())
     }
 
     pub(crate) fn at(path: impl Into<PathBuf>) -> Self {

@@ -5,8 +5,8 @@ use std::fs;
 
 use raftmap::BootstrapState;
 
-use super::cluster::{Cluster, free_address};
-use super::operator::{ALL, Gate, PAST_BOOTSTRAP, QUICK, files};
+use support::{ALL, Gate, PAST_BOOTSTRAP, SHORT_WAITS, files};
+use support::{Cluster, free_address};
 
 const NEVER_HAD: &str = "bootstrapped a cluster without node";
 
@@ -74,7 +74,8 @@ async fn the_only_sound_member_fences_a_second_cluster_at_level_2_and_is_not_tol
     start_two_without_volumes(&mut cluster).await;
     cluster.put(&[2, 3], "new");
     let clerk = cluster.clerk_of(&[2, 3]);
-    cluster.until("level 2", async || clerk.members().await.ok().filter(|members| members.level == 2)).await;
+    support::eventually("level 2", async || clerk.members().await.ok().filter(|members| members.level == 2))
+        .await;
     cluster.spawn(1);
     for id in [2, 3] {
         cluster.wait_fenced(id, NEVER_HAD).await;
@@ -128,7 +129,7 @@ async fn the_first_is_fenced(cluster: &mut Cluster, words: &str, alone: [&str; 2
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_node_that_bootstrapped_alone_again_is_fenced_by_those_who_joined_it() {
-    let mut cluster = Cluster::prepare(3, &QUICK);
+    let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.founders = vec![1];
     let line = ["--advertise", &format!("localhost:{}", cluster.addresses[&1].port())];
     cluster.spawn_with(1, &line);
@@ -144,7 +145,7 @@ async fn after_init_a_copy_from_when_the_first_node_was_alone_acknowledges_nothi
     cluster.spawn_each(&ALL);
     let init = cluster.spawn_init(&ALL);
     cluster.wait_state(1, BootstrapState::Initializing).await;
-    cluster.until("the cluster id", async || cluster.info(1).await.cluster_id).await;
+    support::eventually("the cluster id", async || cluster.info(1).await.cluster_id).await;
     cluster.stop_each(&[1]).await;
     cluster.copy_volume(1);
     cluster.spawn(1);
@@ -167,7 +168,7 @@ async fn after_init_a_copy_from_when_the_first_node_was_alone_acknowledges_nothi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_from_when_the_first_node_was_alone_is_fenced_by_those_who_joined_it() {
-    let mut cluster = Cluster::prepare(3, &QUICK);
+    let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.founders = vec![1];
     cluster.spawn(1);
     cluster.put(&[1], "alone");
@@ -186,7 +187,7 @@ async fn a_copy_from_when_the_first_node_was_alone_is_fenced_by_those_who_joined
 /// No disk is lost: all three are given the longer list, and node 1 is the last to start.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_were_added_to_peers_are_fenced_by_the_one_that_has_the_log() {
-    let mut cluster = Cluster::prepare(3, &QUICK);
+    let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.founders = vec![1];
     cluster.spawn(1);
     cluster.put(&[1], "old");
@@ -205,7 +206,7 @@ async fn nodes_that_were_added_to_peers_are_fenced_by_the_one_that_has_the_log()
 /// Nodes 1 and 3 have never met, and their logs have the same indexes and terms.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_logs_that_majorities_began_in_turn_are_not_merged() {
-    let mut cluster = Cluster::prepare(3, &QUICK);
+    let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.spawn_each(&[1, 2]);
     cluster.put(&ALL, "first");
     cluster.kill_all();
@@ -216,7 +217,7 @@ async fn two_logs_that_majorities_began_in_turn_are_not_merged() {
     cluster.spawn(1);
     // Each lacks the other, so either may be the one to stop.
     let is_fenced = |id| cluster.node_dir(id).join("FENCED").exists();
-    cluster.until("a fence", async || (is_fenced(1) || is_fenced(3)).then_some(())).await;
+    support::eventually("a fence", async || (is_fenced(1) || is_fenced(3)).then_some(())).await;
     cluster.acknowledges_nothing(&ALL, "2s");
     cluster.kill_all();
     assert_eq!([1, 3].map(|id| cluster.restored_keys(&cluster.node_dir(id))), [["first"], ["second"]]);
@@ -294,13 +295,14 @@ async fn join_is_advised_where_a_line_would_bootstrap_and_a_member_is_on_another
         let status = cluster.call_at(&[id], "60s", &["status"]).code(0);
         status.text().contains("start it with --join")
     };
-    let mut cluster = Cluster::prepare(2, &QUICK);
+    let mut cluster = Cluster::prepare(2, &SHORT_WAITS);
     // Too long a label for any name server to be asked.
     let elsewhere = ["--peers", &format!("3={}.invalid:1", "x".repeat(64))];
     [1, 2].into_iter().for_each(|id| cluster.spawn_with(id, &elsewhere));
     cluster.put(&[1, 2], "old");
     assert!(advises(&cluster, 1) && advises(&cluster, 2));
-    cluster.until("the advice in the log", async || cluster.log(2).contains(ADVICE).then_some(())).await;
+    support::eventually("the advice in the log", async || cluster.log(2).contains(ADVICE).then_some(()))
+        .await;
     cluster.stop_each(&[2]).await;
     let join = cluster.addresses[&1].to_string();
     cluster.spawn_with(2, &[&elsewhere[..], &["--join", &join]].concat());

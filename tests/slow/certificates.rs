@@ -34,7 +34,7 @@ impl Cluster {
 
     /// Runs the command beside `secrets`, and returns what it said.
     fn raftmap(&self, line: &str, code: i32) -> Outcome<String> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_raftmap"));
+        let mut command = Command::new(support::Program::current().path());
         let ended = command.args(line.split(' ')).current_dir(self.dir.path()).output()?;
         let said = String::from_utf8([ended.stdout, ended.stderr].concat())?;
         assert_eq!(ended.status.code(), Some(code), "{line}: {said}");

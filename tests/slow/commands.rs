@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::cluster::{Cluster, Ended, free_address, raftmap, run};
+use support::{Cluster, Ended, free_address, raftmap, run};
 
 fn call_with_stdin(cluster: &Cluster, args: &[&str], stdin: &[u8]) -> Ended {
     let mut command = raftmap(args);

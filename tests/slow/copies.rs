@@ -3,13 +3,13 @@
 use std::fs;
 use std::time::Duration;
 
-use super::cluster::{Cluster, Ended, copy_dir, raftmap};
-use super::operator::{ALL, QUICK};
+use support::{ALL, SHORT_WAITS};
+use support::{Cluster, Ended, copy_dir, raftmap};
 
 /// The copies' command lines name only the copies. Their logs name the originals.
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_of_all_members_at_other_addresses_and_the_originals_leave_each_other_alone() {
-    let (mut cluster, mut drill) = (Cluster::by_peers().await, Cluster::prepare(3, &QUICK));
+    let (mut cluster, mut drill) = (Cluster::by_peers().await, Cluster::prepare(3, &SHORT_WAITS));
     cluster.put(&ALL, "old");
     cluster.stop_each(&ALL).await;
     for name in ["client", "identity-1", "identity-2", "identity-3", "node-1", "node-2", "node-3"] {
@@ -41,7 +41,7 @@ async fn copies_of_all_members_at_other_addresses_and_the_originals_leave_each_o
 /// The copy finds the originals by its log, and they tell it that it is outdated.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outdated_copy_is_not_repaired_in_place_of_an_original_that_is_down() {
-    let (mut cluster, mut drill) = (Cluster::by_peers().await, Cluster::prepare(3, &QUICK));
+    let (mut cluster, mut drill) = (Cluster::by_peers().await, Cluster::prepare(3, &SHORT_WAITS));
     cluster.stop_each(&ALL).await;
     for name in ["identity-3", "node-3"] {
         copy_dir(&cluster.dir.path().join(name), &drill.dir.path().join(name));
@@ -100,7 +100,7 @@ async fn the_last_copy_of_a_write_is_kept(mut cluster: Cluster) {
     cluster.spawn_each(&[2, 3]);
     cluster.put(&[2, 3], "meanwhile");
     // After a split vote or a leadership transfer, node 1 has the later term: it would be elected, and the other two fenced.
-    while cluster.status(2).await.unwrap().term < term {
+    while cluster.status(2).await.term < term {
         cluster.stop_each(&[2, 3]).await;
         cluster.spawn_each(&[2, 3]);
         cluster.put(&[2, 3], "meanwhile");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::cluster::{Cluster, Ended, copy_dir, run};
+use support::{Cluster, Ended, copy_dir, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_named_and_keeps_a_node_from_starting() {
@@ -18,7 +18,7 @@ async fn damage_is_named_and_keeps_a_node_from_starting() {
     }
     cluster.wait_all_applied().await;
     let victim = (1..=3).find(|id| *id != 1).unwrap();
-    let (_, status) = cluster.terminate(victim).await;
+    let status = cluster.terminate(victim).await;
     assert!(status.success());
     let dir = cluster.node_dir(victim);
     let sound = cluster.dir.path().join("sound");

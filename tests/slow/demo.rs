@@ -4,7 +4,7 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::cluster::{Ended, raftmap, run};
+use support::{Ended, raftmap, run};
 
 /// A machine that has no time for the nodes proves nothing: it is asked again so often.
 const TRIES: usize = 3;

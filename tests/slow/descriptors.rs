@@ -4,7 +4,7 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, PATIENCE};
+use support::{Cluster, DEADLINE};
 
 const ENOUGH: u64 = 64;
 
@@ -35,7 +35,7 @@ async fn with_files(cluster: &Cluster, files: u64) -> End {
             node.wait().unwrap();
             return End::Served(token);
         };
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > DEADLINE {
             node.kill().unwrap();
             let killed = node.wait_with_output().unwrap();
             panic!(
@@ -67,7 +67,7 @@ async fn wait_for_the_next_segment(cluster: &Cluster) {
     };
     // Having a name is not the last step: the directory is opened after it, for its sync.
     while segments() < 2 || chores_thread(cluster.pid(1)) != Some('S') {
-        assert!(begun.elapsed() < PATIENCE, "{} segments, {:?}", segments(), chores_thread(cluster.pid(1)));
+        assert!(begun.elapsed() < DEADLINE, "{} segments, {:?}", segments(), chores_thread(cluster.pid(1)));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -3,25 +3,20 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, Ended, PATIENCE, raftmap};
+use support::{Cluster, DEADLINE, Ended, raftmap};
 
 /// Without privileges a disk fails in one way only: it is gone.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     let mut cluster = Cluster::start(&["--max-raft-state", "256KiB", "--limit-value", "8KiB"]).await;
     let clerk = cluster.clerk();
-    let (_, status) = cluster.terminate(3).await;
+    let status = cluster.terminate(3).await;
     assert!(status.success());
     let mut failing = cluster.serve(3).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     // It would end with its standard input, too.
     let _parent = failing.stdin.take();
-    let begun = Instant::now();
-    while cluster.status(3).await.is_none() {
-        assert!(begun.elapsed() < PATIENCE, "it does not start");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    cluster.status(3).await;
 
     let (dir, gone) = (cluster.node_dir(3), cluster.dir.path().join("gone"));
     fs::rename(&dir, &gone).unwrap();
@@ -29,7 +24,7 @@ async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
         clerk.put(format!("key-{number}"), [b'v'; 2_048]).await.unwrap();
     }
     let ended = tokio::task::spawn_blocking(move || failing.wait_with_output());
-    let ended = tokio::time::timeout(PATIENCE, ended).await.expect("it stops by itself");
+    let ended = tokio::time::timeout(DEADLINE, ended).await.expect("it stops by itself");
     let ended = Ended::of(ended.unwrap().unwrap()).code(5);
     let path = dir.display().to_string();
     assert!(ended.stderr.contains("the node stopped") && ended.stderr.contains(&path), "{ended:?}");

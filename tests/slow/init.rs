@@ -2,9 +2,9 @@
 
 use raftmap::BootstrapState::{self, AwaitsInit, AwaitsLeader, AwaitsPeers, Initializing};
 
-use super::cluster::{Cluster, Ended, raftmap};
-use super::operator::{ALL, Gate};
-use super::single::Running;
+use support::Running;
+use support::{ALL, Gate};
+use support::{Cluster, Ended, raftmap};
 
 async fn start_waiting(cluster: &mut Cluster, ids: &[u64]) {
     cluster.spawn_each(ids);
@@ -64,7 +64,7 @@ async fn no_write_is_accepted_before_all_vote_and_a_killed_init_goes_on() {
     cluster.wait_state(1, Initializing).await;
     drop(init);
     // Nodes 1 and 2 would be a quorum.
-    let id = cluster.until("node 2 to be added", async || cluster.info(2).await.cluster_id).await;
+    let id = support::eventually("node 2 to be added", async || cluster.info(2).await.cluster_id).await;
     cluster.acknowledges_nothing(&ALL, "1500ms");
     ends(&cluster, &ALL, 3, "does not serve yet");
     let status = cluster.call_at(&[1], "60s", &["status"]).code(0);
@@ -94,7 +94,7 @@ async fn of_two_overlapping_lists_at_most_one_serves() {
         cluster.wait_state(first, Initializing).await;
     }
     gate.open();
-    let id = cluster.until("node 3 to be added", async || cluster.info(3).await.cluster_id).await;
+    let id = support::eventually("node 3 to be added", async || cluster.info(3).await.cluster_id).await;
     let (winner, loser) = if cluster.info(1).await.cluster_id == Some(id) { (1, 2) } else { (2, 1) };
     cluster.put(&[winner], "one");
     cluster.acknowledges_nothing(&[loser], "2s");

@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::cluster::{Ended, raftmap, run};
-use super::single::{Alone, Running};
+use support::{Alone, Running};
+use support::{Ended, raftmap, run};
 
 fn file(node: &Alone, name: &str, content: impl AsRef<[u8]>) -> String {
     let path = node.dir.path().join(name);

@@ -5,8 +5,8 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::cluster::{PATIENCE, raftmap};
-use super::single::Alone;
+use support::Alone;
+use support::{DEADLINE, raftmap};
 
 /// Runs `script` under the lock `job` in the node's directory, and returns once it has made the file `up`.
 fn hold(node: &Alone, script: &str) -> Child {
@@ -24,7 +24,7 @@ fn hold_for(node: &Alone, ttl: &str, script: &str) -> Child {
 fn wait_for(node: &Alone, file: &str) {
     let begun = Instant::now();
     while !node.dir.path().join(file).exists() {
-        assert!(begun.elapsed() < PATIENCE, "no file {file}");
+        assert!(begun.elapsed() < DEADLINE, "no file {file}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -105,7 +105,7 @@ fn a_wait_for_the_lock_is_told_and_has_a_bound() {
     let node = Alone::start(&[]);
     let mut holder = hold(&node, "touch up; exec sleep 100");
     let waiter = raftmap(&["lock", "job", "--servers", &node.address, "--wait", "3s", "--", "true"]).output();
-    let waited = super::cluster::Ended::of(waiter.unwrap()).code(1);
+    let waited = support::Ended::of(waiter.unwrap()).code(1);
     assert!(waited.stderr.contains("waiting"), "{waited:?}");
     assert_eq!(node.call(&["scan", "job/"]).text().lines().count(), 1, "the waiter has left the queue");
     signal(&holder, "-TERM");

@@ -9,13 +9,8 @@
     reason = "a test that cannot go on has failed"
 )]
 
-#[path = "../cli/cluster.rs"]
-#[allow(dead_code, reason = "tests/cli uses the rest")]
-mod cluster;
 #[path = "../heap/counted.rs"]
 mod counted;
-#[path = "../cli/single.rs"]
-mod single;
 
 mod addresses;
 mod bootstrap;
@@ -33,14 +28,12 @@ mod failing;
 mod heap;
 mod init;
 mod inputs;
-mod lab;
 mod locks;
 mod mapreduce;
 mod members;
 mod monitoring;
 mod no_lead;
 mod offline;
-mod operator;
 mod pipes;
 mod quota;
 mod readers;

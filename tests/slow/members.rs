@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use raftmap::{Clerk, MemberRole, Members};
 use tokio::task::JoinHandle;
 
-use super::cluster::{Cluster, Ended, PATIENCE, copy_dir, free_address, raftmap};
+use support::{Cluster, DEADLINE, Ended, copy_dir, free_address, raftmap};
 
 /// Appends one token after another until it is told to stop; which of them were acknowledged.
 struct Writer {
@@ -80,7 +80,7 @@ async fn wait(cluster: &Cluster, clerk: &Clerk, what: &str, holds: impl Fn(&Memb
         if holds(&members) {
             return members;
         }
-        assert!(begun.elapsed() < PATIENCE, "{what}: {members:?}\n{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "{what}: {members:?}\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -89,7 +89,7 @@ async fn wait(cluster: &Cluster, clerk: &Clerk, what: &str, holds: impl Fn(&Memb
 async fn says(cluster: &Cluster, words: &str) {
     let begun = Instant::now();
     while !cluster.logs().contains(words) {
-        assert!(begun.elapsed() < PATIENCE, "nobody says `{words}`\n{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "nobody says `{words}`\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -115,7 +115,7 @@ async fn ended(cluster: &mut Cluster, id: u64) -> ExitStatus {
         if let Some(status) = cluster.has_ended(id) {
             return status;
         }
-        assert!(begun.elapsed() < PATIENCE, "node {id} goes on\n{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "node {id} goes on\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -209,7 +209,7 @@ async fn a_damaged_directory_is_filled_anew() {
     let aside = cluster.node_dir(victim).join("damaged");
     let begun = Instant::now();
     while aside.exists() {
-        assert!(begun.elapsed() < PATIENCE, "{} stays", aside.display());
+        assert!(begun.elapsed() < DEADLINE, "{} stays", aside.display());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -222,7 +222,7 @@ async fn newest_snapshot(dir: &Path) -> PathBuf {
         if let Some(newest) = files.filter(is_snapshot).max() {
             return newest;
         }
-        assert!(begun.elapsed() < PATIENCE, "no snapshot in {}", dir.display());
+        assert!(begun.elapsed() < DEADLINE, "no snapshot in {}", dir.display());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -289,7 +289,7 @@ async fn a_repair_that_is_interrupted_begins_no_second_map() {
     cluster.spawn(2);
     let begun = Instant::now();
     while !cluster.node_dir(1).join("PEERS").exists() {
-        assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.terminate(1).await;
@@ -423,12 +423,12 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
     let said = || fs::read_to_string(cluster.dir.path().join("copy.log")).unwrap();
     let begun = Instant::now();
     while !said().contains("node 3 runs twice") {
-        assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "{}\n{}", said(), cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // It is refused before it is told anything, and so keeps its files.
     while !shown(&cluster, elsewhere)["waits_for"].to_string().contains("keeps its place") {
-        assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "{}\n{}", said(), cluster.logs());
     }
     assert!(!said().contains("starts again") && !copy.join("damaged").exists(), "{}", said());
     double.kill().unwrap();
@@ -472,7 +472,7 @@ async fn an_older_copy_of_the_leader_is_known_by_its_followers() {
     let copy_says = async |cluster: &Cluster, words| {
         let (said, begun) = (|| fs::read_to_string(&log).unwrap(), Instant::now());
         while !said().contains(words) {
-            assert!(begun.elapsed() < PATIENCE, "{}\n{}", said(), cluster.logs());
+            assert!(begun.elapsed() < DEADLINE, "{}\n{}", said(), cluster.logs());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
@@ -493,7 +493,7 @@ async fn an_older_copy_of_the_leader_is_known_by_its_followers() {
 async fn a_second_log_that_was_begun_while_a_founder_was_away_stops_beside_it() {
     let mut cluster = Cluster::prepare(3, &[]);
     let put = async |cluster: &Cluster, value| {
-        cluster.clerk().with_deadline(PATIENCE).put("k", value).await.unwrap()
+        cluster.clerk().with_deadline(DEADLINE).put("k", value).await.unwrap()
     };
     (1..=2).for_each(|id| cluster.spawn(id));
     put(&cluster, "old").await;
@@ -519,10 +519,7 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
     cluster.kill(2);
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     cluster.spawn(2);
-    let begun = Instant::now();
-    while cluster.status(2).await.is_none() {
-        assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
-    }
+    cluster.status(2).await;
     let status = operate(&cluster, &["status", "--json"]).code(0).json();
     let shown = |at: usize| {
         ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
@@ -535,7 +532,7 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
     let mut cluster = Cluster::start(&["--startup-wait", "10m"]).await;
-    let clerk = cluster.clerk().with_deadline(PATIENCE);
+    let clerk = cluster.clerk().with_deadline(DEADLINE);
     clerk.add("at level 2", 1).await.unwrap();
     cluster.wait_all_applied().await;
     cluster.kill_all();

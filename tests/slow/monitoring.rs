@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use raftmap::{Monitor, Readiness};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, PATIENCE};
+use support::{Cluster, DEADLINE};
 
 fn send(address: SocketAddr, request: &str) -> std::io::Result<(u16, String)> {
     let (mut stream, mut text) = (TcpStream::connect(address)?, String::new());
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(DEADLINE))?;
     stream.write_all(format!("{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut text)?;
     let (head, body) = text.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
@@ -25,7 +25,7 @@ fn once(address: SocketAddr, path: &str, code: u16) -> String {
     loop {
         match send(address, &format!("GET {path}")) {
             Ok((got, body)) if got == code => return body,
-            other => assert!(begun.elapsed() < PATIENCE, "{path}: {other:?}"),
+            other => assert!(begun.elapsed() < DEADLINE, "{path}: {other:?}"),
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -41,7 +41,7 @@ fn spawn(cluster: &mut Cluster, id: u64) -> SocketAddr {
         {
             return line.parse().unwrap();
         }
-        assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "{}", cluster.logs());
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -84,8 +84,8 @@ async fn a_node_is_live_without_a_quorum_and_ready_only_with_one() {
     assert_eq!((reachable, &seen["ready"]), (vec![true, false, false], &false.into()), "{seen}");
     let (survivor, identity) = (cluster.addresses[&1].to_string(), cluster.reach()[3].clone());
     let status = ["status", "--servers", &survivor, "--identity", &identity, "--timeout", "4s"];
-    crate::cluster::run(&status).code(0);
-    let unready = crate::cluster::run(&[&status[..], &["--ready"]].concat()).code(1);
+    support::run(&status).code(0);
+    let unready = support::run(&[&status[..], &["--ready"]].concat()).code(1);
     assert!(unready.stderr.contains("is not ready: no leader"), "{unready:?}");
 }
 
@@ -132,7 +132,7 @@ async fn a_listener_is_live_before_its_node_and_not_after_it() {
 async fn ready(monitor: &Monitor) {
     let begun = Instant::now();
     while monitor.readiness().await.unwrap() != Readiness::Ready {
-        assert!(begun.elapsed() < PATIENCE);
+        assert!(begun.elapsed() < DEADLINE);
     }
 }
 
@@ -140,7 +140,7 @@ async fn ready(monitor: &Monitor) {
 async fn a_program_gets_metrics_and_changes_without_a_listener() {
     let dir = tempfile::tempdir().unwrap();
     let node = raftmap::local_cluster(1, dir.path()).await.unwrap().remove(0);
-    let (monitor, clerk) = (node.monitor(), node.with_deadline(PATIENCE));
+    let (monitor, clerk) = (node.monitor(), node.with_deadline(DEADLINE));
     let before = monitor.metrics_text().await.unwrap();
     for key in ["a", "b", "c"] {
         clerk.put(key, "v").await.unwrap();
@@ -162,7 +162,7 @@ async fn a_program_gets_metrics_and_changes_without_a_listener() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = raftmap::local_cluster(3, dir.path()).await.unwrap();
     ready(&nodes[0].monitor()).await;
-    let leader = nodes[0].with_deadline(PATIENCE).members().await.unwrap().node;
+    let leader = nodes[0].with_deadline(DEADLINE).members().await.unwrap().node;
     let old = nodes.remove(leader as usize - 1);
     let (mut changes, mut ending) = (nodes[0].monitor().changes(), old.monitor().changes());
     assert_eq!(changes.next().await.unwrap().members.len(), 3);
@@ -170,8 +170,8 @@ async fn a_program_gets_metrics_and_changes_without_a_listener() {
     let seen = async {
         while ending.next().await.is_some() {}
         while changes.next().await.unwrap().leader.is_none_or(|new| new == leader) {}
-        nodes[0].with_deadline(PATIENCE).remove_member(leader).await.unwrap();
+        nodes[0].with_deadline(DEADLINE).remove_member(leader).await.unwrap();
         while changes.next().await.unwrap().members.len() != 2 {}
     };
-    tokio::time::timeout(2 * PATIENCE, seen).await.unwrap();
+    tokio::time::timeout(2 * DEADLINE, seen).await.unwrap();
 }

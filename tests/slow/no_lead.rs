@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, PATIENCE, run};
+use support::{Cluster, DEADLINE, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_voter_that_does_not_lead_saves_the_latest_write_and_hands_it_on() {
@@ -11,7 +11,7 @@ async fn a_voter_that_does_not_lead_saves_the_latest_write_and_hands_it_on() {
     cluster.spawn(2);
     cluster.spawn_with(3, &["--no-lead"]);
     cluster.wait_all_applied().await;
-    let patient = |cluster: &Cluster| cluster.clerk().with_deadline(PATIENCE);
+    let patient = |cluster: &Cluster| cluster.clerk().with_deadline(DEADLINE);
     patient(&cluster).put("early", "v").await.unwrap();
     cluster.wait_all_applied().await;
     cluster.kill(2);
@@ -20,8 +20,8 @@ async fn a_voter_that_does_not_lead_saves_the_latest_write_and_hands_it_on() {
     cluster.kill(1);
     cluster.spawn(2);
     let begun = Instant::now();
-    while cluster.status(2).await.is_none_or(|status| status.role != "leader") {
-        assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
+    while cluster.status(2).await.role != "leader" {
+        assert!(begun.elapsed() < DEADLINE, "{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert!(patient(&cluster).get("late").await.unwrap().is_some());

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, Ended, STOP_MAX, run};
+use support::{Cluster, Ended, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_belongs_to_one_process() {
@@ -24,8 +24,8 @@ async fn a_directory_belongs_to_one_process() {
     assert!(used.stderr.contains(&pid), "{used:?}");
     run(&["log", "dump", "--dir", &dir, "--json"]).code(5);
 
-    let (took, status) = cluster.terminate(1).await;
-    assert!(took < STOP_MAX && status.success(), "{took:?} {status}");
+    let status = cluster.terminate(1).await;
+    assert!(status.success(), "{status}");
     let sound = run(&["log", "verify", "--dir", &dir]).code(0);
     assert!(sound.text().contains("sound: node 1"), "{sound:?}");
     let json = run(&["log", "verify", "--dir", &dir, "--json"]).code(0).json();

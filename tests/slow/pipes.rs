@@ -3,13 +3,13 @@
 use std::io::{Read, Write};
 use std::process::Stdio;
 
-use crate::cluster::{Cluster, Ended, PATIENCE, free_address, raftmap};
+use support::{Cluster, DEADLINE, Ended, free_address, raftmap};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_passes_through_pipes_whole_or_is_an_error() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
-    cluster.clerk().with_deadline(PATIENCE).put("large", vec![b'x'; 500_000]).await.unwrap();
+    cluster.clerk().with_deadline(DEADLINE).put("large", vec![b'x'; 500_000]).await.unwrap();
     let (dir, spool, server) =
         (cluster.dir.path(), tempfile::tempdir().unwrap(), cluster.addresses[&1].to_string());
     let command = |args: &[&str]| {

@@ -3,7 +3,7 @@
 use raftmap::{Error, Keys};
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, Ended, raftmap};
+use support::{Cluster, Ended, raftmap};
 
 const MEMORY: u64 = 300 << 20;
 

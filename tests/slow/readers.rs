@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, Ended, PATIENCE, STOP_MAX, raftmap};
+use support::{Cluster, DEADLINE, Ended, raftmap};
 
 /// A pipe without any room: the end to write to, and the end that nobody reads yet.
 fn full_pipe() -> (OwnedFd, UnixStream) {
@@ -47,7 +47,7 @@ async fn a_node_whose_log_nobody_reads_serves_and_stops() {
     let node = serve.env("RAFTMAP_LOG", "trace").stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
     cluster.clerk().put("color", "green").await.unwrap();
     kill(&node, "TERM");
-    assert_eq!(wait(node, STOP_MAX), Some(0));
+    assert_eq!(wait(node, DEADLINE), Some(0));
     drop(unread);
 }
 
@@ -69,7 +69,7 @@ async fn signals_that_mean_something_to_others_end_no_node() {
     ["HUP", "USR1", "USR2"].iter().for_each(|signal| kill(&node, signal));
     clerk.put("color", "red").await.unwrap();
     kill(&node, "TERM");
-    assert_eq!(wait(node, STOP_MAX), Some(0));
+    assert_eq!(wait(node, DEADLINE), Some(0));
 }
 
 /// `script` gives it a terminal, which ends with `script`.
@@ -88,7 +88,7 @@ fn a_node_ends_in_good_order_with_its_terminal() {
     let wait_for = |words: &str| {
         let begun = Instant::now();
         while !cluster.logs().contains(words) {
-            assert!(begun.elapsed() < PATIENCE, "{words}: {}", cluster.logs());
+            assert!(begun.elapsed() < DEADLINE, "{words}: {}", cluster.logs());
             std::thread::sleep(Duration::from_millis(5));
         }
     };
@@ -142,7 +142,7 @@ async fn everything_is_listed_whoever_reads_it() {
     drop(read);
     let mut get = raftmap(&["get", "nothing", "--json"]);
     let get = get.args(cluster.reach()).stdout(OwnedFd::from(write)).spawn().unwrap();
-    assert_eq!(wait(get, PATIENCE), Some(1), "as if it had been read");
+    assert_eq!(wait(get, DEADLINE), Some(1), "as if it had been read");
 }
 
 /// Whatever a key and a value hold, a script can store them and get them back.
@@ -175,7 +175,7 @@ async fn any_value_can_be_passed_and_read_back() {
     let mut shell = Command::new("bash");
     let script = "set -o pipefail; \"$0\" scan '' | while IFS=$'\\t' read -r key version value; do
         printf %b \"$value\" | cmp - <(\"$0\" get -- \"$(printf %b \"$key\")\") || exit 1; done";
-    shell.args(["-c", script, env!("CARGO_BIN_EXE_raftmap")]);
+    shell.args(["-c", script]).arg(support::Program::current().path());
     Ended::of(shell.env("RAFTMAP_SERVERS", servers).env("RAFTMAP_IDENTITY", identity).output().unwrap())
         .code(0);
 }

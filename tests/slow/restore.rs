@@ -10,8 +10,8 @@ use raftmap::MemberRole;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::{DumpLine, dump};
 
-use super::cluster::{Cluster, PATIENCE, run};
-use super::operator::files;
+use support::files;
+use support::{Cluster, DEADLINE, run};
 
 /// A byte of one entry's payload turns over.
 fn damage(dir: &Path, index: u64) {
@@ -112,7 +112,7 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
     let mut other = cluster.serve(2).args(["--limit-value", "1KiB"]).stderr(Stdio::null()).spawn().unwrap();
     let begun = Instant::now();
     while clerk.members().await.unwrap().get(2).is_none_or(|member| member.role != MemberRole::Voter) {
-        assert!(begun.elapsed() < PATIENCE, "node 2 does not vote\n{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "node 2 does not vote\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(clerk.put("new", vec![b'v'; 900_000]).await.unwrap() > 1 << 32, "both have to write it");
@@ -168,7 +168,7 @@ async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
     // It says so once it has noticed that node 1 is gone.
     let (begun, hasty) = (Instant::now(), clerk.with_deadline(Duration::from_secs(1)));
     while !hasty.get("color").await.unwrap_err().to_string().contains("seen a cluster with epoch 1") {
-        assert!(begun.elapsed() < PATIENCE, "the clerk does not say why");
+        assert!(begun.elapsed() < DEADLINE, "the clerk does not say why");
     }
     assert_eq!(cluster.clerk_of(&[2]).get("color").await.unwrap().unwrap().value, "brown");
 
@@ -182,7 +182,7 @@ async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
     cluster.spawn(1);
     let begun = Instant::now();
     while clerk.members().await.unwrap().get(2).is_none_or(|member| member.role != MemberRole::Voter) {
-        assert!(begun.elapsed() < PATIENCE, "node 2 does not vote\n{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "node 2 does not vote\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     cluster.kill(1);

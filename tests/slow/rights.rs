@@ -7,7 +7,7 @@ use raftmap::{
     Clerk, Condition, ConnectOptions, Error, Keys, MemberError, Reads, Scan, Transaction, admin, backup,
 };
 
-use crate::cluster::{Cluster, Ended, PATIENCE, raftmap, run};
+use support::{Cluster, DEADLINE, Ended, raftmap, run};
 
 /// What a call needs. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
@@ -102,7 +102,7 @@ fn calls_beyond_app<'a>(
 ) -> Vec<(&'a str, Needs, Running<'a>)> {
     async fn backup(cluster: &Cluster, options: &ConnectOptions) -> Result<backup::Backup, Error> {
         let file = cluster.dir.path().join("map.backup");
-        match backup::create(&[cluster.addresses[&1]], options, PATIENCE, &file, drop).await {
+        match backup::create(&[cluster.addresses[&1]], options, DEADLINE, &file, drop).await {
             Err(backup::BackupError::Cluster(error)) => Err(error),
             other => Ok(other.unwrap()),
         }
@@ -116,7 +116,7 @@ fn calls_beyond_app<'a>(
         Read: clerk.scan(Scan { keys: Keys::Range { start: "app/".into(), end: None }, after: None, limit: 9 });
         Read: first_event(clerk, Keys::Range { start: "app/".into(), end: Some("app00".into()) });
         Read: clerk.commit(Transaction::new().when(Condition::absent("app/k")).when(Condition::absent("z")));
-        Read: admin::digest(cluster.addresses[&1], options, PATIENCE);
+        Read: admin::digest(cluster.addresses[&1], options, DEADLINE);
         Write: clerk.commit(Transaction::new().put("app/k", "v").put("z", "v"));
         Write: clerk.commit(Transaction::new().insert("app", "v"));
         Write: clerk.commit(Transaction::new().clear(Keys::prefix("")));
@@ -143,15 +143,15 @@ async fn cluster() -> Cluster {
 async fn every_call_is_allowed_or_refused_as_the_identity_says() {
     let cluster = cluster().await;
     for (identity, _, under_app, beyond) in IDENTITIES {
-        cluster.clerk().with_deadline(PATIENCE).put("app/first", "v").await.unwrap();
+        cluster.clerk().with_deadline(DEADLINE).put("app/first", "v").await.unwrap();
         let options = ConnectOptions { identity: Some(cluster.dir.path().join(identity)) };
-        let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(10 * PATIENCE);
+        let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(10 * DEADLINE);
         for (may, calls) in
             [(under_app, calls_under_app(&clerk)), (beyond, calls_beyond_app(&clerk, &cluster, &options))]
         {
             for (call, needs, running) in calls {
                 // Far below the deadline: a refusal is not retried.
-                match tokio::time::timeout(PATIENCE, running)
+                match tokio::time::timeout(DEADLINE, running)
                     .await
                     .unwrap_or_else(|_| panic!("{identity}: {call} hangs"))
                 {
@@ -169,7 +169,7 @@ async fn every_call_is_allowed_or_refused_as_the_identity_says() {
 async fn each_write_of_a_batch_is_allowed_or_refused_by_itself() {
     let cluster = cluster().await;
     let options = ConnectOptions { identity: Some(cluster.dir.path().join("writes-app")) };
-    let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(PATIENCE);
+    let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(DEADLINE);
     clerk.put("app/first", "opens the session").await.unwrap();
     let pairs = ["app/a", "app/b", "other/c", "app/d"].map(|key| (key, "v"));
     let results = clerk.put_many(pairs).await.unwrap_err().results;
@@ -202,7 +202,7 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
         let is_named = refused.stderr.contains("permission denied") && refused.stderr.contains(named);
         assert!(is_named && refused.code != Some(0), "{line}: {refused:?}");
     }
-    assert_eq!(cluster.clerk().with_deadline(PATIENCE).len().await.unwrap(), 0);
+    assert_eq!(cluster.clerk().with_deadline(DEADLINE).len().await.unwrap(), 0);
     as_client("writes-app", "lock app/job --timeout 30s -- true").code(0);
     as_client("reads-app", "export --prefix app/ --timeout 30s").code(0);
     as_client("", "cert client --cluster authority --name jobs --write mapreduce/ --out jobs").code(0);

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::cluster::{Ended, PATIENCE, free_address, raftmap, run};
+use support::{DEADLINE, Ended, free_address, raftmap, run};
 
 fn json_lines(text: &str) -> Vec<Value> {
     text.lines()
@@ -17,7 +17,7 @@ fn json_lines(text: &str) -> Vec<Value> {
 fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() {
     let (dir, listen) = (tempfile::tempdir().unwrap(), free_address().to_string());
     let manager = UnixDatagram::bind(dir.path().join("notify")).unwrap();
-    manager.set_read_timeout(Some(PATIENCE)).unwrap();
+    manager.set_read_timeout(Some(DEADLINE)).unwrap();
     let until = |wanted: &str| loop {
         let mut message = [0; 1_024];
         let length = manager.recv(&mut message).expect(wanted);

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, PATIENCE, raftmap, run};
+use support::{Cluster, DEADLINE, raftmap, run};
 
 /// The line of a node's log that has these words, once it is there.
 fn line(cluster: &Cluster, words: &str) -> String {
@@ -14,7 +14,7 @@ fn line(cluster: &Cluster, words: &str) -> String {
         if let Some(line) = cluster.logs().lines().find(|line| line.contains(words)) {
             return line.to_owned();
         }
-        assert!(begun.elapsed() < PATIENCE, "nobody says {words:?}: {}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "nobody says {words:?}: {}", cluster.logs());
         std::thread::sleep(Duration::from_millis(5));
     }
 }

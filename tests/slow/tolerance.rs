@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use raftmap::Clerk;
 
-use super::cluster::{Cluster, PATIENCE};
+use support::{Cluster, DEADLINE};
 
 const FLAGS: [&str; 8] =
     ["--max-protocol", "2", "--heartbeat", "30ms", "--election-min", "150ms", "--election-max", "200ms"];
@@ -20,7 +20,7 @@ async fn until_one_may_fail(cluster: &Cluster, clerk: &Clerk) -> u64 {
         if members.level == 2 && members.tolerates == Some(1) {
             return members.node;
         }
-        assert!(begun.elapsed() < PATIENCE, "{members:?}\n{}", cluster.logs());
+        assert!(begun.elapsed() < DEADLINE, "{members:?}\n{}", cluster.logs());
     }
 }
 

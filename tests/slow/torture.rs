@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::cluster::{Ended, raftmap, run};
+use support::{Ended, raftmap, run};
 
 /// A machine that has no time for the nodes proves nothing, as the command then says itself: it is asked
 /// again so often.

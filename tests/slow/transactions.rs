@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::cluster::{Cluster, Ended, PATIENCE, raftmap};
+use support::{Cluster, DEADLINE, Ended, raftmap};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn several_keys_are_changed_together_or_not_at_all() {
@@ -52,7 +52,7 @@ async fn several_keys_are_changed_together_or_not_at_all() {
     cluster.call(&["transact", path]).code(0);
     let begun = Instant::now();
     while !cluster.clerk().scan(raftmap::Scan::prefix("order/")).await.unwrap().pairs.is_empty() {
-        assert!(begun.elapsed() < PATIENCE, "a key outlives its time");
+        assert!(begun.elapsed() < DEADLINE, "a key outlives its time");
     }
 }
 
@@ -89,7 +89,7 @@ async fn a_command_runs_while_its_lock_is_held() {
     lock(&["--try"], "true").code(0);
     let begun = Instant::now();
     while cluster.call(&["get", "short"]).code != Some(1) {
-        assert!(begun.elapsed() < PATIENCE, "a key outlives its time");
+        assert!(begun.elapsed() < DEADLINE, "a key outlives its time");
     }
     cluster.call(&["touch", "short", "--for", "1s"]).code(1);
     let long = clerk.get_with_ttl(["long"]).await.unwrap().remove(0).unwrap();
@@ -112,7 +112,7 @@ fn neither_the_lock_nor_its_command_outlives_the_other() {
     use std::io::{BufRead, BufReader};
     use std::process::Stdio;
 
-    let alone = super::single::Alone::start(&[]);
+    let alone = support::Alone::start(&[]);
     let lock = |words: &[&str]| {
         let mut command = raftmap(&["lock", "--servers", &alone.address]);
         command.args(words).stdin(Stdio::null()).stdout(Stdio::piped());

@@ -8,8 +8,8 @@ use std::process::{Child, Stdio};
 
 use serde_json::json;
 
-use super::cluster::{Cluster, Ended, raftmap, run};
-use super::single::Alone;
+use support::Alone;
+use support::{Cluster, Ended, raftmap, run};
 
 fn import(cluster: &Cluster, file: &Path, more: &[&str]) -> Ended {
     let mut args = vec!["import", file.to_str().unwrap()];

@@ -4,7 +4,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use super::cluster::{Ended, free_address, raftmap};
+use support::{Ended, free_address, raftmap};
 
 const PAGE: &str = include_str!("../../docs/tutorial.md");
 

@@ -6,7 +6,7 @@ use super::rules::Source;
 /// Data before the handshake is complete: whoever records it can play it again. A test knocks with it all the
 /// same.
 const EARLY: &[&str] = &["into_0rtt"];
-const EARLY_TESTS: &[&str] = &["net/tests/wire/bare.rs", "net/tests/wire/hostile/packets.rs"];
+const EARLY_TESTS: &[&str] = &["tests/wire/bare.rs", "tests/wire/hostile/packets.rs"];
 /// What stands in the code has these values alone.
 const EARLY_OFF: &[[&str; 4]] =
     &[["max_early_data_size", "=", "0", ";"], ["enable_early_data", "=", "false", ";"]];
@@ -130,7 +130,7 @@ mod tests {
             "client.enable_early_data = true;",
         ] {
             red(early_data, "net/src/tls.rs", code);
-            green(early_data, "net/tests/wire/hostile/packets.rs", code);
+            green(early_data, "tests/wire/hostile/packets.rs", code);
         }
         green(early_data, "net/src/tls.rs", "tls.max_early_data_size = 0; // into_0rtt");
         for code in

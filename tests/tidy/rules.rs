@@ -200,7 +200,6 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("storage/tests", &["crate", "raftmap_storage"]),
     ("storage/benches", &["crate", "raftmap_storage"]),
     ("net/src", &["crate"]),
-    ("net/tests", &["crate", "raftmap_net"]),
     ("net/examples", &["crate", "raftmap_net"]),
     ("examples", &["crate", "raftmap"]),
     ("benches", &["crate", "raftmap", "raftmap_storage"]),
@@ -485,7 +484,7 @@ pub(crate) fn words(source: &Source) -> Vec<String> {
         let smuggled = token.text == "include" && source.reads(at + 1, &["!"])
             || source.reads(at, &["path", "="])
                 && in_attribute(source, at)
-                && !within_any(&source.path, &["tests", "net/tests", "src/cli"]);
+                && !within_any(&source.path, &["tests", "src/cli"]);
         if unfinished || ignored || unsafe_code || smuggled {
             found.push(source.at(token.line, &format!("`{}`", token.text)));
         }

@@ -112,7 +112,7 @@ fn everything_that_is_noted_is_in_the_hash() {
 
 /// All sources of the world and of what runs in it, but the list itself.
 fn sources() -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     ["tests/sim/src", "src", "storage/src"].iter().map(|dir| texts(&root.join(dir))).collect()
 }
 

@@ -89,7 +89,7 @@ fn text_in(pipe: Option<impl Read>) -> String {
 
 /// The command, on its own: no environment of the caller's in it.
 pub(crate) fn raftmap(dir: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raftmap"));
+    let mut command = Command::new(support::Program::current().path());
     command.env_remove("RAFTMAP_SERVERS").env_remove("RAFTMAP_IDENTITY").env_remove("RAFTMAP_LOG");
     command.env("RAFTMAP_DEV_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/development"));
     command.current_dir(dir).stdin(Stdio::null());

@@ -6,7 +6,6 @@ mod following;
 mod leases;
 mod mistakes;
 mod snapshots;
-#[cfg(feature = "json")]
 mod typed;
 
 use std::time::Duration;

@@ -21,14 +21,14 @@ const fn binary(name: &'static str, package: &'static str, test: Option<&'static
 
 const BINARIES: &[Binary] = &[
     binary("lib", "raftmap", None),
-    binary("sim", "raftmap", Some("sim")),
-    binary("lab", "raftmap", Some("lab")),
-    binary("cluster", "raftmap", Some("cluster")),
-    binary("slow", "raftmap", Some("slow")),
-    binary("hostile", "raftmap", Some("hostile")),
+    binary("sim", "raftmap-tests", Some("sim")),
+    binary("lab", "raftmap-tests", Some("lab")),
+    binary("cluster", "raftmap-tests", Some("cluster")),
+    binary("slow", "raftmap-tests", Some("slow")),
+    binary("hostile", "raftmap-tests", Some("hostile")),
     binary("storage", "raftmap-storage", None),
     binary("crash", "raftmap-storage", Some("crash")),
-    binary("wire", "raftmap-net", Some("wire")),
+    binary("wire", "raftmap-tests", Some("wire")),
 ];
 
 fn find(name: &str) -> Result<&'static Binary, String> {

@@ -1,7 +1,5 @@
 //! Finds the programs that `tests/released/build` makes of a release. A missing one fails the test.
 
-use std::path::Path;
-
 use super::cluster::Program;
 
 #[derive(Clone, Copy)]
@@ -27,7 +25,7 @@ impl Release {
     }
 
     fn find(self, name: &str) -> Program {
-        let target = Path::new(env!("CARGO_BIN_EXE_raftmap")).ancestors().nth(2).unwrap();
+        let target = support::Program::target_dir();
         let folder = target.join("released").join(self.version);
         assert!(
             folder.join("made-of").exists() && folder.join(name).exists(),

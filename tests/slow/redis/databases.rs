@@ -1,7 +1,7 @@
 //! `--redis-prefix`, and commands over many keys.
 
 use super::{connect, start};
-use crate::cluster::run;
+use support::run;
 
 #[test]
 fn each_database_keeps_to_its_prefix() {

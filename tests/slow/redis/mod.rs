@@ -10,8 +10,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::cluster::{Cluster, Ended, raftmap};
-use super::single::Alone;
+use support::Alone;
+use support::{Cluster, Ended, raftmap};
 
 const SPEAKS: &str = "speaks the Redis protocol on 127.0.0.1:";
 
@@ -213,13 +213,13 @@ fn a_client_that_reads_gets_more_replies_to_one_pipeline_than_may_wait() {
 fn connections_without_the_password_keep_neither_the_log_nor_a_client_out() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("password"), "sesame \n").unwrap();
-    let address = super::cluster::free_address().to_string();
+    let address = support::free_address().to_string();
     let mut serve = raftmap(&["serve", "--listen", &address, "--dir", "data", "--max-raft-state", "256KiB"]);
     serve.args(["--redis", "127.0.0.1:0", "--redis-password-file", "password"]);
     let mut limited = std::process::Command::new("sh");
     limited.args(["-c", "ulimit -n 128; exec \"$@\"", "sh"]).arg(serve.get_program()).args(serve.get_args());
     limited.envs(serve.get_envs().filter_map(|(name, value)| Some((name, value?)))).current_dir(dir.path());
-    let node = super::single::Running::start(limited.env_remove("RAFTMAP_LOG"));
+    let node = support::Running::start(limited.env_remove("RAFTMAP_LOG"));
     let port = node.says(SPEAKS);
     let mut early = connect(&port);
     early.check("AUTH sesame", "+OK");
@@ -230,7 +230,7 @@ fn connections_without_the_password_keep_neither_the_log_nor_a_client_out() {
     late.check("AUTH sesame", "+OK");
     let value = "x".repeat(30_000);
     for _ in 0..30 {
-        super::cluster::run(&["put", "k", &value, "--servers", &address, "--timeout", "30s"]).code(0);
+        support::run(&["put", "k", &value, "--servers", &address, "--timeout", "30s"]).code(0);
     }
     early.check("PING", "+PONG");
 

@@ -8,8 +8,8 @@ use std::process::Command;
 use raftmap::storage::model::Random;
 
 use super::{Client, connect, start};
-use crate::cluster::{Ended, run};
-use crate::single::{Alone, Running};
+use support::{Alone, Running};
+use support::{Ended, run};
 
 #[track_caller]
 fn require(program: &str, args: &[&str]) {

@@ -160,7 +160,7 @@ const OFFLINE_CALLS: &[Call] = &[
 
 /// Scripts find this build's command in `RAFTMAP`.
 fn run(mut command: Command, folder: &Path, words: &str) -> Output {
-    command.env("RAFTMAP", env!("CARGO_BIN_EXE_raftmap"));
+    command.env("RAFTMAP", support::Program::current().path());
     command.current_dir(folder).args(words.split(' ')).output().unwrap()
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_net::*;
 
-use crate::support::*;
+use crate::endpoints::*;
 
 fn alone(runtime: &tokio::runtime::Runtime, authority: &Authority, limits: Limits) -> Running {
     let mut plan = Plan::new(node(authority, 1), any_port(), &[]);

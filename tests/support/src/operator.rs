@@ -7,35 +7,29 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use raftmap::{BootstrapState, ClusterInfo, Members, admin};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, Ended, PATIENCE, copy_dir, free_address, raftmap, run};
-use super::single::Running;
+use crate::processes::ATTEMPT;
+use crate::{Cluster, Ended, Running, SHORT_WAITS, copy_dir, eventually, free_address, raftmap, run};
 
-/// A majority bootstraps after 3 s by these, and a silent member is replaced after 6 s.
-pub(crate) const QUICK: [&str; 6] =
-    ["--heartbeat", "50ms", "--election-min", "200ms", "--election-max", "300ms"];
-/// Longer than a node that may bootstrap waits for the others, and than the election after it.
-pub(crate) const PAST_BOOTSTRAP: &str = "4500ms";
-pub(crate) const ALL: [u64; 3] = [1, 2, 3];
-
-const PAUSE: Duration = Duration::from_millis(100);
+/// Longer than a node with [`SHORT_WAITS`] waits for the others before it bootstraps, and than the election after it.
+pub const PAST_BOOTSTRAP: &str = "6s";
+pub const ALL: [u64; 3] = [1, 2, 3];
 
 /// Clusters, as they begin.
 impl Cluster {
     /// So many nodes that do not run yet, each with `--join` and the addresses of all.
-    pub(crate) fn joining(nodes: u64) -> Self {
-        let mut cluster = Self::prepare(nodes, &QUICK);
+    pub fn joining(nodes: u64) -> Self {
+        let mut cluster = Self::prepare(nodes, &SHORT_WAITS);
         cluster.founders.clear();
         cluster
     }
 
     /// Three nodes with `--join`, after `init`.
-    pub(crate) async fn by_init() -> Self {
+    pub async fn by_init() -> Self {
         let mut cluster = Self::joining(3);
         cluster.spawn_each(&ALL);
         cluster.init(&ALL, "60s").code(0);
@@ -44,35 +38,35 @@ impl Cluster {
     }
 
     /// Three nodes with `--peers`, at level 2.
-    pub(crate) async fn by_peers() -> Self {
-        let cluster = Self::start(&QUICK).await;
+    pub async fn by_peers() -> Self {
+        let cluster = Self::start(&SHORT_WAITS).await;
         cluster.wait_whole(3).await;
         cluster
     }
 
     /// `init` of these nodes, each at the address by which node 1 looks for it. Not yet running.
-    pub(crate) fn init_command(&self, ids: &[u64], timeout: &str) -> Command {
+    pub fn init_command(&self, ids: &[u64], timeout: &str) -> Command {
         let peers: Vec<String> = ids.iter().map(|id| format!("{id}={}", self.road(1, *id))).collect();
         let mut command = raftmap(&["init", "--json", "--peers", &peers.join(","), "--timeout", timeout]);
         command.arg("--identity").arg(self.dir.path().join("identity-1"));
         command
     }
 
-    pub(crate) fn init(&self, ids: &[u64], timeout: &str) -> Ended {
+    pub fn init(&self, ids: &[u64], timeout: &str) -> Ended {
         Ended::of(self.init_command(ids, timeout).output().unwrap())
     }
 
-    pub(crate) fn spawn_init(&self, ids: &[u64]) -> Init {
+    pub fn spawn_init(&self, ids: &[u64]) -> Init {
         let mut command = self.init_command(ids, "60s");
         Init(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
     }
 }
 
 /// An `init` that runs. Dropped, it is killed.
-pub(crate) struct Init(Option<Child>);
+pub struct Init(Option<Child>);
 
 impl Init {
-    pub(crate) fn ended(mut self) -> Ended {
+    pub fn ended(mut self) -> Ended {
         Ended::of(self.0.take().unwrap().wait_with_output().unwrap())
     }
 }
@@ -85,11 +79,11 @@ impl Drop for Init {
 
 /// Processes and data directories.
 impl Cluster {
-    pub(crate) fn spawn_each(&mut self, ids: &[u64]) {
+    pub fn spawn_each(&mut self, ids: &[u64]) {
         ids.iter().for_each(|id| self.spawn(*id));
     }
 
-    pub(crate) async fn stop_each(&mut self, ids: &[u64]) {
+    pub async fn stop_each(&mut self, ids: &[u64]) {
         for id in ids {
             self.terminate(*id).await;
         }
@@ -100,28 +94,28 @@ impl Cluster {
     }
 
     /// The next start finds no data directory.
-    pub(crate) fn unmount(&self, id: u64) {
+    pub fn unmount(&self, id: u64) {
         fs::rename(self.node_dir(id), self.volume(id)).unwrap();
     }
 
-    pub(crate) fn copy_volume(&self, id: u64) {
+    pub fn copy_volume(&self, id: u64) {
         copy_dir(&self.node_dir(id), &self.volume(id));
     }
 
     /// What was unmounted or copied takes the place of the data directory.
-    pub(crate) fn mount(&self, id: u64) {
+    pub fn mount(&self, id: u64) {
         fs::remove_dir_all(self.node_dir(id)).unwrap();
         fs::rename(self.volume(id), self.node_dir(id)).unwrap();
     }
 
-    pub(crate) fn log(&self, id: u64) -> String {
+    pub fn log(&self, id: u64) -> String {
         fs::read_to_string(self.dir.path().join(format!("node-{id}.log"))).unwrap()
     }
 }
 
 /// Calls, each by a new process that knows these servers and no cluster id.
 impl Cluster {
-    pub(crate) fn call_at(&self, ids: &[u64], timeout: &str, args: &[&str]) -> Ended {
+    pub fn call_at(&self, ids: &[u64], timeout: &str, args: &[&str]) -> Ended {
         let servers: Vec<String> = ids.iter().map(|id| self.addresses[id].to_string()).collect();
         let mut command = raftmap(args);
         command.args(["--servers", &servers.join(","), "--timeout", timeout]);
@@ -129,34 +123,34 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(crate) fn put(&self, ids: &[u64], key: &str) {
+    pub fn put(&self, ids: &[u64], key: &str) {
         let put = self.call_at(ids, "60s", &["put", key, "v"]);
         assert_eq!(put.code, Some(0), "{put:?}\n{}", self.logs());
     }
 
     #[track_caller]
-    pub(crate) fn acknowledges_nothing(&self, ids: &[u64], within: &str) {
+    pub fn acknowledges_nothing(&self, ids: &[u64], within: &str) {
         let put = self.call_at(ids, within, &["put", "unacknowledged", "v"]);
         assert!(matches!(put.code, Some(3 | 4)), "{put:?}\n{}", self.logs());
     }
 
     /// All keys, by a linearizable read.
     #[track_caller]
-    pub(crate) fn keys(&self, ids: &[u64]) -> Vec<String> {
+    pub fn keys(&self, ids: &[u64]) -> Vec<String> {
         let scan = self.call_at(ids, "60s", &["scan", ""]);
         assert_eq!(scan.code, Some(0), "{scan:?}\n{}", self.logs());
         keys_of(&scan)
     }
 
     /// `restore` of one source into `dir`.
-    pub(crate) fn restore(&self, from: &Path, dir: &Path, listen: SocketAddr) {
+    pub fn restore(&self, from: &Path, dir: &Path, listen: SocketAddr) {
         let (from, dir, listen) = (from.to_str().unwrap(), dir.to_str().unwrap(), listen.to_string());
         let args = ["restore", "--from", from, "--dir", dir, "--id", "1", "--listen", &listen];
         run(&[&args[..], &["--accept-lost-writes"]].concat()).code(0);
     }
 
     /// The keys of a cluster that is restored from `from`, at an address of its own.
-    pub(crate) fn restored_keys(&self, from: &Path) -> Vec<String> {
+    pub fn restored_keys(&self, from: &Path) -> Vec<String> {
         let (temp, listen) = (tempfile::tempdir().unwrap(), free_address());
         let (dir, identity) = (temp.path().join("restored"), self.dir.path().join("identity-1"));
         self.restore(from, &dir, listen);
@@ -173,53 +167,36 @@ fn keys_of(scan: &Ended) -> Vec<String> {
 
 /// Waits.
 impl Cluster {
-    pub(crate) async fn until<T>(&self, what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-        let begun = Instant::now();
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            assert!(begun.elapsed() < PATIENCE, "waited in vain for {what}\n{}", self.logs());
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
     /// Until so many vote at level 2, all answer, and no change is under way.
-    pub(crate) async fn wait_whole(&self, voters: usize) -> Members {
+    pub async fn wait_whole(&self, voters: usize) -> Members {
         let clerk = self.clerk_of(&Vec::from_iter(self.addresses.keys().copied()));
         let is_whole = |members: &Members| {
             let all_answer = members.tolerates == Some((voters as u32 - 1) / 2);
             members.level == 2 && members.voters() == voters && all_answer && members.waits_for.is_none()
         };
-        self.until("a whole cluster", async || clerk.members().await.ok().filter(is_whole)).await
+        eventually("a whole cluster", async || clerk.members().await.ok().filter(is_whole)).await
     }
 
     /// What a node says of its cluster, once it answers.
-    pub(crate) async fn info(&self, id: u64) -> ClusterInfo {
+    pub async fn info(&self, id: u64) -> ClusterInfo {
         let (address, options) = (self.addresses[&id], self.options());
-        let ask = async || admin::cluster_info(address, &options, Duration::from_secs(1)).await.ok();
-        self.until("an answer", ask).await
+        let ask = async || admin::cluster_info(address, &options, ATTEMPT).await;
+        eventually("an answer", ask).await
     }
 
-    pub(crate) async fn wait_state(&self, id: u64, state: BootstrapState) {
+    pub async fn wait_state(&self, id: u64, state: BootstrapState) {
         let what = format!("node {id} in state {state:?}");
-        self.until(&what, async || (self.info(id).await.state == state).then_some(())).await;
+        eventually(&what, async || (self.info(id).await.state == state).then_some(())).await;
     }
 
     /// Until a node has exited by itself, with the code of a storage that refuses.
-    pub(crate) async fn wait_exit(&mut self, id: u64) {
-        let begun = Instant::now();
-        loop {
-            if let Some(status) = self.has_ended(id) {
-                return assert_eq!(status.code(), Some(5), "{}", self.logs());
-            }
-            assert!(begun.elapsed() < PATIENCE, "node {id} goes on\n{}", self.logs());
-            tokio::time::sleep(PAUSE).await;
-        }
+    pub async fn wait_exit(&mut self, id: u64) {
+        let status = eventually(&format!("node {id} to exit"), async || self.has_ended(id)).await;
+        assert_eq!(status.code(), Some(5));
     }
 
     /// Until a node is fenced with these words. It does not start again, and that changes nothing in its files.
-    pub(crate) async fn wait_fenced(&mut self, id: u64, words: &str) {
+    pub async fn wait_fenced(&mut self, id: u64, words: &str) {
         self.wait_exit(id).await;
         let reason = fs::read_to_string(self.node_dir(id).join("FENCED")).unwrap_or_default();
         assert!(reason.contains(words) && self.log(id).contains(words), "{reason}\n{}", self.logs());
@@ -232,19 +209,19 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(crate) fn is_unharmed(&mut self, id: u64) {
+    pub fn is_unharmed(&mut self, id: u64) {
         let marks = ["FENCED", "FORGOT", "damaged"].map(|name| self.node_dir(id).join(name).exists());
         assert!(self.has_ended(id).is_none() && marks == [false; 3], "node {id}: {marks:?}\n{}", self.logs());
     }
 
     /// Overrules the fence.
-    pub(crate) fn unfence(&self, id: u64) {
+    pub fn unfence(&self, id: u64) {
         fs::remove_file(self.node_dir(id).join("FENCED")).unwrap();
     }
 }
 
 /// The files of a data directory and their bytes.
-pub(crate) fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+pub fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let files = entries.filter(|entry| entry.file_type().unwrap().is_file());
     files
@@ -255,14 +232,14 @@ pub(crate) fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 
 /// A relay before one node that lets clients through, and members only once it is open. It holds `init` between the
 /// bootstrap and the change that gives all their votes.
-pub(crate) struct Gate {
+pub struct Gate {
     is_open: Arc<AtomicBool>,
     _relay: JoinSet<()>,
 }
 
 impl Gate {
     /// Changes the command lines: the others know node `id` by the gate's address, and it knows only itself.
-    pub(crate) async fn before(cluster: &mut Cluster, id: u64) -> Self {
+    pub async fn before(cluster: &mut Cluster, id: u64) -> Self {
         let (front, node) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), cluster.addresses[&id]);
         for other in cluster.addresses.keys().filter(|other| **other != id) {
             cluster.roads.insert((*other, id), front.local_addr().unwrap());
@@ -275,7 +252,7 @@ impl Gate {
         Self { is_open, _relay: relay }
     }
 
-    pub(crate) fn open(&self) {
+    pub fn open(&self) {
         self.is_open.store(true, Ordering::Relaxed);
     }
 }

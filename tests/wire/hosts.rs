@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use raftmap_net::Authority;
 
-use crate::support::{Plan, any_port, free_addr, node, runtime};
+use crate::endpoints::{Plan, any_port, free_addr, node, runtime};
 
 /// Runs itself once more where a file of its own stands in for the system's list of hosts.
 #[test]

@@ -13,7 +13,7 @@ use raftmap::check::{Call, Content, History, KeyId, Operation, Outcome, Reply};
 use raftmap::net::relay::{Relay, Weather};
 use raftmap::{Clerk, Error, Pending};
 
-use super::cluster::{Cluster, PATIENCE};
+use support::{Cluster, DEADLINE as PATIENCE};
 
 /// An iteration is over when clients have done so many more operations: a busy machine takes its time.
 const OPERATIONS: u64 = 60;

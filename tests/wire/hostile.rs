@@ -16,7 +16,7 @@ use raftmap_net::*;
 use tokio::runtime::Runtime;
 
 use crate::bare::{self, CLIENT, HELLO, PEER, REPLY, REQUEST, frame, says, shown};
-use crate::support::*;
+use crate::endpoints::*;
 
 /// An authority on disk, so that a bare client can show its certificates.
 pub(crate) struct World {

@@ -12,8 +12,8 @@ use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::quic::{ClientConnection, Suite, Version};
 
 use crate::bare::CLIENT;
+use crate::endpoints::{PATIENCE, eventually};
 use crate::hostile::World;
-use crate::support::{PATIENCE, eventually};
 
 /// Least size of a datagram that begins a connection (RFC 9000, 14.1).
 const DATAGRAM: usize = 1_200;

@@ -10,11 +10,12 @@
 
 mod bare;
 mod clients;
+mod endpoints;
 mod hostile;
+mod hosts;
 mod identity;
 mod initials;
 mod links;
 mod peers;
 mod relay;
-#[allow(dead_code, reason = "the tests of `slow` use the rest")]
-mod support;
+mod snapshots;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftmap_net::*;
 
-use crate::support::*;
+use crate::endpoints::*;
 
 /// What a receiver kept, and whether it was told that it is whole.
 #[derive(Default)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap_net::*;
 
-use crate::support::*;
+use crate::endpoints::*;
 
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap().permissions().mode() & 0o777

@@ -3,17 +3,16 @@
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
 
 use tempfile::TempDir;
 
-use super::cluster::{Ended, free_address, raftmap, run};
+use crate::{DEADLINE, Ended, TIMEOUT, free_address, raftmap, run};
 
 /// A process whose lines are waited for. It ends with this.
-pub(crate) struct Running(Child, Receiver<String>);
+pub struct Running(Child, Receiver<String>);
 
 impl Running {
-    pub(crate) fn start(command: &mut Command) -> Self {
+    pub fn start(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let outputs: [Box<dyn Read + Send>; 2] =
             [Box::new(child.stdout.take().unwrap()), Box::new(child.stderr.take().unwrap())];
@@ -28,9 +27,9 @@ impl Running {
 
     /// What stands behind these words in the next line that has them.
     #[track_caller]
-    pub(crate) fn says(&self, words: &str) -> String {
+    pub fn says(&self, words: &str) -> String {
         let mut others = Vec::new();
-        while let Ok(line) = self.1.recv_timeout(Duration::from_secs(30)) {
+        while let Ok(line) = self.1.recv_timeout(DEADLINE) {
             match line.split_once(words) {
                 Some((_, rest)) => return rest.into(),
                 None => others.push(line),
@@ -47,21 +46,21 @@ impl Drop for Running {
 }
 
 /// A node alone.
-pub(crate) struct Alone {
-    pub(crate) node: Running,
-    pub(crate) address: String,
-    pub(crate) dir: TempDir,
+pub struct Alone {
+    pub node: Running,
+    pub address: String,
+    pub dir: TempDir,
 }
 
 impl Alone {
-    pub(crate) fn start(more: &[&str]) -> Self {
+    pub fn start(more: &[&str]) -> Self {
         let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
         let mut serve = raftmap(&["serve", "--id", "1", "--listen", &address]);
         let node = Running::start(serve.arg("--dir").arg(dir.path().join("data")).args(more));
         Self { node, address, dir }
     }
 
-    pub(crate) fn call(&self, args: &[&str]) -> Ended {
-        run(&[args, &["--servers", &self.address, "--timeout", "30s"]].concat())
+    pub fn call(&self, args: &[&str]) -> Ended {
+        run(&[args, &["--servers", &self.address, "--timeout", TIMEOUT]].concat())
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raftmap_net::*;
 
-use crate::support::*;
+use crate::endpoints::*;
 
 #[test]
 fn frames_go_both_ways_in_order_and_by_class() {

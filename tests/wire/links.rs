@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use raftmap_net::*;
 
-use crate::support::*;
+use crate::endpoints::*;
 
 /// Each peer with its addresses as they are written.
 fn peers(list: &[(u64, &[String])]) -> BTreeMap<u64, Vec<Arc<str>>> {

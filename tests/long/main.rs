@@ -1,0 +1,12 @@
+//! Tests on real processes that take minutes, or repeat what the simulator shows. `.ci/full` runs them; by hand:
+//! `cargo slow --test long`.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::print_stdout,
+    reason = "a test that cannot go on has failed"
+)]
+
+mod lab;

@@ -1,0 +1,60 @@
+//! One run of the `raftmap` command, and how it ended.
+
+use std::fmt;
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+use crate::Program;
+
+/// This build's command with these arguments, not yet running.
+pub fn raftmap(args: &[&str]) -> Command {
+    let mut command = Program::current().command();
+    command.args(args);
+    command
+}
+
+/// Runs it to its end.
+pub fn run(args: &[&str]) -> Ended {
+    Ended::of(raftmap(args).output().unwrap())
+}
+
+/// A command's end.
+pub struct Ended {
+    pub code: Option<i32>,
+    pub stdout: Vec<u8>,
+    pub stderr: String,
+}
+
+impl Ended {
+    pub fn of(output: Output) -> Self {
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        Self { code: output.status.code(), stdout: output.stdout, stderr }
+    }
+
+    /// With this exit code, or the test fails with all that was said.
+    #[track_caller]
+    pub fn code(self, code: i32) -> Self {
+        assert_eq!(self.code, Some(code), "{self:?}");
+        self
+    }
+
+    pub fn text(&self) -> &str {
+        std::str::from_utf8(&self.stdout).unwrap()
+    }
+
+    /// The object that `--json` promises: one, on one line, the last.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        let text = self.text();
+        assert!(text.ends_with('\n') && text.lines().count() == 1, "{text}");
+        serde_json::from_str(text).unwrap()
+    }
+}
+
+impl fmt::Debug for Ended {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let stdout = String::from_utf8_lossy(&self.stdout);
+        write!(f, "code {:?}\nstdout: {stdout}\nstderr: {}", self.code, self.stderr)
+    }
+}

@@ -1,0 +1,177 @@
+//! Nodes in the test's process, over real QUIC and real disks.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::{Deref, Index};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, NodeOptions, Timing};
+use tempfile::TempDir;
+
+use crate::{DEADLINE, eventually, free_addresses};
+
+/// Election timeouts that a busy machine seldom reaches.
+pub const TIMING: Timing = Timing {
+    heartbeat: Duration::from_millis(50),
+    election_min: Duration::from_millis(1_000),
+    election_max: Duration::from_millis(1_500),
+};
+
+/// For `NodeOptions::wait_unit`: a majority bootstraps after 2 s, and a silent member is replaced after 4 s.
+pub const WAIT_UNIT: Duration = Duration::from_millis(200);
+
+/// As `NodeConfig::new`, with [`TIMING`].
+pub fn node_config(id: u64, dir: impl Into<PathBuf>, listen: SocketAddr) -> NodeConfig {
+    NodeConfig { timing: TIMING, ..NodeConfig::new(id, dir, listen) }
+}
+
+/// A running node. It dereferences to the node's own client, whose calls have [`DEADLINE`].
+#[derive(Debug)]
+pub struct Member {
+    clerk: Clerk,
+    pub node: Node,
+}
+
+impl Member {
+    pub async fn start(options: impl Into<NodeOptions>) -> Self {
+        Node::start(options).await.unwrap().into()
+    }
+
+    /// Waits until the node has applied all that was committed before this call.
+    pub async fn ready(&self) {
+        self.node.wait_ready(DEADLINE).await.unwrap();
+    }
+}
+
+impl From<Node> for Member {
+    fn from(node: Node) -> Self {
+        Self { clerk: node.with_deadline(DEADLINE), node }
+    }
+}
+
+impl Deref for Member {
+    type Target = Clerk;
+
+    fn deref(&self) -> &Clerk {
+        &self.clerk
+    }
+}
+
+/// A cluster in this process. `nodes[id]` is a running [`Member`].
+pub struct Nodes {
+    pub running: BTreeMap<u64, Member>,
+    /// What a node is started with.
+    pub configs: BTreeMap<u64, NodeConfig>,
+    pub dir: TempDir,
+}
+
+impl Nodes {
+    /// So many nodes, which all serve.
+    pub async fn start(count: u64) -> Self {
+        Self::start_with(count, |_| ()).await
+    }
+
+    /// As [`start`](Self::start), with other settings.
+    pub async fn start_with(count: u64, adjust: impl Fn(&mut NodeConfig)) -> Self {
+        let mut nodes = Self::prepare(count);
+        nodes.configs.values_mut().for_each(adjust);
+        nodes.spawn_all().await;
+        nodes
+    }
+
+    /// So many initial members, which do not run yet.
+    pub fn prepare(count: u64) -> Self {
+        let (dir, peers) = (tempfile::tempdir().unwrap(), free_addresses(count));
+        let config = |(&id, &listen): (&u64, _)| {
+            (
+                id,
+                NodeConfig {
+                    peers: peers.clone(),
+                    ..node_config(id, dir.path().join(id.to_string()), listen)
+                },
+            )
+        };
+        Self { running: BTreeMap::new(), configs: peers.iter().map(config).collect(), dir }
+    }
+
+    /// Starts all nodes, and waits until they serve.
+    pub async fn spawn_all(&mut self) {
+        for id in Vec::from_iter(self.configs.keys().copied()) {
+            self.spawn(id).await;
+        }
+        self.wait_all_applied().await;
+    }
+
+    pub async fn spawn(&mut self, id: u64) {
+        self.spawn_with(id, |options| options).await;
+    }
+
+    /// With options beyond its config.
+    pub async fn spawn_with(&mut self, id: u64, adjust: impl FnOnce(NodeOptions) -> NodeOptions) {
+        let member = Member::start(adjust(self.configs[&id].clone().into())).await;
+        assert!(self.running.insert(id, member).is_none(), "node {id} runs already");
+    }
+
+    pub fn crash(&mut self, id: u64) {
+        self.running.remove(&id).unwrap().node.crash();
+    }
+
+    pub async fn shutdown(&mut self, id: u64) {
+        self.running.remove(&id).unwrap().node.shutdown().await.unwrap();
+    }
+
+    pub fn address(&self, id: u64) -> SocketAddr {
+        self.configs[&id].listen
+    }
+
+    /// A new client that reaches all nodes over the network.
+    pub fn clerk(&self) -> Clerk {
+        let servers = Vec::from_iter(self.configs.values().map(|config| config.listen));
+        Clerk::connect(&servers, &ConnectOptions::default()).unwrap().with_deadline(DEADLINE)
+    }
+
+    /// A node that led a moment ago.
+    pub async fn leader(&self) -> u64 {
+        let leads = |id: &u64| self[*id].node.leader() == Some(*id);
+        eventually("a leader", async || self.running.keys().copied().find(leads)).await
+    }
+
+    /// Waits until all that run have applied what is committed now.
+    pub async fn wait_all_applied(&self) {
+        for member in self.running.values() {
+            member.ready().await;
+        }
+    }
+
+    /// Waits until all that run are at one index, and compares their digests.
+    pub async fn wait_equal(&self) {
+        let digests = async || {
+            let mut digests = Vec::new();
+            for member in self.running.values() {
+                digests.push(member.node.digest().await.unwrap());
+            }
+            at_one_index(digests)
+        };
+        eventually("all nodes at one index", digests).await;
+    }
+}
+
+impl Index<u64> for Nodes {
+    type Output = Member;
+
+    fn index(&self, id: u64) -> &Member {
+        &self.running[&id]
+    }
+}
+
+/// Fails the test if the digests are of one index and differ.
+pub(crate) fn at_one_index<T: std::fmt::Debug + PartialEq>(
+    digests: Vec<(u64, T)>,
+) -> Result<(), Vec<(u64, T)>> {
+    if digests.iter().any(|(index, _)| *index != digests[0].0) {
+        return Err(digests);
+    }
+    assert!(digests.iter().all(|digest| *digest == digests[0]), "the replicas differ: {digests:?}");
+    Ok(())
+}

@@ -1,0 +1,272 @@
+//! A cluster of `raftmap serve` processes with certificates of their own. Their logs are printed if the test fails.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
+
+use raftmap::{Clerk, ConnectOptions, NodeStatus};
+use tempfile::TempDir;
+
+use crate::nodes::at_one_index;
+use crate::{DEADLINE, Ended, TIMEOUT, TIMING, eventually, free_addresses, raftmap, run};
+
+/// Flags of `serve` for [`WAIT_UNIT`](crate::WAIT_UNIT).
+pub const SHORT_WAITS: [&str; 2] = ["--wait-unit", "200ms"];
+
+/// One attempt to reach a node that may not be listening yet.
+pub(crate) const ATTEMPT: Duration = Duration::from_secs(1);
+
+pub struct Cluster {
+    pub dir: TempDir,
+    pub addresses: BTreeMap<u64, SocketAddr>,
+    /// Who begins the cluster; the others join it. With nobody, each has `--join` with the addresses of all.
+    pub founders: Vec<u64>,
+    /// Where a node is to look for another one, where that is not its address.
+    pub roads: BTreeMap<(u64, u64), SocketAddr>,
+    /// Passed to each `serve`.
+    more: Vec<String>,
+    children: BTreeMap<u64, Child>,
+}
+
+impl Cluster {
+    /// Three nodes that serve, with these arguments besides the usual ones.
+    pub async fn start(more: &[&str]) -> Self {
+        let mut cluster = Self::prepare(3, more);
+        cluster.spawn_all().await;
+        cluster
+    }
+
+    /// So many nodes that do not run yet.
+    pub fn prepare(nodes: u64, more: &[&str]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        run(&["cert", "new-cluster", "--out", &path("authority")]).code(0);
+        for id in 1..=nodes {
+            let (id, out) = (id.to_string(), path(&format!("identity-{id}")));
+            run(&["cert", "node", "--cluster", &path("authority"), "--id", &id, "--out", &out]).code(0);
+        }
+        run(&["cert", "client", "--cluster", &path("authority"), "--name", "test", "--out", &path("client")])
+            .code(0);
+        let addresses = free_addresses(nodes);
+        let founders = (1..=nodes).collect();
+        let more = more.iter().map(|argument| (*argument).to_owned()).collect();
+        Self { dir, addresses, founders, roads: BTreeMap::new(), more, children: BTreeMap::new() }
+    }
+
+    /// Starts all of them and waits until they serve.
+    pub async fn spawn_all(&mut self) {
+        for id in self.addresses.keys().copied().collect::<Vec<_>>() {
+            self.spawn(id);
+        }
+        self.wait_all_applied().await;
+    }
+
+    /// The nodes that command lines and clients name.
+    fn named(&self) -> Vec<u64> {
+        if self.founders.is_empty() {
+            self.addresses.keys().copied().collect()
+        } else {
+            self.founders.clone()
+        }
+    }
+
+    pub fn road(&self, from: u64, to: u64) -> SocketAddr {
+        self.roads.get(&(from, to)).copied().unwrap_or(self.addresses[&to])
+    }
+
+    pub fn node_dir(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("node-{id}"))
+    }
+
+    /// `serve` for a node, not yet running.
+    pub fn serve(&self, id: u64) -> Command {
+        self.serve_from(id, &self.node_dir(id), self.addresses[&id])
+    }
+
+    /// The same from another directory, at another address.
+    pub fn serve_from(&self, id: u64, dir: &Path, listen: SocketAddr) -> Command {
+        let peers: Vec<String> =
+            self.founders.iter().map(|other| format!("{other}={}", self.road(id, *other))).collect();
+        let mut command = raftmap(&["serve", "--exit-with-stdin", "--id", &id.to_string()]);
+        command.arg("--dir").arg(dir).args(["--listen", &listen.to_string()]);
+        if self.founders.contains(&id) {
+            command.args(["--peers", &peers.join(",")]);
+        } else {
+            let join: Vec<String> =
+                self.named().iter().map(|other| self.road(id, *other).to_string()).collect();
+            command.args(["--join", &join.join(",")]);
+        }
+        // Variables, so that a test's own flags take precedence.
+        command.env("RAFTMAP_ELECTION_MIN", format!("{}ms", TIMING.election_min.as_millis()));
+        command.env("RAFTMAP_ELECTION_MAX", format!("{}ms", TIMING.election_max.as_millis()));
+        command.args(&self.more);
+        command.arg("--identity").arg(self.dir.path().join(format!("identity-{id}")));
+        command.stdin(Stdio::piped());
+        command
+    }
+
+    pub fn spawn(&mut self, id: u64) {
+        self.spawn_with(id, &[]);
+    }
+
+    /// With arguments of its own.
+    pub fn spawn_with(&mut self, id: u64, more: &[&str]) {
+        let log = self.dir.path().join(format!("node-{id}.log"));
+        let log = OpenOptions::new().create(true).append(true).open(log).unwrap();
+        let child = self.serve(id).args(more).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        assert!(self.children.insert(id, child).is_none(), "node {id} runs already");
+    }
+
+    pub fn pid(&self, id: u64) -> u32 {
+        self.children[&id].id()
+    }
+
+    /// How a node has ended by itself, if it has.
+    pub fn has_ended(&mut self, id: u64) -> Option<ExitStatus> {
+        let status = self.children.get_mut(&id)?.try_wait().unwrap()?;
+        self.children.remove(&id);
+        Some(status)
+    }
+
+    /// SIGKILL, and gone.
+    pub fn kill(&mut self, id: u64) {
+        let mut child = self.children.remove(&id).unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    /// SIGKILL for all before any is waited for.
+    pub fn kill_all(&mut self) {
+        for child in self.children.values_mut() {
+            child.kill().unwrap();
+        }
+        for (_, mut child) in std::mem::take(&mut self.children) {
+            child.wait().unwrap();
+        }
+    }
+
+    /// A signal by name, to a node that runs.
+    pub fn signal(&self, id: u64, name: &str) {
+        let status =
+            Command::new("kill").args([&format!("-{name}"), &self.pid(id).to_string()]).status().unwrap();
+        assert!(status.success());
+    }
+
+    /// SIGTERM, and how the node ended.
+    pub async fn terminate(&mut self, id: u64) -> ExitStatus {
+        self.signal(id, "TERM");
+        eventually(&format!("node {id} to stop"), async || self.has_ended(id)).await
+    }
+
+    pub fn options(&self) -> ConnectOptions {
+        ConnectOptions { identity: Some(self.dir.path().join("client")) }
+    }
+
+    pub fn clerk(&self) -> Clerk {
+        self.clerk_of(&self.named())
+    }
+
+    /// One that was told of these servers alone.
+    pub fn clerk_of(&self, servers: &[u64]) -> Clerk {
+        let addresses: Vec<SocketAddr> = servers.iter().map(|id| self.addresses[id]).collect();
+        Clerk::connect(&addresses, &self.options()).unwrap().with_deadline(DEADLINE)
+    }
+
+    /// The arguments that reach it.
+    pub fn reach(&self) -> [String; 4] {
+        let servers: Vec<String> = self.addresses.values().map(ToString::to_string).collect();
+        let identity = self.dir.path().join("client").display().to_string();
+        ["--servers".into(), servers.join(","), "--identity".into(), identity]
+    }
+
+    /// A client's command on this cluster, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
+    pub fn call(&self, args: &[&str]) -> Ended {
+        let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
+        Ended::of(raftmap(args).args(self.reach()).args(timeout).output().unwrap())
+    }
+
+    /// The status of a node, once it answers.
+    pub async fn status(&self, id: u64) -> NodeStatus {
+        let (address, options) = (self.addresses[&id], self.options());
+        let ask = async || raftmap::admin::status(address, &options, ATTEMPT).await;
+        eventually(&format!("the status of node {id}"), ask).await
+    }
+
+    /// The status of each node that runs.
+    async fn statuses(&self) -> Vec<NodeStatus> {
+        let mut statuses = Vec::new();
+        for id in self.children.keys() {
+            statuses.push(self.status(*id).await);
+        }
+        statuses
+    }
+
+    async fn leader_status(&self) -> NodeStatus {
+        let leader = async || {
+            let statuses = self.statuses().await;
+            let leaders = statuses.iter().filter(|status| status.role == "leader");
+            leaders.max_by_key(|status| status.term).cloned().ok_or(statuses)
+        };
+        eventually("a leader", leader).await
+    }
+
+    /// A node that led a moment ago.
+    pub async fn leader(&self) -> u64 {
+        self.leader_status().await.id.0
+    }
+
+    /// Waits until all that run have applied what a leader has committed now.
+    pub async fn wait_all_applied(&self) {
+        let wanted = self.leader_status().await.committed;
+        let applied = async || {
+            let statuses = self.statuses().await;
+            if statuses.iter().all(|status| status.applied >= wanted) { Ok(()) } else { Err(statuses) }
+        };
+        eventually(&format!("all nodes to apply {wanted:?}"), applied).await;
+    }
+
+    /// Waits until all that run are at one index, and compares their digests.
+    pub async fn wait_equal(&self) {
+        let digests = async || {
+            let mut digests = Vec::new();
+            for id in self.children.keys() {
+                digests.push(
+                    raftmap::admin::digest(self.addresses[id], &self.options(), DEADLINE).await.unwrap(),
+                );
+            }
+            at_one_index(digests)
+        };
+        eventually("all nodes at one index", digests).await;
+    }
+
+    pub fn logs(&self) -> String {
+        (1..=self.addresses.len())
+            .map(|id| fs::read_to_string(self.dir.path().join(format!("node-{id}.log"))).unwrap_or_default())
+            .collect::<Vec<_>>()
+            .join("\n")
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for child in self.children.values_mut() {
+            drop(child.kill());
+            drop(child.wait());
+        }
+        if std::thread::panicking() {
+            println!("the nodes' logs:\n{}", self.logs());
+        }
+    }
+}
+
+/// Copies a directory of files.
+pub fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}

@@ -1,0 +1,79 @@
+//! The programs under test: the `raftmap` command of this build or of a release, and the examples.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+
+#[derive(Clone, Debug)]
+pub struct Program(PathBuf);
+
+impl Program {
+    /// The command of this build.
+    pub fn current() -> Self {
+        Self(built().join("raftmap"))
+    }
+
+    /// A program of `examples/`.
+    pub fn example(name: &str) -> Self {
+        Self(built().join("examples").join(name))
+    }
+
+    pub fn at(path: impl Into<PathBuf>) -> Self {
+        Self(path.into())
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// A command line that has none of the caller's settings, and finds neither the user's own node nor its data.
+    pub fn command(&self) -> Command {
+        let mut command = Command::new(&self.0);
+        let variables = std::env::vars_os().map(|(name, _)| name);
+        // RAFTMAP_BUG belongs to tests/reintroduced.
+        for name in
+            variables.filter(|name| name.to_string_lossy().starts_with("RAFTMAP_") && name != "RAFTMAP_BUG")
+        {
+            command.env_remove(name);
+        }
+        let scratch = Self::target_dir().join("tmp");
+        command
+            .env("RAFTMAP_DEV_DIR", scratch.join("development"))
+            .env("XDG_STATE_HOME", scratch.join("state"));
+        command.env("RAFTMAP_ADDRESS", "127.0.0.1:0").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
+        command
+    }
+
+    /// Cargo's build directory.
+    pub fn target_dir() -> PathBuf {
+        profile_dir().parent().unwrap().into()
+    }
+}
+
+/// The running test is `PROFILE/deps/NAME`.
+fn profile_dir() -> PathBuf {
+    std::env::current_exe().unwrap().ancestors().nth(2).unwrap().into()
+}
+
+/// The directory of the programs, after cargo has brought them up to date. A test cannot depend on another package's binary,
+/// so `cargo test --test cli` would otherwise run an old one. After a plain `cargo test` there is nothing to build.
+fn built() -> &'static Path {
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    BUILT.get_or_init(|| {
+        let dir = profile_dir();
+        let profile = dir.file_name().filter(|name| *name != "debug").unwrap_or("dev".as_ref());
+        let mut cargo = Command::new(env!("CARGO"));
+        // `--examples` also selects the features of the dev-dependencies, which the test was built with.
+        cargo.args(["build", "--quiet", "--bins", "--examples", "--profile"]).arg(profile);
+        cargo.arg("--target-dir").arg(Program::target_dir());
+        // What cargo told this process of its own package would make some build scripts run again.
+        for (name, _) in std::env::vars_os() {
+            if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|own| name.to_string_lossy().starts_with(own)) {
+                cargo.env_remove(name);
+            }
+        }
+        let output = cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        dir
+    })
+}
