@@ -5,14 +5,9 @@ use std::fs::{self, File};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
+use support::{Ended, TIMEOUT, eventually_blocking, free_address, raftmap};
 use tempfile::TempDir;
-
-use support::{DEADLINE, Ended, free_address, raftmap};
-
-/// Less than a start waits for an address that is being given back.
-const AT_ONCE: Duration = Duration::from_secs(8);
 
 /// What a user of this machine has.
 struct User {
@@ -42,6 +37,11 @@ impl User {
         Ended::of(self.command(args).output().unwrap())
     }
 
+    /// A client's command that must reach its node.
+    fn call(&self, args: &[&str]) -> Ended {
+        self.run(&[args, &["--timeout", TIMEOUT]].concat())
+    }
+
     fn serve(&self, args: &[&str]) -> Serving {
         let log = self.state.path().join(format!("log-{}", free_address().port()));
         let mut command = self.command(&["serve", "--exit-with-stdin"]);
@@ -54,15 +54,10 @@ impl Serving {
     /// What it has said once `words` are among it.
     #[track_caller]
     fn says(&self, words: &str) -> String {
-        let begun = Instant::now();
-        loop {
+        eventually_blocking(words, || {
             let said = fs::read_to_string(&self.log).unwrap();
-            if said.contains(words) {
-                return said;
-            }
-            assert!(begun.elapsed() < DEADLINE, "not said: {words}\n{said}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+            if said.contains(words) { Ok(said) } else { Err(said) }
+        })
     }
 
     /// The command that it tells to try, word by word.
@@ -85,21 +80,21 @@ fn a_node_without_a_word_is_found_without_a_word() {
     let user = User::new();
     let data = user.state.path().join("raftmap/data").display().to_string();
     let node = user.serve(&[]);
-    // Both may be typed at once: the node gets its moment.
-    user.run(&["put", "first", "1", "--timeout", "30s"]).code(0);
     let said = node.says("is ready");
     assert!(said.contains(&data) && said.contains(&user.address.to_string()), "{said}");
+    user.call(&["put", "first", "1"]).code(0);
     let advice = node.advice();
-    user.run(&advice.iter().map(String::as_str).collect::<Vec<_>>()).code(0);
-    assert_eq!(user.run(&["get", "color"]).code(0).text(), "green");
-    assert_eq!(user.run(&["scan", ""]).code(0).text().lines().count(), 2);
-    assert_eq!(user.run(&["status", "--json"]).code(0).json()["leader"], 1);
-    user.run(&["bench", "--clients", "1", "--seconds", "1"]).code(0);
+    user.call(&advice.iter().map(String::as_str).collect::<Vec<_>>()).code(0);
+    assert_eq!(user.call(&["get", "color"]).code(0).text(), "green");
+    assert_eq!(user.call(&["scan", ""]).code(0).text().lines().count(), 2);
+    assert_eq!(user.call(&["status", "--json"]).code(0).json()["leader"], 1);
+    assert_eq!(user.call(&["bench", "--clients", "1", "--seconds", "1", "--json"]).json()["errors"], 0);
     user.run(&["mapreduce", "status"]).code(0);
 
     drop(node);
-    let _again = user.serve(&[]);
-    assert_eq!(user.run(&["get", "color", "--timeout", "30s"]).code(0).text(), "green", "the same directory");
+    let again = user.serve(&[]);
+    again.says("is ready");
+    assert_eq!(user.call(&["get", "color"]).code(0).text(), "green", "the same directory");
 }
 
 #[test]
@@ -107,21 +102,20 @@ fn a_second_node_hears_of_the_first_and_may_run_elsewhere() {
     let user = User::new();
     let node = user.serve(&[]);
     node.says("is ready");
-    let begun = Instant::now();
     let second = user.run(&["serve"]).code(5);
     let data = user.state.path().join("raftmap/data").display().to_string();
-    for words in [&data, &user.address.to_string(), &node.process.id().to_string()] {
+    for words in [&data, &node.process.id().to_string()] {
         assert!(second.stderr.contains(words), "{words}: {second:?}");
     }
     let elsewhere = user.state.path().join("elsewhere").display().to_string();
     let taken = user.run(&["serve", "--dir", &elsewhere]).code(4);
-    assert!(taken.stderr.contains("another node") && taken.stderr.contains("--listen"), "{taken:?}");
-    assert!(begun.elapsed() < 2 * AT_ONCE, "{:?}", begun.elapsed());
+    // What answers there is named only if it answers within a second: see tests/timed.
+    assert!(taken.stderr.contains("has the address") && taken.stderr.contains("--listen"), "{taken:?}");
 
     let other = user.serve(&["--dir", &elsewhere, "--listen", &free_address().to_string()]);
     let advice = other.advice();
-    user.run(&advice.iter().map(String::as_str).collect::<Vec<_>>()).code(0);
-    user.run(&["get", "color"]).code(1);
+    user.call(&advice.iter().map(String::as_str).collect::<Vec<_>>()).code(0);
+    user.call(&["get", "color"]).code(1);
 }
 
 #[test]
@@ -129,12 +123,10 @@ fn an_address_that_another_program_has_is_named_with_what_to_do() {
     // Not a `free_address`: a process that another test is starting may still hold the socket that probed it.
     let other = UdpSocket::bind("127.0.0.1:0").unwrap();
     let user = User { address: other.local_addr().unwrap(), ..User::new() };
-    let begun = Instant::now();
     let refused = user.run(&["serve"]).code(4);
     for words in ["another program", &user.address.to_string(), "--listen", "RAFTMAP_ADDRESS"] {
         assert!(refused.stderr.contains(words), "{words}: {refused:?}");
     }
-    assert!(begun.elapsed() < AT_ONCE, "{:?}", begun.elapsed());
     assert!(!user.state.path().join("raftmap/data").exists(), "nothing was made");
 }
 

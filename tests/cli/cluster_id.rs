@@ -2,10 +2,8 @@
 
 use std::io::Write;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
 
-use support::{Alone, Running};
-use support::{DEADLINE, Ended, raftmap, run};
+use support::{Alone, Ended, Running, TIMEOUT, eventually_blocking, raftmap, run};
 
 fn cluster_id(map: &Alone) -> String {
     map.call(&["put", "color", "green"]).code(0);
@@ -16,8 +14,8 @@ fn cluster_id(map: &Alone) -> String {
 #[test]
 fn an_import_ends_where_the_cluster_changes_and_a_watch_goes_on() {
     let Alone { node, address, dir } = Alone::start(&[]);
-    let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", "30s"]].concat());
-    let mut import = raftmap(&["import", "-", "--partial", "--servers", &address, "--timeout", "30s"]);
+    let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", TIMEOUT]].concat());
+    let mut import = raftmap(&["import", "-", "--partial", "--servers", &address, "--timeout", TIMEOUT]);
     let mut import =
         import.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut input = import.stdin.take().unwrap();
@@ -34,14 +32,10 @@ fn an_import_ends_where_the_cluster_changes_and_a_watch_goes_on() {
         "--servers",
         &address,
         "--timeout",
-        "30s",
+        TIMEOUT,
     ]));
     feed("old");
-    let begun = Instant::now();
-    while call(&["scan", "old"]).code(0).text().lines().count() < 256 {
-        assert!(begun.elapsed() < DEADLINE, "the first batch is not put");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually_blocking("the first batch", || call(&["scan", "old"]).code(0).text().lines().count() == 256);
     watch.says("old255");
     drop(node);
     let mut serve = raftmap(&["serve", "--id", "1", "--listen", &address]);
@@ -69,18 +63,18 @@ fn a_pinned_command_refuses_another_cluster_and_status_names_both() {
         &["backup", "--out", backup.to_str().unwrap()],
     ] {
         let mut command = raftmap(args);
-        command.args(["--servers", &other.address]).env("RAFTMAP_CLUSTER_ID", &id);
+        command.args(["--servers", &other.address, "--timeout", TIMEOUT]).env("RAFTMAP_CLUSTER_ID", &id);
         let refused = Ended::of(command.output().unwrap()).code(4);
         assert!(refused.stderr.contains(&format!("belongs to cluster {other_id}")), "{refused:?}");
     }
     let both = format!("{},{}", other.address, ours.address);
-    run(&["put", "color", "blue", "--servers", &both, "--cluster-id", &id]).code(0);
+    run(&["put", "color", "blue", "--servers", &both, "--timeout", TIMEOUT, "--cluster-id", &id]).code(0);
     assert_eq!(
         [&ours, &other].map(|map| map.call(&["get", "color"]).code(0).stdout),
         [&b"blue"[..], b"green"]
     );
     assert_eq!(ours.call(&["member", "list", "--json"]).code(0).json()["cluster_id"], id);
-    let status = run(&["status", "--servers", &both]).code(1);
+    let status = run(&["status", "--servers", &both, "--timeout", TIMEOUT]).code(1);
     assert!(
         [&id, &other_id, "different clusters"].iter().all(|part| status.text().contains(part)),
         "{status:?}"

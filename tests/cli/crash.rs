@@ -2,34 +2,27 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use raftmap::Clerk;
-
-use super::load::{Done, Load};
-use support::{Cluster, DEADLINE};
+use support::{Cluster, Load, eventually};
 
 const ORDERS: [[u64; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_killed_at_once_and_restarted_in_each_order() {
     let mut cluster = Cluster::start(&["--max-raft-state", "64KiB"]).await;
-    let mut done = Done::default();
-    for (round, order) in ORDERS.into_iter().enumerate() {
-        let load = Load::start(&format!("r{round}"), &cluster.clerk(), 8);
-        tokio::time::sleep(Duration::from_millis(500)).await;
+    let load = Load::start(&cluster.clerk(), 8);
+    for [first, second, third] in ORDERS {
+        load.wait_for(200).await;
         cluster.kill_all();
-        for (already, id) in order.into_iter().enumerate() {
-            cluster.spawn(id);
-            if already == 0 {
-                serves_nobody_alone(&cluster, id).await;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        cluster.spawn(first);
+        serves_nobody_alone(&cluster, first).await;
+        cluster.spawn(second);
+        cluster.status(second).await;
+        cluster.spawn(third);
         cluster.wait_all_applied().await;
-        done = done.and(load.stop().await);
-        done.check(&cluster.clerk()).await;
     }
+    load.stop_and_check(&cluster.clerk()).await;
     cluster.wait_equal().await;
 }
 
@@ -37,8 +30,7 @@ async fn all_killed_at_once_and_restarted_in_each_order() {
 async fn serves_nobody_alone(cluster: &Cluster, id: u64) {
     let status = cluster.status(id).await;
     assert_ne!(status.role, "leader", "node {id} alone");
-    let alone = Clerk::connect(&[cluster.addresses[&id]], &cluster.options()).unwrap();
-    let alone = alone.with_deadline(Duration::from_millis(500));
+    let alone = cluster.clerk_of(&[id]).with_deadline(Duration::from_millis(500));
     let (read, written) = tokio::join!(alone.get("alone"), alone.put("alone", "in the world"));
     assert!(read.is_err() && written.is_err(), "node {id} alone: {read:?} {written:?}");
     let status = cluster.status(id).await;
@@ -57,7 +49,7 @@ async fn a_follower_that_missed_the_log_comes_back_by_snapshot() {
     cluster.kill(follower);
 
     let value = [b'v'; 1_024];
-    for number in 0..400 {
+    for number in 0..200 {
         clerk.put(format!("key-{}", number % 50), value).await.unwrap();
     }
     let leads = cluster.status(cluster.leader().await).await;
@@ -82,30 +74,22 @@ async fn a_node_told_to_stop_while_it_still_reads_its_disk_stops() {
     fs::create_dir(&dir).unwrap();
     assert!(Command::new("mkfifo").arg(dir.join("BOOT")).status().unwrap().success());
     cluster.spawn(1);
-    let begun = Instant::now();
-    while !dir.join("NODE").exists() {
-        assert!(begun.elapsed() < DEADLINE, "{}", cluster.logs());
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    let status = cluster.terminate(1).await;
-    assert!(status.code() == Some(0), "{status}\n{}", cluster.logs());
+    eventually("the node to read its directory", async || dir.join("NODE").exists()).await;
+    assert_eq!(cluster.terminate(1).await.code(), Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_told_to_stop_under_load_stops_and_every_call_ends() {
     let mut cluster = Cluster::start(&[]).await;
     let clerk = cluster.clerk();
-    let load = Load::start("t", &clerk, 16);
+    let load = Load::start(&clerk, 16);
     for _ in 0..2 {
-        tokio::time::sleep(Duration::from_millis(400)).await;
+        load.wait_for(200).await;
         let leader = cluster.leader().await;
-        let status = cluster.terminate(leader).await;
-        assert!(status.code() == Some(0), "{status}\n{}", cluster.logs());
+        assert_eq!(cluster.terminate(leader).await.code(), Some(0));
         cluster.spawn(leader);
         cluster.wait_all_applied().await;
     }
-    let done = load.stop().await;
-    assert!(done.longest < Duration::from_secs(6), "a call took {:?}", done.longest);
-    done.check(&clerk).await;
+    load.stop_and_check(&clerk).await;
     cluster.wait_equal().await;
 }

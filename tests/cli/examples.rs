@@ -1,11 +1,12 @@
 //! The programs of `examples/`, and the commands that follow, beside a node alone.
 
 use serde_json::json;
-
-use support::{Alone, Program, Running, free_address, run};
+use support::{Alone, Program, Running, TIMEOUT, free_address, raftmap};
 
 /// A program of `examples/` that uses this node.
 fn example(map: &Alone, name: &str) -> Running {
+    // The examples have the default deadline, which the node's start could use up.
+    map.call(&["scan", "none"]).code(0);
     Running::start(Program::example(name).command().arg(&map.address))
 }
 
@@ -81,19 +82,15 @@ fn changes_are_printed_and_reads_are_chosen() {
     let first = map.call(&["watch", "w/", "--after", "0", "--limit", "1", "--json"]).code(0).json();
     assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
     assert!(map.call(&["status"]).text().contains("cluster version 3; the only voter may not fail"));
-    std::thread::scope(|scope| {
-        for op in ["add", "transfer", "follow", "lock"] {
-            let address = &map.address;
-            scope.spawn(move || {
-                run(&["bench", "--op", op, "--clients", "2", "--seconds", "3", "--servers", address]).code(0)
-            });
-        }
-    });
+    for op in ["add", "transfer", "follow", "lock"] {
+        // The exit code depends on whether an operation ended within that second: see tests/timed.
+        let measured = map.call(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--json"]).json();
+        assert_eq!((&measured["op"], &measured["errors"]), (&json!(op), &json!(0)), "{measured}");
+    }
 }
 
 #[test]
 fn a_change_of_members_that_takes_long_says_what_it_waits_for() {
-    let ended =
-        run(&["member", "remove", "2", "--timeout", "4s", "--servers", &free_address().to_string()]).code(4);
-    assert!(ended.stderr.contains("waiting for a majority to answer"), "{ended:?}");
+    let mut remove = raftmap(&["member", "remove", "2", "--timeout", TIMEOUT, "--servers"]);
+    Running::start(remove.arg(free_address().to_string())).says("waiting for a majority to answer");
 }

@@ -1,7 +1,6 @@
 //! `raftmap init` without certificates. Races, kills and refusals are in `tests/slow/init.rs`.
 
-use support::Running;
-use support::{free_address, raftmap, run};
+use support::{Running, TIMEOUT, free_address, raftmap, run};
 
 #[test]
 fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {
@@ -9,11 +8,11 @@ fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {
     let mut serve = raftmap(&["serve", "--id", "7", "--listen", &address, "--join", &address]);
     let node = Running::start(serve.arg("--dir").arg(dir.path().join("data")));
     node.says("to bootstrap a new one, run raftmap init");
-    let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", "30s"]].concat()).code(0);
+    let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", TIMEOUT]].concat()).code(0);
     let status = call(&["status"]);
     assert!(status.text().contains("waits for raftmap init"), "{status:?}");
 
-    let init = ["init", "--peers", &format!("7={address}")];
+    let init = ["init", "--peers", &format!("7={address}"), "--timeout", TIMEOUT];
     let first = run(&init).code(0);
     call(&["put", "color", "green"]);
     let before = call(&["status", "--json"]).json();

@@ -1,7 +1,7 @@
 //! The command as people use it: real processes, real disks, real QUIC. What is asked of it here: its words
 //! and exit codes, and that nothing acknowledged is lost whatever is done to its processes and files.
 //!
-//! These tests end within seconds. The longer ones are in `tests/slow`, which shares the helpers.
+//! These tests end within seconds. The longer ones are in `tests/slow`.
 
 #![allow(
     clippy::unwrap_used,
@@ -17,5 +17,4 @@ mod cluster_id;
 mod crash;
 mod examples;
 mod init;
-mod load;
 mod mapreduce;

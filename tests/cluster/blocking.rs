@@ -1,17 +1,24 @@
 //! The map without async and without a network, and its way into a cluster.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::errors::StartError;
 use raftmap::net::{Authority, ClusterId, Role};
 use raftmap::results::Event;
-use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, NodeOptions, free_addresses};
+use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, NodeOptions};
+use support::{DEADLINE, Member, eventually, eventually_blocking, free_address, free_addresses, node_config};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn open(dir: impl Into<std::path::PathBuf>) -> Map {
+    Map::open(dir).unwrap().with_deadline(DEADLINE)
+}
 
 #[test]
 fn threads_share_a_map_that_is_closed_by_its_last_handle() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open(dir.path()).unwrap().with_deadline(Duration::from_secs(30));
+    let map = open(dir.path());
     let count = |t: &raftmap::blocking::Attempt| {
         let old = t.get("count")?.map_or(0, |found| found.value.len());
         t.put("count", vec![0; old + 1]);
@@ -20,13 +27,13 @@ fn threads_share_a_map_that_is_closed_by_its_last_handle() {
     std::thread::scope(|scope| {
         (0..4).for_each(|_| _ = scope.spawn(|| (0..10).for_each(|_| map.transact(count).unwrap())))
     });
-    let lock = map.lease(Duration::from_secs(3_600)).unwrap().lock("job").unwrap();
+    let lock = map.lease(HOUR).unwrap().lock("job").unwrap();
     let mut pairs = map.pairs(Keys::all());
     drop(map);
     assert_eq!(pairs.next().unwrap().unwrap().value.len(), 40);
     drop((pairs, lock));
 
-    let map = Map::open(dir.path()).unwrap();
+    let map = open(dir.path());
     assert_eq!(map.len().unwrap(), 1, "the lock is released");
     let clone = map.clone();
     map.close().unwrap();
@@ -36,19 +43,18 @@ fn threads_share_a_map_that_is_closed_by_its_last_handle() {
 }
 
 #[test]
-fn leases_and_watches_go_on_between_calls() {
+fn mirrors_and_watches_go_on_between_calls() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open(dir.path()).unwrap();
-    let lease = map.lease(Duration::from_secs(2)).unwrap();
+    let map = open(dir.path());
+    let lease = map.lease(HOUR).unwrap();
     let (lock, mut watch) = (lease.lock("job").unwrap(), map.watch(Keys::prefix("w/"), None).unwrap());
     let mirror = map.mirror(Keys::prefix("w/")).unwrap();
     assert_eq!(watch.next_timeout(Duration::from_millis(10)).unwrap(), None);
     let version = map.put("w/a", "1").unwrap();
-    std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(mirror.view().len(), 1);
+    eventually_blocking("the mirror to follow", || mirror.view().len() == 1);
     assert_eq!(map.holder("job").unwrap().unwrap().version, lock.token());
     assert!(lease.lock_timeout("job", Duration::from_millis(50)).unwrap().is_none());
-    assert_eq!(map.count(Keys::prefix("job/")).unwrap(), 1, "the waiter has left");
+    eventually_blocking("the waiter to leave", || map.count(Keys::prefix("job/")).unwrap() == 1);
     assert!(matches!(watch.next(), Some(Ok(Event::Changes { index, .. })) if index == version));
 }
 
@@ -56,20 +62,20 @@ fn leases_and_watches_go_on_between_calls() {
 #[tokio::test]
 async fn blocking_calls_work_within_an_async_task() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open(dir.path()).unwrap();
+    let map = open(dir.path());
     (0..300).for_each(|_| assert!(map.get("key").unwrap().is_none()));
 }
 
 #[test]
 fn the_directory_becomes_the_first_member_of_a_cluster_with_certificates() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, addresses) = (|name: &str| dir.path().join(name), free_addresses(2).unwrap());
-    Map::open(path("1")).unwrap().put("color", "green").unwrap();
+    let (path, addresses) = (|name: &str| dir.path().join(name), free_addresses(2));
+    open(path("1")).put("color", "green").unwrap();
     let config = |authority: &Authority, id: u64, identity: &str| {
         authority.issue_to(&Role::Node(id), &path(identity)).unwrap();
         NodeConfig {
             identity: Some(path(identity)),
-            ..NodeConfig::new(id, path(&id.to_string()), addresses[&id])
+            ..node_config(id, path(&id.to_string()), addresses[&id])
         }
     };
     let refused = Map::start(config(&Authority::new().unwrap(), 1, "foreign")).unwrap_err();
@@ -78,17 +84,15 @@ fn the_directory_becomes_the_first_member_of_a_cluster_with_certificates() {
 
     let authority = Authority::named(ClusterId(log.0)).unwrap();
     let first = Map::start(config(&authority, 1, "node-1")).unwrap();
-    let second =
-        Map::start(NodeOptions::of(config(&authority, 2, "node-2")).join([addresses[&1].into()])).unwrap();
-    let client =
-        Map::connect(&[addresses[&2].into()], &ConnectOptions { identity: Some(path("node-2")) }).unwrap();
-    let begun = Instant::now();
-    while client.with_deadline(Duration::from_secs(30)).transfer_leadership(Some(2)).is_err() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", first.members());
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    assert_eq!(second.get_stale("color").unwrap().unwrap().value, "green");
-    second.transfer_leadership(Some(1)).unwrap();
+    let second = Map::start(NodeOptions::of(config(&authority, 2, "node-2")).join([addresses[&1].into()]))
+        .unwrap()
+        .with_deadline(DEADLINE);
+    let client = Map::connect(&[addresses[&2].into()], &ConnectOptions { identity: Some(path("node-2")) })
+        .unwrap()
+        .with_deadline(DEADLINE);
+    eventually_blocking("node 2 to lead", || client.transfer_leadership(Some(2)));
+    assert_eq!(second.get("color").unwrap().unwrap().value, "green");
+    eventually_blocking("node 1 to lead", || second.transfer_leadership(Some(1)));
     assert_eq!(client.get("color").unwrap().unwrap().value, "green");
 
     drop((client, first, second));
@@ -100,7 +104,7 @@ fn the_directory_becomes_the_first_member_of_a_cluster_with_certificates() {
 #[test]
 fn typed_maps_share_a_snapshot_whatever_their_prefixes() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open(dir.path()).unwrap();
+    let map = open(dir.path());
     let scores = map.within("game/").typed::<i32, String>("scores");
     [3, -1, 256].iter().for_each(|score| _ = scores.put(score, &score.to_string()).unwrap());
     let then = scores.at(&map.snapshot().unwrap());
@@ -117,34 +121,28 @@ fn typed_maps_share_a_snapshot_whatever_their_prefixes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_bound_of_a_node_without_a_network_grows_with_a_small_map() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path()).await.unwrap();
-    let (map, value) = (node.with_deadline(Duration::from_secs(60)), vec![7; 1 << 20]);
+    let (map, value) = (Member::open(dir.path()).await, vec![7; 1 << 20]);
     for number in 0..50 {
         map.put([b'a' + number % 16], &value).await.unwrap();
     }
-    let end = Instant::now() + Duration::from_secs(60);
-    // Eight times the snapshot of 16 MiB.
-    while node.node_status().await.unwrap().max_raft_state.map(|bound| bound >> 20) != Some(128) {
-        assert!(Instant::now() < end, "{:?}", node.node_status().await);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let bound = async || map.node.node_status().await.unwrap().max_raft_state.map(|bound| bound >> 20);
+    eventually("a bound of eight times the snapshot of 16 MiB", async || bound().await == Some(128)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_far_above_its_new_bound_is_compacted_and_writes_go_on() {
     const BOUND: u64 = 1 << 20;
-    let (dir, deadline) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
-    let node = Node::open(dir.path()).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let map = Member::open(dir.path()).await;
     for number in 0..20 {
-        node.with_deadline(deadline).put("key", vec![number; 400_000]).await.unwrap();
+        map.put("key", vec![number; 400_000]).await.unwrap();
     }
-    assert!(node.node_status().await.unwrap().raft_state_bytes > 7 * BOUND);
-    node.shutdown().await.unwrap();
+    assert!(map.node.node_status().await.unwrap().raft_state_bytes > 7 * BOUND);
+    map.node.shutdown().await.unwrap();
 
-    let config = NodeConfig::new(1, dir.path(), free_addresses(1).unwrap()[&1]);
-    let node = Node::start(NodeConfig { max_raft_state: Some(BOUND), ..config }).await.unwrap();
-    let map = node.with_deadline(deadline);
+    let config = node_config(1, dir.path(), free_address());
+    let map = Member::start(NodeConfig { max_raft_state: Some(BOUND), ..config }).await;
     map.put("other", "value").await.unwrap();
     assert_eq!(map.get("key").await.unwrap().unwrap().value, vec![19; 400_000]);
-    assert!(node.node_status().await.unwrap().raft_state_bytes < BOUND);
+    assert!(map.node.node_status().await.unwrap().raft_state_bytes < BOUND);
 }

@@ -6,25 +6,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::restore::{self, AcceptLostWrites};
-use raftmap::{
-    Clerk, ConnectOptions, Error, Event, Keys, Node, NodeConfig, NodeOptions, Transacted, Transaction,
-    free_addresses,
-};
-
-const PATIENCE: Duration = Duration::from_secs(30);
-
-async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap()
-}
+use raftmap::{Clerk, ConnectOptions, Error, Event, Keys, NodeOptions, Transacted, Transaction};
+use support::{DEADLINE, Member, eventually, finishes, free_addresses, node_config};
 
 fn connect(server: SocketAddr) -> Clerk {
-    Clerk::connect(&[server], &ConnectOptions::default()).unwrap().with_deadline(PATIENCE)
+    Clerk::connect(&[server], &ConnectOptions::default()).unwrap().with_deadline(DEADLINE)
 }
 
-async fn restored(source: &Path, dir: &Path, address: SocketAddr) -> Node {
-    let config = NodeConfig::new(1, dir, address);
+async fn restored(source: &Path, dir: &Path, address: SocketAddr) -> Member {
+    let config = node_config(1, dir, address);
     restore::look(&[source.into()]).unwrap().restore(&config.clone().into(), AcceptLostWrites).unwrap();
-    Node::start(config).await.unwrap()
+    Member::start(config).await
 }
 
 /// Sends one command to a Redis listener, and returns the first line of its reply.
@@ -37,20 +29,20 @@ fn redis(client: &mut BufReader<TcpStream>, words: &[&str]) -> String {
 /// Both restored clusters have the same era, and give out the same indexes, versions and lock tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_restore_from_one_source_is_a_gap_a_reload_and_a_lost_lock() {
-    let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2).unwrap());
+    let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
     let (path, address) = (|name| dir.path().join(name), addresses[&1]);
-    let source = Node::start(NodeConfig::new(1, path("source"), address)).await.unwrap();
-    let _done = source.with_deadline(PATIENCE).commit(Transaction::new().put("k/both", "0")).await.unwrap();
-    source.shutdown().await.unwrap();
+    let source = Member::start(node_config(1, path("source"), address)).await;
+    let _done = source.commit(Transaction::new().put("k/both", "0")).await.unwrap();
+    source.node.shutdown().await.unwrap();
 
     // The second cluster has the longer log before the client meets it, so no index gives it away.
     let second = restored(&path("source"), &path("second"), addresses[&2]).await;
     let mut version = 0;
     for _ in 0..20 {
-        version = second.with_deadline(PATIENCE).put("k/second", "2").await.unwrap();
+        version = second.put("k/second", "2").await.unwrap();
     }
     let second_id = second.cluster_id().unwrap();
-    second.shutdown().await.unwrap();
+    second.node.shutdown().await.unwrap();
 
     let first = restored(&path("source"), &path("first"), address).await;
     let map = connect(address);
@@ -58,7 +50,7 @@ async fn a_second_restore_from_one_source_is_a_gap_a_reload_and_a_lost_lock() {
     batch.put("k/first", "1").await.unwrap();
     let first_id = map.cluster_id().unwrap();
     let pinned = Clerk::connect_pinned(&[address.into()], &ConnectOptions::default(), first_id).unwrap();
-    pinned.with_deadline(PATIENCE).get("k/first").await.unwrap().unwrap();
+    pinned.with_deadline(DEADLINE).get("k/first").await.unwrap().unwrap();
     let lease = map.lease(ttl).await.unwrap();
     let lock = lease.lock("job").await.unwrap();
     let mut watch = map.watch(Keys::prefix("k/"), None).await.unwrap();
@@ -68,53 +60,54 @@ async fn a_second_restore_from_one_source_is_a_gap_a_reload_and_a_lost_lock() {
     let listener = raftmap::redis::listen(&map, &anywhere).await.unwrap();
     let mut client = BufReader::new(TcpStream::connect(listener.address()).unwrap());
     assert_eq!(redis(&mut client, &["WATCH", "k/both"]), "+OK");
-    first.shutdown().await.unwrap();
-    let _second = Node::start(NodeConfig::new(1, path("second"), address)).await.unwrap();
+    first.node.shutdown().await.unwrap();
+    let _second = Member::start(node_config(1, path("second"), address)).await;
 
-    let event = soon(watch.next()).await.unwrap();
+    let event = finishes(watch.next()).await.unwrap();
     assert!(matches!(event, Event::Gap { until, .. } if until >= version), "{event:?}");
-    assert!(matches!(soon(strict.next()).await, Err(Error::ClusterChanged)));
+    assert!(matches!(finishes(strict.next()).await, Err(Error::ClusterChanged)));
     assert_eq!(map.cluster_id(), Some(second_id));
-    let changes = soon(follower.changed()).await.unwrap().changes;
+    let changes = finishes(follower.changed()).await.unwrap().changes;
     let changes: Vec<_> = changes.iter().map(|change| (&change.key[..], change.now.is_some())).collect();
     assert_eq!(changes, [(&b"k/first"[..], false), (b"k/second", true)]);
-    soon(lock.lost()).await;
+    finishes(lock.lost()).await;
     let guarded = map.commit(Transaction::new().when(lock.held()).put("k/guarded", "1")).await;
     assert!(matches!(guarded, Ok(Transacted::Unmet { .. })), "{guarded:?}");
     assert!(matches!(lock.release().await, Err(Error::ClusterChanged)));
     assert!(matches!(batch.put("k/first", "1").await, Err(Error::ClusterChanged)));
     let replies = [&["MULTI"][..], &["SET", "k/both", "1"], &["EXEC"]].map(|words| redis(&mut client, words));
     assert_eq!(replies, ["+OK", "+QUEUED", "*-1"], "the watched version is another cluster's");
-    let refused = pinned.with_deadline(PATIENCE).put("k/first", "1").await.unwrap_err().to_string();
+    let refused = pinned.with_deadline(DEADLINE).put("k/first", "1").await.unwrap_err().to_string();
     assert!(refused.contains(&format!("belongs to cluster {second_id}")), "{refused}");
 
     // The lease, the watch and the client go on in the new cluster.
-    soon(lease.lock("job")).await.unwrap().release().await.unwrap();
+    finishes(lease.lock("job")).await.unwrap().release().await.unwrap();
     let version = map.put("k/later", "3").await.unwrap();
-    assert!(matches!(soon(watch.next()).await.unwrap(), Event::Changes { index, .. } if index == version));
+    assert!(
+        matches!(finishes(watch.next()).await.unwrap(), Event::Changes { index, .. } if index == version)
+    );
     follower.reached(version).await.unwrap();
     assert_eq!(follower.view().len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_an_empty_node_learns_the_id_before_the_first_answer() {
-    let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2).unwrap());
-    let config = |id: u64| NodeConfig::new(id, dir.path().join(id.to_string()), addresses[&id]);
+    let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
+    let config = |id: u64| node_config(id, dir.path().join(id.to_string()), addresses[&id]);
     let joins = NodeOptions::of(config(2)).join([addresses[&1].into()]).without_vote();
-    let empty = Node::start(joins).await.unwrap();
+    let empty = Member::start(joins).await;
     let map = connect(addresses[&2]);
     let hasty = map.with_deadline(Duration::from_millis(100));
-    soon(async { while !matches!(hasty.get_stale("color").await, Err(Error::NoLeader)) {} }).await;
-    assert_eq!(map.cluster_id(), None);
-
-    let leader = Node::start(config(1)).await.unwrap();
-    let version = leader.with_deadline(PATIENCE).put("color", "green").await.unwrap();
-    soon(async {
-        while empty.node_status().await.unwrap().applied.0 < version {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    eventually("the empty node to answer", async || {
+        matches!(hasty.get_stale("color").await, Err(Error::NoLeader))
     })
     .await;
+    assert_eq!(map.cluster_id(), None);
+
+    let leader = Member::start(config(1)).await;
+    let version = leader.put("color", "green").await.unwrap();
+    eventually("the write to arrive", async || empty.node.node_status().await.unwrap().applied.0 >= version)
+        .await;
     map.get_stale("color").await.unwrap().unwrap();
     assert!(leader.cluster_id().is_some());
     assert_eq!([map.cluster_id(), empty.cluster_id()], [leader.cluster_id(); 2]);

@@ -4,18 +4,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::admin::{self, InitError, Initialized};
-use raftmap::{Address, BootstrapState, ConnectOptions, Node, NodeConfig, NodeOptions};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use raftmap::{Address, BootstrapState, ConnectOptions, NodeOptions};
+use support::{DEADLINE, Member, eventually, free_address, node_config};
 
 fn members(count: u64) -> Vec<(u64, Address)> {
-    (1..=count).map(|id| (id, raftmap::free_addresses(1).unwrap()[&1].into())).collect()
+    (1..=count).map(|id| (id, free_address().into())).collect()
 }
 
-async fn start(dir: &Path, id: u64, members: &[(u64, Address)]) -> Node {
+async fn start(dir: &Path, id: u64, members: &[(u64, Address)]) -> Member {
     let listen = members[id as usize - 1].1.socket().unwrap();
-    let options = NodeOptions::of(NodeConfig::new(id, dir.join(id.to_string()), listen));
-    Node::start(options.join(members.iter().map(|(_, address)| address.clone()))).await.unwrap()
+    let options = NodeOptions::of(node_config(id, dir.join(id.to_string()), listen));
+    Member::start(options.join(members.iter().map(|(_, address)| address.clone()))).await
 }
 
 async fn init(members: &[(u64, Address)], timeout: Duration) -> Result<Initialized, InitError> {
@@ -23,11 +22,11 @@ async fn init(members: &[(u64, Address)], timeout: Duration) -> Result<Initializ
 }
 
 async fn state((_, address): &(u64, Address)) -> BootstrapState {
-    admin::cluster_info(address.socket().unwrap(), &ConnectOptions::default(), PATIENCE).await.unwrap().state
+    admin::cluster_info(address.socket().unwrap(), &ConnectOptions::default(), DEADLINE).await.unwrap().state
 }
 
-async fn cluster_version(node: &Node) -> u64 {
-    node.metrics().await.unwrap().counters["raft_cluster_version"]
+async fn cluster_version(member: &Member) -> u64 {
+    member.node.metrics().await.unwrap().counters["raft_cluster_version"]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,13 +35,12 @@ async fn init_needs_every_node_under_its_id_and_may_be_raced_and_repeated() {
     let (one, _two) = (start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await);
     let early = init(&members, Duration::from_millis(700)).await;
     assert!(matches!(early, Err(InitError::NotReady(_))), "{early:?}");
-    let swapped = init(&[(1, members[1].1.clone()), (2, members[0].1.clone())], PATIENCE).await;
+    let swapped = init(&[(1, members[1].1.clone()), (2, members[0].1.clone())], DEADLINE).await;
     assert!(matches!(swapped, Err(InitError::Refused(_))), "{swapped:?}");
     assert_eq!([state(&members[0]).await, state(&members[1]).await], [BootstrapState::AwaitsInit; 2]);
 
     let three = start(dir.path(), 3, &members).await;
-    let begun = std::time::Instant::now();
-    let (first, second) = tokio::join!(init(&members, PATIENCE), init(&members, PATIENCE));
+    let (first, second) = tokio::join!(init(&members, DEADLINE), init(&members, DEADLINE));
     let (first, second) = (first.unwrap(), second.unwrap());
     assert!(
         first.cluster_id == second.cluster_id && !(first.created && second.created),
@@ -50,11 +48,9 @@ async fn init_needs_every_node_under_its_id_and_may_be_raced_and_repeated() {
     );
     assert_eq!(one.members().await.map(|members| (members.voters(), members.level)).unwrap(), (3, 2));
     three.put("color", "green").await.unwrap();
-    while cluster_version(&one).await < 3 {
-        assert!(begun.elapsed() < PATIENCE / 2, "a new cluster waits for no rollback");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    let again = init(&members, PATIENCE).await.unwrap();
+    // An upgraded cluster would wait for longer than the deadline, to allow a rollback.
+    eventually("the newest cluster version", async || cluster_version(&one).await == 3).await;
+    let again = init(&members, DEADLINE).await.unwrap();
     assert_eq!((again.cluster_id, again.created), (first.cluster_id, false));
     assert_eq!(one.get("color").await.unwrap().unwrap().value, "green");
 }
@@ -63,24 +59,21 @@ async fn init_needs_every_node_under_its_id_and_may_be_raced_and_repeated() {
 async fn a_cancelled_init_is_finished_by_the_nodes() {
     let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
     let nodes = [start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await];
-    let has_begun = async {
-        while state(&members[0]).await == BootstrapState::AwaitsInit {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
+    let has_begun =
+        eventually("the bootstrap", async || state(&members[0]).await != BootstrapState::AwaitsInit);
     tokio::select! {
-        ended = init(&members, PATIENCE) => assert!(ended.is_ok(), "{ended:?}"),
+        ended = init(&members, DEADLINE) => assert!(ended.is_ok(), "{ended:?}"),
         () = has_begun => {}
     }
-    nodes[1].wait_ready(PATIENCE).await.unwrap();
+    nodes[1].ready().await;
     nodes[1].put("color", "green").await.unwrap();
     assert_eq!(nodes[0].members().await.unwrap().voters(), 2);
-    assert!(!init(&members, PATIENCE).await.unwrap().created);
+    assert!(!init(&members, DEADLINE).await.unwrap().created);
 }
 
 #[tokio::test]
 async fn a_list_that_is_wrong_in_itself_is_refused_at_once() {
-    let check = async |members: &[(u64, Address)], words: &str| match init(members, PATIENCE).await {
+    let check = async |members: &[(u64, Address)], words: &str| match init(members, DEADLINE).await {
         Err(InitError::Members(why)) => assert!(why.contains(words), "{why}"),
         other => panic!("{other:?}"),
     };
@@ -95,10 +88,10 @@ async fn a_list_that_is_wrong_in_itself_is_refused_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_keeps_to_the_protocol_of_its_most_limited_member() {
     let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
-    let config = NodeConfig::new(2, dir.path().join("2"), members[1].1.socket().unwrap());
+    let config = node_config(2, dir.path().join("2"), members[1].1.socket().unwrap());
     let limited =
         NodeOptions::of(config).max_protocol(2).join(members.iter().map(|(_, address)| address.clone()));
-    let (one, _two) = (start(dir.path(), 1, &members).await, Node::start(limited).await.unwrap());
-    init(&members, PATIENCE).await.unwrap();
+    let (one, _two) = (start(dir.path(), 1, &members).await, Member::start(limited).await);
+    init(&members, DEADLINE).await.unwrap();
     assert_eq!((one.members().await.unwrap().voters(), cluster_version(&one).await), (2, 2));
 }

@@ -2,11 +2,12 @@
 
 use std::error::Error;
 
+use support::{Nodes, eventually};
+
 #[tokio::test(flavor = "multi_thread")]
 async fn each_pair_has_its_own_version_and_a_repeated_key_its_last_value() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    let nodes = raftmap::local_cluster(3, dir.path()).await?;
-    for node in &nodes {
+    let nodes = Nodes::start(3).await;
+    for node in nodes.running.values() {
         let pairs = (0..1_500).map(|number| (format!("key/{}", number % 700), number.to_string()));
         let mut versions = node.put_many(pairs).await?;
         let found = node.get("key/5").await?.ok_or("absent")?;
@@ -20,8 +21,8 @@ async fn each_pair_has_its_own_version_and_a_repeated_key_its_last_value() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_pair_ends_the_call_and_every_outcome_is_told() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    let nodes = Nodes::start(1).await;
+    let map = &nodes[1];
     let error = map.put_many([("a", "1"), ("", "2"), ("c", "3")]).await.err().ok_or("an empty key")?;
     assert!(matches!(error.results[..], [Ok(_), Err(raftmap::Error::TooLarge(_))]), "{error:?}");
     assert_eq!((error.failed, map.len().await?), (1, 1));
@@ -33,18 +34,22 @@ async fn a_refused_pair_ends_the_call_and_every_outcome_is_told() -> Result<(), 
 async fn concurrent_writes_share_entries_unless_a_member_is_limited_to_protocol_2()
 -> Result<(), Box<dyn Error>> {
     for (protocol, bytes_per_write) in [(2, 164..250), (3, 110..140)] {
-        let (dir, listen) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
-        let options =
-            raftmap::NodeOptions::of(raftmap::NodeConfig::new(1, dir.path(), listen)).max_protocol(protocol);
-        let node = raftmap::Node::start(options.clone()).await?;
+        let mut nodes = Nodes::prepare(1);
+        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
+        let node = &nodes[1];
+        let counter = async |name: &str| node.node.metrics().await.unwrap().counters[name];
         node.add("needs cluster version 2", 1).await?;
         assert_eq!(node.members().await?.level, 2, "released programs wait for exactly that");
-        assert_eq!(node.metrics().await?.counters["raft_cluster_version"], u64::from(protocol));
+        eventually("the cluster version", async || {
+            counter("raft_cluster_version").await == u64::from(protocol)
+        })
+        .await;
         let versions = node.put_many((0..4_000).map(|number| (format!("key/{number:04}"), [7; 100]))).await?;
-        let written = node.metrics().await?.counters["log_bytes"] / 4_000;
+        let written = counter("log_bytes").await / 4_000;
         assert!(bytes_per_write.contains(&written), "{written} bytes a write with protocol {protocol}");
-        node.crash();
-        let node = raftmap::Node::start(options).await?;
+        nodes.crash(1);
+        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
+        let node = &nodes[1];
         for number in [0, 1, 2_345, 3_999] {
             assert_eq!(
                 node.get(format!("key/{number:04}")).await?.ok_or("absent")?.version,

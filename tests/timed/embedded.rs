@@ -1,1 +1,122 @@
-//! Bounds on time: embedded.
+//! Leases, transactions, connections and restarts of nodes in this process.
+
+use std::net::UdpSocket;
+use std::time::{Duration, Instant};
+
+use raftmap::blocking::Map;
+use raftmap::{Clerk, Error, Keys};
+use support::{Member, Nodes, WAIT_UNIT, eventually, pause, pause_blocking, stays_pending};
+use tokio::task::JoinSet;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_and_a_claim_outlive_their_ttl_and_no_watch_sees_the_renewals() {
+    let (nodes, ttl) = (Nodes::start(3).await, Duration::from_secs(2));
+    let lease = nodes[1].lease(ttl).await.unwrap();
+    let (lock, claim) = (lease.lock("job").await.unwrap(), lease.claim("shard", "a").await.unwrap().unwrap());
+    let mut changes = nodes[2].watch(Keys::all(), None).await.unwrap();
+    stays_pending(2 * ttl, changes.next()).await;
+    assert!(lock.is_held() && claim.is_held());
+}
+
+#[test]
+fn a_blocking_map_renews_its_leases_between_calls() {
+    let (dir, ttl) = (tempfile::tempdir().unwrap(), Duration::from_secs(2));
+    let map = Map::open(dir.path()).unwrap();
+    let lock = map.lease(ttl).unwrap().lock("job").unwrap();
+    pause_blocking(2 * ttl);
+    assert_eq!(map.holder("job").unwrap().unwrap().version, lock.token());
+}
+
+/// A majority is gone for longer than the lease: the holder cannot know, and says so in time. Nothing has expired when the
+/// others are back. etcd#5571: a holder that waits to be told.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_ends_no_life_and_a_holder_does_not_rely_on_it() {
+    let (mut nodes, ttl) = (Nodes::start(3).await, Duration::from_secs(6));
+    let map = Clerk::clone(&nodes[1]);
+    let lock = map.lease(ttl).await.unwrap().lock("job").await.unwrap();
+    map.put_for("page", "x", ttl).await.unwrap();
+    [2, 3].into_iter().for_each(|id| nodes.crash(id));
+    let cut = Instant::now();
+    lock.lost().await;
+    assert!(cut.elapsed() < ttl, "{:?}", cut.elapsed());
+    pause(ttl / 2).await;
+    for id in [2, 3] {
+        nodes.spawn(id).await;
+    }
+    // A leader that counted the outage would remove the key before this write.
+    map.put("later", "").await.unwrap();
+    assert!(map.get("page").await.unwrap().is_some());
+}
+
+/// Each attempt spoils its own commit. The last one must leave its commit enough time, or the outcome would be unknown.
+#[tokio::test(flavor = "multi_thread")]
+async fn contended_transactions_give_up_before_their_deadline() {
+    let (nodes, mut calls) = (Nodes::start(1).await, JoinSet::new());
+    for _ in 0..8 {
+        let map = nodes.clerk();
+        calls.spawn(async move {
+            let (brief, map) = (map.with_deadline(Duration::from_secs(3)), &map);
+            let spoiled = |t: raftmap::Attempt| async move {
+                t.get("hot").await?;
+                map.add("hot", 1).await?;
+                t.put("done", "");
+                Ok::<_, Error>(())
+            };
+            brief.transact(spoiled).await
+        });
+    }
+    for ended in calls.join_all().await {
+        assert!(matches!(ended, Err(Error::Contended)), "{ended:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dials_of_a_silent_address_back_off() {
+    const DIALS: u32 = 8;
+    let mut nodes = Nodes::prepare(3);
+    let _silent = UdpSocket::bind(nodes.address(3)).unwrap();
+    for id in [1, 2] {
+        nodes.spawn_with(id, |options| options.wait_unit(WAIT_UNIT)).await;
+    }
+    // The third is the only one that the second dials.
+    let dials = || nodes[2].node.net_stats().unwrap().dials_failed;
+    let (before, begun) = (dials(), Instant::now());
+    eventually("further dials", async || dials() >= before + u64::from(DIALS)).await;
+    // Each waits for an answer, and behind all but the first few is at least half of the longest pause.
+    let (limits, took) = (raftmap::net::Limits::default(), begun.elapsed());
+    let least = limits.handshake * DIALS + limits.backoff_max / 2 * (DIALS - 4);
+    assert!(took >= least, "{DIALS} dials within {took:?}, not {least:?}");
+}
+
+/// A crashed or dropped node can only release its port while the next start waits.
+#[tokio::test]
+async fn a_restart_on_a_runtime_of_one_thread_does_not_wait_for_the_port() {
+    let nodes = Nodes::prepare(1);
+    let mut quickest = [Duration::MAX; 3];
+    for life in 0..12 {
+        let begun = Instant::now();
+        let member = Member::start(nodes.configs[&1].clone()).await;
+        quickest[life % 3] = quickest[life % 3].min(begun.elapsed());
+        member.put("life", life.to_string()).await.unwrap();
+        match life % 3 {
+            0 => member.node.crash(),
+            1 => drop(member),
+            _ => member.node.shutdown().await.unwrap(),
+        }
+    }
+    let [after_shutdown, after_crash, after_drop] = quickest;
+    assert!(after_crash.min(after_drop) < after_shutdown + Duration::from_millis(125), "{quickest:?}");
+}
+
+#[tokio::test]
+async fn clerks_that_start_at_once_share_their_handshakes() {
+    let (nodes, mut calls) = (Nodes::start(1).await, JoinSet::new());
+    for _ in 0..16 {
+        let clerk = nodes.clerk();
+        calls.spawn(async move { clerk.get("k").await.map(|_| clerk) });
+    }
+    assert!(calls.join_all().await.iter().all(Result::is_ok));
+    // Usually two.
+    let connections = nodes[1].node.metrics().await.unwrap().counters["net_client_connections"];
+    assert!(connections <= 8, "{connections}");
+}

@@ -18,4 +18,5 @@ mod embedded;
 mod hostile;
 mod members;
 mod nodes;
+mod serve;
 mod transport;

@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use raftmap::storage::random::SplitMix64;
-use raftmap::{Attempt, Condition, Error, Keys, Node, Pair, Transaction};
+use raftmap::{Attempt, Condition, Error, Keys, Pair, Transaction};
+use support::{DEADLINE, Member, Nodes, eventually, pause};
 
-use super::following::Cluster;
-
-const HOUR: Duration = Duration::from_secs(3_600);
+use super::HOUR;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_lock_fences_an_attempt_and_a_conflict_repeats_it() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path()).await.unwrap();
+    let node = Member::open(dir.path()).await;
     let map = &node.within("app/");
     let lock = map.lease(HOUR).await.unwrap().lock("job").await.unwrap();
     let (held, mut runs) = (&lock.held(), 0);
@@ -72,7 +71,7 @@ fn draw(random: &mut SplitMix64, t: &Attempt, plain: Transaction) -> Transaction
 #[tokio::test(flavor = "multi_thread")]
 async fn an_attempt_does_and_sees_what_the_same_steps_do_in_a_plain_transaction() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path()).await.unwrap();
+    let node = Member::open(dir.path()).await;
     let (one, other) = (node.within("one/"), node.within("other/"));
     let state = async |map: &raftmap::Clerk| {
         let found = map.get_with_ttl(["a", "b", "c"]).await.unwrap().into_iter();
@@ -100,18 +99,17 @@ async fn an_attempt_does_and_sees_what_the_same_steps_do_in_a_plain_transaction(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resolving_client_returns_the_result_of_a_write_that_outlasts_its_deadline() {
-    let mut cluster = Cluster::of(2).await;
-    let clerk = cluster.clerk();
-    clerk.put("count", "0").await.unwrap();
-    let impatient = clerk.with_deadline(Duration::from_millis(200));
-    let follower = 3 - cluster.nodes[&1].leader().unwrap();
-    cluster.crash(follower);
-    let resolving = impatient.resolving(Duration::from_secs(60));
+    let mut cluster = Nodes::pair_with_lasting_leader().await;
+    let (clerk, deadline) = (cluster[1].with_deadline(DEADLINE), Duration::from_secs(5));
+    let version = clerk.put("count", "0").await.unwrap();
+    cluster.crash(2);
+    let resolving = clerk.with_deadline(deadline).resolving(DEADLINE);
     let transacted =
         resolving.transact(|t| async move { Ok::<_, Error>((t.add("count", 1), "its value").1) });
     let restart = async {
-        tokio::time::sleep(Duration::from_millis(600)).await;
-        cluster.start(follower).await;
+        eventually("the write", async || cluster[1].node.node_status().await.unwrap().last.0 > version).await;
+        pause(deadline).await;
+        cluster.spawn(2).await;
     };
     let (transacted, ()) = tokio::join!(transacted, restart);
     assert_eq!(transacted.unwrap(), "its value");

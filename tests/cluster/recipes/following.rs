@@ -1,58 +1,16 @@
 //! Followers and watches over real connections. Numbers are those of others' bug reports.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap::{
-    Clerk, ConnectOptions, Error, Event, Keys, Node, NodeConfig, Reads, Scan, Transaction, free_addresses,
-};
-use tempfile::TempDir;
+use raftmap::{Clerk, Error, Event, Keys, Reads, Scan, Transaction};
+use support::{Nodes, finishes};
 
-const PATIENCE: Duration = Duration::from_secs(30);
-
-pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap()
-}
-
-/// Nodes that can be started again.
-pub(crate) struct Cluster {
-    pub(crate) nodes: BTreeMap<u64, Node>,
-    addresses: BTreeMap<u64, SocketAddr>,
-    dir: TempDir,
-}
-
-impl Cluster {
-    pub(crate) async fn of(count: u64) -> Self {
-        let (addresses, dir) = (free_addresses(count).unwrap(), tempfile::tempdir().unwrap());
-        let mut cluster = Self { nodes: BTreeMap::new(), addresses, dir };
-        for id in 1..=count {
-            cluster.start(id).await;
-        }
-        let _done = cluster.clerk().commit(Transaction::new()).await.unwrap();
-        cluster
-    }
-
-    pub(crate) async fn start(&mut self, id: u64) {
-        let mut config = NodeConfig::new(id, self.dir.path().join(id.to_string()), self.addresses[&id]);
-        config.peers = self.addresses.clone();
-        self.nodes.insert(id, Node::start(config).await.unwrap());
-    }
-
-    pub(crate) fn crash(&mut self, id: u64) {
-        self.nodes.remove(&id).unwrap().crash();
-    }
-
-    pub(crate) fn clerk(&self) -> Clerk {
-        let servers: Vec<_> = self.addresses.values().copied().collect();
-        Clerk::connect(&servers, &ConnectOptions::default()).unwrap().with_deadline(PATIENCE)
-    }
-}
+use super::HOUR;
 
 /// nats.rs#1596, nats.go#1094: watches that never came back. python-etcd3#729, etcd#13661: a transaction in pieces.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_missed_or_doubled_while_each_member_crashes() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Nodes::start(3).await;
     let (map, keys) = (cluster.clerk(), Keys::prefix("w/"));
     let mut watches = Vec::new();
     for reads in [Reads::Newest, Reads::Own] {
@@ -65,11 +23,13 @@ async fn nothing_is_missed_or_doubled_while_each_member_crashes() {
         write().await;
         cluster.crash(id);
         write().await;
-        cluster.start(id).await;
+        cluster.spawn(id).await;
     }
     for watch in &mut watches {
         for count in 1..=6 {
-            let Event::Changes { changes, .. } = soon(watch.next()).await.unwrap() else { panic!("a gap") };
+            let Event::Changes { changes, .. } = finishes(watch.next()).await.unwrap() else {
+                panic!("a gap")
+            };
             let values: Vec<_> = changes.into_iter().map(|change| change.now.unwrap().value).collect();
             assert_eq!(values, [count.to_string(), format!("-{count}")]);
         }
@@ -83,8 +43,8 @@ async fn nothing_is_missed_or_doubled_while_each_member_crashes() {
 /// etcd#17529: a watch that nobody reads holds nobody up.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_many_pages_is_of_one_state_and_a_sleeping_watch_is_told_its_gap() {
-    let cluster = Cluster::of(1).await;
-    let (map, large) = (cluster.nodes[&1].with_deadline(PATIENCE), vec![7; 700_000]);
+    let cluster = Nodes::start(1).await;
+    let (map, large) = (Clerk::clone(&cluster[1]), vec![7; 700_000]);
     let mut sleeping = map.watch(Keys::prefix("m/"), None).await.unwrap();
     let mut versions = Vec::new();
     for number in 0..50 {
@@ -102,7 +62,7 @@ async fn a_copy_of_many_pages_is_of_one_state_and_a_sleeping_watch_is_told_its_g
 
     let mut gaps = 0;
     while let Some(&next) = versions.first() {
-        match soon(sleeping.next()).await.unwrap() {
+        match finishes(sleeping.next()).await.unwrap() {
             Event::Changes { index, .. } => assert_eq!(index, versions.remove(0)),
             Event::Gap { after, until } => {
                 assert!(after < next);
@@ -117,31 +77,31 @@ async fn a_copy_of_many_pages_is_of_one_state_and_a_sleeping_watch_is_told_its_g
 /// redis#7413: events that come when somebody looks.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expiry_is_told_unasked_and_a_watch_ends_with_its_only_node() {
-    let mut cluster = Cluster::of(1).await;
-    let map = cluster.nodes[&1].with_deadline(PATIENCE);
+    let mut cluster = Nodes::start(1).await;
+    let map = Clerk::clone(&cluster[1]);
     let version = map.put_for("brief", "", Duration::from_millis(50)).await.unwrap();
     let mut watch = map.watch(Keys::prefix("b"), Some(version)).await.unwrap();
-    let Event::Changes { changes, .. } = soon(watch.next()).await.unwrap() else { panic!("a gap") };
+    let Event::Changes { changes, .. } = finishes(watch.next()).await.unwrap() else { panic!("a gap") };
     assert!(changes[0].expired && changes[0].now.is_none());
     assert!(matches!(map.watch(Keys::prefix([0; 70_000]), None).await, Err(Error::TooLarge(_))));
-    cluster.nodes.remove(&1).unwrap().shutdown().await.unwrap();
-    assert!(soon(watch.next()).await.is_err());
+    cluster.shutdown(1).await;
+    assert!(finishes(watch.next()).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clerk_within_a_prefix_sees_and_touches_nothing_else() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let (own, all) = (map.within("a").within([0xFF]), Keys::Range { start: "".into(), end: None });
     let _done = map.commit(Transaction::new().put("a", "before").put("b", "behind")).await.unwrap();
     let mut follower = own.mirror(all.clone()).await.unwrap();
     own.put("k", "1").await.unwrap();
-    assert_eq!(soon(follower.changed()).await.unwrap().changes[0].key, "k");
+    assert_eq!(finishes(follower.changed()).await.unwrap().changes[0].key, "k");
     assert_eq!((own.add("k", 1).await.unwrap(), own.len().await.unwrap()), (2, 1));
     assert_eq!(own.scan(Scan::prefix("")).await.unwrap().pairs[0].key, "k");
     assert_eq!(own.get_many(["k"]).await.unwrap().1, [map.get(b"a\xFFk").await.unwrap()]);
     assert!(own.put("", "").await.is_err() && own.add("", 1).await.is_err());
-    let _lock = own.lease(PATIENCE).await.unwrap().lock("l").await.unwrap();
+    let _lock = own.lease(HOUR).await.unwrap().lock("l").await.unwrap();
     assert!(map.holder(b"a\xFFl").await.unwrap().is_some());
     let _done = own.commit(Transaction::new().clear(all)).await.unwrap();
     assert_eq!(map.len().await.unwrap(), 2);
@@ -150,15 +110,19 @@ async fn a_clerk_within_a_prefix_sees_and_touches_nothing_else() {
 /// tikv#964: no clock but the reader's own decides.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_a_majority_answers_what_it_can_vouch_for() {
-    let mut cluster = Cluster::of(2).await;
-    let map = cluster.nodes[&1].with_deadline(PATIENCE);
+    let mut cluster = Nodes::start(2).await;
+    let map = Clerk::clone(&cluster[1]);
     map.put("k", "v").await.unwrap();
-    cluster.nodes[&1].wait_ready(PATIENCE).await.unwrap();
+    cluster[1].ready().await;
     cluster.crash(2);
-    let answers =
-        async |reads| map.with_deadline(Duration::from_secs(1)).with_reads(reads).get("k").await.is_ok();
-    assert!(!answers(Reads::Newest).await && !answers(Reads::Within(Duration::from_millis(500))).await);
-    assert!(answers(Reads::Own).await && answers(Reads::Within(PATIENCE)).await && answers(Reads::Any).await);
+    let brief = map.with_deadline(Duration::from_secs(1));
+    // The first of these takes its whole deadline, so the last confirmation is then too old for the second.
+    for reads in [Reads::Newest, Reads::Within(Duration::from_millis(500))] {
+        assert!(brief.with_reads(reads).get("k").await.is_err(), "{reads:?}");
+    }
+    for reads in [Reads::Own, Reads::Within(HOUR), Reads::Any] {
+        assert!(map.with_reads(reads).get("k").await.unwrap().is_some(), "{reads:?}");
+    }
     map.saw(map.seen() + 100);
-    assert!(!answers(Reads::Own).await);
+    assert!(brief.with_reads(Reads::Own).get("k").await.is_err());
 }

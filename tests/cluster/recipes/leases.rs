@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use super::following::{Cluster, soon};
+use support::{Nodes, eventually, finishes, stays_pending};
+
+use super::HOUR;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_claim_outlives_its_ttl_and_is_lost_to_another_write() {
-    let cluster = Cluster::of(1).await;
+async fn a_claim_is_exclusive_and_is_lost_to_another_write() {
+    let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
-    let lease = cluster.nodes[&1].lease(Duration::from_secs(2)).await.unwrap();
+    let lease = cluster[1].lease(HOUR).await.unwrap();
     let claim = lease.claim("shard", "a").await.unwrap().unwrap();
-    let mut changes = map.watch(raftmap::Keys::prefix("shard"), None).await.unwrap();
-    assert!(tokio::time::timeout(Duration::from_secs(3), changes.next()).await.is_err());
     assert!(lease.claim("shard", "b").await.unwrap().is_none());
     assert_eq!(map.get("shard").await.unwrap().unwrap().version, claim.token());
 
     let replaced = lease.claim("other", "a").await.unwrap().unwrap();
     map.put("other", "b").await.unwrap();
-    soon(replaced.lost()).await;
+    finishes(replaced.lost()).await;
     assert!(!replaced.is_held());
     replaced.release().await.unwrap();
     assert_eq!(map.get("other").await.unwrap().unwrap().value, "b");
@@ -25,22 +25,23 @@ async fn a_claim_outlives_its_ttl_and_is_lost_to_another_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observer_follows_the_holder_across_a_crash_and_ignores_waiters() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Nodes::start(3).await;
     let map = cluster.clerk();
-    let lease = map.lease(Duration::from_secs(60)).await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
     let mut election = cluster.clerk().observe("primary").await.unwrap();
     let first = lease.campaign("primary", "a").await.unwrap();
-    assert_eq!(soon(election.changed()).await.unwrap().unwrap().version, first.token());
+    assert_eq!(finishes(election.changed()).await.unwrap().unwrap().version, first.token());
 
     let second = tokio::spawn(async move { lease.campaign("primary", "b").await.unwrap() });
-    assert!(tokio::time::timeout(Duration::from_millis(300), election.changed()).await.is_err());
+    eventually("the waiter", async || map.count(raftmap::Keys::prefix("primary/")).await.unwrap() == 2).await;
+    stays_pending(Duration::from_millis(300), election.changed()).await;
     let handover = async {
-        cluster.crash(cluster.nodes[&1].leader().unwrap());
+        cluster.crash(cluster.leader().await);
         first.release().await.unwrap();
         second.await.unwrap()
     };
-    let (holder, second) = soon(async { tokio::join!(election.changed(), handover) }).await;
+    let (holder, second) = finishes(async { tokio::join!(election.changed(), handover) }).await;
     assert_eq!(holder.unwrap().unwrap().value, "b");
     second.release().await.unwrap();
-    assert_eq!((soon(election.changed()).await.unwrap(), election.holder()), (None, None));
+    assert_eq!((finishes(election.changed()).await.unwrap(), election.holder()), (None, None));
 }

@@ -4,20 +4,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raftmap::{Clerk, Error, Keys, Pair, Scan, Transacted, Transaction};
+use support::{DEADLINE, Nodes, eventually, finishes};
 
-use super::following::{Cluster, soon};
-
-const TTL: Duration = Duration::from_secs(20);
+use super::HOUR;
 
 /// Waits until so many stand in the line of `l`.
 async fn line(map: &Clerk, length: usize) -> Vec<Pair> {
-    soon(async {
-        loop {
-            match map.scan(Scan::prefix("l/")).await.unwrap().pairs {
-                line if line.len() == length => return line,
-                _ => tokio::time::sleep(Duration::from_millis(5)).await,
-            }
-        }
+    eventually(&format!("a line of {length}"), async || {
+        let line = map.scan(Scan::prefix("l/")).await.unwrap().pairs;
+        if line.len() == length { Ok(line) } else { Err(line) }
     })
     .await
 }
@@ -26,14 +21,14 @@ async fn line(map: &Clerk, length: usize) -> Vec<Pair> {
 /// etcd#11457, olric#113: a holder that does not know yet.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_has_lost_its_key_neither_holds_nor_harms() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
-    let lease = map.lease(TTL).await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
     let first = lease.lock("l").await.unwrap();
     let waiter = tokio::spawn(async move { lease.lock("l").await.unwrap() });
     let before = line(&map, 2).await;
     let _done = map.commit(Transaction::new().clear(Keys::prefix("l/"))).await.unwrap();
-    let second = soon(waiter).await.unwrap();
+    let second = finishes(waiter).await.unwrap();
     assert!(second.token() > before[1].version, "it holds by a key that is gone");
     let late = map.commit(Transaction::new().when(first.held()).put("data", "")).await.unwrap();
     assert!(matches!(late, Transacted::Unmet { .. }));
@@ -43,8 +38,8 @@ async fn who_has_lost_its_key_neither_holds_nor_harms() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_permit_is_passed_on_by_whichever_holder_leaves() {
-    let cluster = Cluster::of(1).await;
-    let lease = cluster.clerk().lease(TTL).await.unwrap();
+    let cluster = Nodes::start(1).await;
+    let lease = cluster.clerk().lease(HOUR).await.unwrap();
     let mut held = vec![lease.permit("l", 2).await.unwrap(), lease.permit("l", 2).await.unwrap()];
     for leaves in [1, 0] {
         let lease = lease.clone();
@@ -52,28 +47,28 @@ async fn a_permit_is_passed_on_by_whichever_holder_leaves() {
         line(&cluster.clerk(), 3).await;
         assert!(!waiter.is_finished());
         held.remove(leaves).release().await.unwrap();
-        held.push(soon(waiter).await.unwrap());
+        held.push(finishes(waiter).await.unwrap());
     }
 }
 
 /// etcd#18424, etcd#14890: retried under a new number. CURATOR-315, CURATOR-79: an orphan in the line.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_has_lost_its_answer_counts_once() {
-    let mut cluster = Cluster::of(2).await;
-    let leader = cluster.clerk().members().await.unwrap().leader.unwrap();
-    let map = cluster.nodes[&leader].with_deadline(Duration::from_secs(2));
-    let (lease, runs) = (map.lease(TTL).await.unwrap(), AtomicU32::new(0));
-    cluster.nodes.remove(&(3 - leader));
+    let mut cluster = Nodes::pair_with_lasting_leader().await;
+    cluster[1].put("opens the session", "").await.unwrap();
+    let map = cluster[1].with_deadline(Duration::from_secs(5));
+    let (lease, runs) = (map.lease(HOUR).await.unwrap(), AtomicU32::new(0));
+    cluster.crash(2);
     let lock = tokio::spawn(async move { lease.lock("l").await });
     let body = |t: raftmap::Attempt| {
         t.put("runs", (runs.fetch_add(1, Ordering::Relaxed) + 1).to_string());
         async { Ok::<_, Error>(()) }
     };
     let ended = map.transact(body).await;
-    cluster.start(3 - leader).await;
+    cluster.spawn(2).await;
     let Err(Error::Unknown(pending)) = ended else { panic!("{ended:?}") };
-    assert!(matches!(pending.transacted(TTL).await.unwrap(), Transacted::Done { .. }));
-    let (lock, map) = (soon(lock).await.unwrap().unwrap(), cluster.clerk());
+    assert!(matches!(pending.transacted(DEADLINE).await.unwrap(), Transacted::Done { .. }));
+    let (lock, map) = (finishes(lock).await.unwrap().unwrap(), cluster.clerk());
     assert_eq!((runs.into_inner(), map.get("runs").await.unwrap().unwrap().value), (1, "1".into()));
     assert_eq!(line(&map, 1).await[0].version, lock.token());
 }
@@ -81,7 +76,7 @@ async fn what_has_lost_its_answer_counts_once() {
 /// hazelcast#15405, kubernetes#65497: what a dead process held stays for ever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_registration_comes_back_while_its_process_lives_and_goes_with_it() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let (map, ttl) = (cluster.clerk(), Duration::from_secs(1));
     let process = tokio::runtime::Runtime::new().unwrap();
     let own = {
@@ -99,13 +94,13 @@ async fn a_registration_comes_back_while_its_process_lives_and_goes_with_it() {
     assert_eq!(line(&map, 1).await[0].value, "here");
     process.shutdown_background();
     line(&map, 0).await;
-    soon(map.lease(TTL).await.unwrap().lock("job")).await.unwrap();
+    finishes(map.lease(HOUR).await.unwrap().lock("job")).await.unwrap();
 }
 
 /// etcd#7826, pachyderm#2237: 128 steps are too few.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_has_1024_steps_and_one_more_changes_nothing() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let steps = |count| (0..count).fold(Transaction::new(), |all, key: u16| all.put(key.to_be_bytes(), ""));
     assert!(matches!(map.commit(steps(1_025)).await, Err(Error::TooLarge(_))));
@@ -116,39 +111,49 @@ async fn a_transaction_has_1024_steps_and_one_more_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_gives_back_all_that_it_has() {
-    let cluster = Cluster::of(1).await;
-    let lease = cluster.clerk().lease(TTL).await.unwrap();
+    let cluster = Nodes::start(1).await;
+    let lease = cluster.clerk().lease(HOUR).await.unwrap();
     let locks = [lease.lock("a").await.unwrap(), lease.lock("b").await.unwrap()];
     lease.release_all().await.unwrap();
     assert_eq!(cluster.clerk().len().await.unwrap(), 0);
-    soon(locks[0].lost()).await;
+    finishes(locks[0].lost()).await;
 }
 
 /// kubernetes#64539: a renewal for each key.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_renews_its_keys_together() {
-    let cluster = Cluster::of(1).await;
-    let (map, ttl) = (cluster.clerk(), Duration::from_secs(4));
-    let (lease, mut held) = (map.lease(ttl).await.unwrap(), Vec::new());
-    for name in 0..40 {
-        held.push(lease.lock(name.to_string()).await.unwrap());
+    let cluster = Nodes::start(1).await;
+    let map = cluster.clerk();
+    // The first renewal comes after a quarter of it.
+    let lease = map.lease(Duration::from_secs(40)).await.unwrap();
+    let names = Vec::from_iter((0..40).map(|name| name.to_string()));
+    let mut held = Vec::new();
+    for name in &names {
+        held.push(lease.claim(name, "").await.unwrap().unwrap());
     }
     let before = map.put("clock", "").await.unwrap();
-    tokio::time::sleep(ttl).await;
+    let mut last = vec![Duration::MAX; names.len()];
+    let all_renewed = async || {
+        let found = map.get_with_ttl(&names).await.unwrap().into_iter();
+        let left = Vec::from_iter(found.map(|found| found.unwrap().left.unwrap()));
+        std::mem::replace(&mut last, left.clone()).iter().zip(&left).all(|(last, left)| left > last)
+    };
+    eventually("one renewal of all keys", all_renewed).await;
     let entries = map.put("clock", "").await.unwrap() - before;
     assert!(entries < 40, "{entries} entries");
-    assert_eq!(map.len().await.unwrap(), 41);
+    let versions = map.get_many(&names).await.unwrap().1.into_iter().map(|found| found.unwrap().version);
+    assert!(versions.eq(held.iter().map(|claim| claim.token())), "a renewal has changed a version");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_gives_up_before_its_first_answer_leaves_no_key() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
-    let lease = map.lease(TTL).await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
     let mut lock = Box::pin(lease.lock("l"));
     std::future::poll_fn(|context| std::task::Poll::Ready(lock.as_mut().poll(context).is_ready())).await;
     drop(lock);
     map.put("later", "").await.unwrap();
     lease.release_all().await.unwrap();
-    tokio::time::timeout(TTL / 2, line(&map, 0)).await.unwrap();
+    line(&map, 0).await;
 }

@@ -10,20 +10,23 @@ mod typed;
 
 use std::time::Duration;
 
-use raftmap::{Attempt, Error, Keys, Scan, Transacted, Transaction, Versioned, local_cluster};
+use raftmap::{Attempt, Clerk, Error, Keys, Scan, Transacted, Transaction, Versioned};
+use support::{Nodes, finishes, pause, stays_pending};
+
+/// A TTL that neither runs out nor is renewed during a test.
+const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Money moves between accounts, and seats are taken, by many at once. etcd#7383: stretches cannot be read there.
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_at_once_are_as_if_they_came_one_after_the_other() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = local_cluster(3, dir.path()).await.unwrap();
-    let map = nodes[0].with_deadline(Duration::from_secs(30));
+    let nodes = Nodes::start(3).await;
+    let map = &nodes[3];
     for account in ACCOUNTS {
         map.put(account, "100").await.unwrap();
     }
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..6 {
-        let map = nodes[task % 3].with_deadline(Duration::from_secs(30));
+        let map = Clerk::clone(&nodes[task as u64 % 3 + 1]);
         tasks.spawn(async move {
             for turn in 0..10 {
                 let (from, to) = (ACCOUNTS[(task + turn) % 3], ACCOUNTS[(task + turn + 1) % 3]);
@@ -59,18 +62,17 @@ async fn transactions_at_once_are_as_if_they_came_one_after_the_other() {
 /// becomes of the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_has_one_holder_at_a_time_in_the_order_of_their_coming() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = local_cluster(3, dir.path()).await.unwrap();
+    let nodes = Nodes::start(3).await;
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..5 {
-        let map = nodes[task % 3].with_deadline(Duration::from_secs(30));
+        let map = Clerk::clone(&nodes[task as u64 % 3 + 1]);
         tasks.spawn(async move {
-            let lease = map.lease(Duration::from_secs(10)).await.unwrap();
+            let lease = map.lease(HOUR).await.unwrap();
             let mut tokens = Vec::new();
             for _ in 0..3 {
                 let lock = lease.lock("counter").await.unwrap();
                 let count = number(map.get("count").await.unwrap().as_ref());
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                pause(Duration::from_millis(5)).await;
                 let put = Transaction::new().when(lock.held()).put("count", (count + 1).to_string());
                 assert!(matches!(map.commit(put).await.unwrap(), Transacted::Done { .. }));
                 tokens.push(lock.token());
@@ -80,11 +82,11 @@ async fn a_lock_has_one_holder_at_a_time_in_the_order_of_their_coming() {
         });
     }
     tasks.join_all().await;
-    let map = &nodes[0];
+    let map = &nodes[3];
     assert_eq!(number(map.get("count").await.unwrap().as_ref()), 15);
     assert!(map.holder("counter").await.unwrap().is_none());
     // One lock's name may begin another's.
-    let lease = map.lease(Duration::from_secs(10)).await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
     let inner = lease.lock("counter/eu").await.unwrap();
     assert!(map.holder("counter").await.unwrap().is_none());
     assert!(lease.try_lock("counter").await.unwrap().is_some());
@@ -92,20 +94,16 @@ async fn a_lock_has_one_holder_at_a_time_in_the_order_of_their_coming() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_renewed_until_its_key_is_gone_and_permits_are_counted() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = local_cluster(3, dir.path()).await.unwrap();
-    let ttl = Duration::from_secs(3);
-    let (mine, other) = (nodes[1].lease(ttl).await.unwrap(), nodes[2].lease(ttl).await.unwrap());
+async fn a_lock_is_held_until_its_key_is_gone_and_permits_are_counted() {
+    let nodes = Nodes::start(3).await;
+    let (mine, other) = (nodes[1].lease(HOUR).await.unwrap(), nodes[2].lease(HOUR).await.unwrap());
     let lock = mine.try_lock("job").await.unwrap().unwrap();
     assert!(other.try_lock("job").await.unwrap().is_none());
-    tokio::time::sleep(ttl + ttl / 2).await;
-    assert!(other.try_lock("job").await.unwrap().is_none(), "it is renewed");
 
     // Somebody removes its key: the holder learns it, and nothing is stored under the lock any more.
-    let page = nodes[0].scan(Scan::prefix("job/")).await.unwrap();
-    nodes[0].delete(&page.pairs[0].key).await.unwrap();
-    tokio::time::timeout(ttl, lock.lost()).await.unwrap();
+    let page = nodes[3].scan(Scan::prefix("job/")).await.unwrap();
+    nodes[3].delete(&page.pairs[0].key).await.unwrap();
+    finishes(lock.lost()).await;
     let late = Transaction::new().when(lock.held()).put("report", "late");
     assert!(matches!(nodes[1].commit(late).await.unwrap(), Transacted::Unmet { .. }));
 
@@ -113,31 +111,9 @@ async fn a_lock_is_renewed_until_its_key_is_gone_and_permits_are_counted() {
     let _second = mine.permit("pool", 2).await.unwrap();
     let third = mine.permit("pool", 2);
     tokio::pin!(third);
-    assert!(tokio::time::timeout(Duration::from_millis(300), &mut third).await.is_err(), "two hold it");
+    stays_pending(Duration::from_millis(300), &mut third).await;
     drop(first);
-    third.await.unwrap();
-}
-
-/// A majority is gone for longer than the lease: the holder cannot know, and says so in time. Nobody else gets the lock
-/// meanwhile, and nothing has ended when the others are back. etcd#5571: a holder that waits to be told.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_outage_ends_no_life_and_a_holder_does_not_rely_on_it() {
-    let mut cluster = following::Cluster::of(3).await;
-    let (map, ttl) = (cluster.nodes[&1].with_deadline(Duration::from_secs(30)), Duration::from_secs(6));
-    let lease = map.lease(ttl).await.unwrap();
-    let lock = lease.lock("job").await.unwrap();
-    map.put_for("page", "x", ttl).await.unwrap();
-    [2, 3].into_iter().for_each(|id| cluster.crash(id));
-    let cut = std::time::Instant::now();
-    lock.lost().await;
-    assert!(cut.elapsed() < ttl, "{:?}", cut.elapsed());
-    tokio::time::sleep(ttl / 2).await;
-    for id in [2, 3] {
-        cluster.start(id).await;
-    }
-    // A leader that counted the outage would remove the key before this write.
-    map.put("later", "").await.unwrap();
-    assert!(map.get("page").await.unwrap().is_some());
+    finishes(third).await.unwrap();
 }
 
 const ACCOUNTS: [&str; 3] = ["alice", "bob", "carol"];

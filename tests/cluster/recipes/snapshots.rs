@@ -1,22 +1,19 @@
 //! Read snapshots and streams of pairs, over real connections.
 
-use std::time::Duration;
-
-use raftmap::{Error, Keys, Node, Pair, Reads};
-
-use super::following::{Cluster, soon};
+use raftmap::{Error, Keys, Pair, Reads};
+use support::{Member, Nodes, eventually};
 
 fn keys(pairs: Vec<Pair>) -> Vec<String> {
     pairs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into()).collect()
 }
 
-async fn held(node: &Node) -> u64 {
-    node.metrics().await.unwrap().counters["map_read_snapshots_now"]
+async fn held(member: &Member) -> u64 {
+    member.node.metrics().await.unwrap().counters["map_read_snapshots_now"]
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_pages_show_one_state_in_both_directions() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Nodes::start(3).await;
     let (whole, all): (_, Vec<_>) =
         (cluster.clerk(), (0..700).map(|number| format!("{number:03}")).collect());
     whole.put_many([("a", "before the prefix"), ("c", "after it")]).await.unwrap();
@@ -43,27 +40,22 @@ async fn all_pages_show_one_state_in_both_directions() {
     assert!(matches!(snapshot.get_many((0..1_025).map(|_| "k")).await, Err(Error::TooLarge(_))));
 
     drop(snapshot);
-    for node in cluster.nodes.values() {
-        soon(async {
-            while held(node).await > 0 {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await;
+    for node in cluster.running.values() {
+        eventually("the snapshot to be released", async || held(node).await == 0).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_stays_with_its_member_and_ends_with_it() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Nodes::start(3).await;
     let map = cluster.clerk();
     map.put("key", "old").await.unwrap();
     let snapshot = map.snapshot().await.unwrap();
     let mut holder = 0;
-    for (id, node) in &cluster.nodes {
+    for (id, node) in &cluster.running {
         holder += id * held(node).await;
     }
-    map.transfer_leadership(Some(holder % 3 + 1)).await.unwrap();
+    eventually("another leader", async || map.transfer_leadership(Some(holder % 3 + 1)).await).await;
     map.put("key", "new").await.unwrap();
     assert_eq!(snapshot.get("key").await.unwrap().unwrap().value, "old");
 
@@ -73,19 +65,18 @@ async fn a_snapshot_stays_with_its_member_and_ends_with_it() {
     assert!(pairs.next().await.is_none());
 
     // A member's own snapshot needs no quorum.
-    let (_, survivor) = cluster.nodes.pop_first().unwrap();
-    cluster.nodes.clear();
+    let (_, survivor) = cluster.running.pop_first().unwrap();
+    cluster.running.clear();
     let own = survivor.with_reads(Reads::Any).snapshot().await.unwrap();
     assert_eq!(own.count(Keys::all()).await.unwrap(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_keeps_too_much_memory_expires() {
-    let dir = tempfile::tempdir().unwrap();
-    let config = raftmap::NodeConfig::new(1, dir.path(), raftmap::free_addresses(1).unwrap()[&1]);
+    let mut nodes = Nodes::prepare(1);
     // A thirty-second of that is for read snapshots.
-    let map = Node::start(raftmap::NodeOptions::of(config).memory(128 << 20)).await.unwrap();
-    let map = map.with_deadline(Duration::from_secs(30));
+    nodes.spawn_with(1, |options| options.memory(128 << 20)).await;
+    let map = &nodes[1];
     let write = async |keys: std::ops::Range<u8>| {
         map.put_many(keys.map(|key| ([key], vec![key; 1 << 20]))).await.unwrap()
     };
@@ -100,8 +91,8 @@ async fn a_snapshot_that_keeps_too_much_memory_expires() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_count_goes_on_over_several_requests() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::open(dir.path()).await.unwrap();
-    let map = node.within("p/").with_deadline(Duration::from_secs(30));
+    let node = Member::open(dir.path()).await;
+    let map = node.within("p/");
     for thousand in 0..51_u8 {
         let pairs = (0..1_000_u16).map(|number| [&[thousand][..], &number.to_be_bytes()].concat());
         map.apply(pairs.fold(raftmap::Transaction::new(), |all, key| all.put(key, ""))).await.unwrap();

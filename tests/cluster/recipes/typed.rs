@@ -3,8 +3,7 @@
 use futures_core::Stream;
 use raftmap::TypedError;
 use serde::{Deserialize, Serialize};
-
-use super::following::{Cluster, soon};
+use support::{Nodes, finishes};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Reading {
@@ -13,7 +12,7 @@ struct Reading {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let (readings, counts) = (&map.typed::<i32, Reading>("r"), &map.typed::<String, i64>("r0"));
     let mut follower = readings.mirror().await.unwrap();
@@ -26,11 +25,11 @@ async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
     let keys = |pairs: Vec<(i32, Reading)>| pairs.into_iter().map(|(key, _)| key).collect::<Vec<_>>();
     assert_eq!(keys(readings.range(.., 9).await.unwrap()), [-1, 3, 256]);
     assert_eq!(keys(readings.range(0..=256, 1).await.unwrap()), [3]);
-    assert_eq!(soon(follower.changed()).await.unwrap().len(), 3);
+    assert_eq!(finishes(follower.changed()).await.unwrap().len(), 3);
     assert_eq!(keys(follower.range(..=3).unwrap()), [-1, 3]);
     readings.delete(&256).await.unwrap();
     let next = std::future::poll_fn(|context| std::pin::Pin::new(&mut follower).poll_next(context));
-    let gone = soon(next).await.unwrap().unwrap().remove(0).unwrap();
+    let gone = finishes(next).await.unwrap().unwrap().remove(0).unwrap();
     assert_eq!((gone.key, gone.now), (256, None));
 
     assert!(matches!(readings.put(&3, &Reading { degrees: f64::NAN }).await, Err(TypedError::Value { .. })));
@@ -43,7 +42,7 @@ async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_float_that_json_lacks_is_refused_wherever_it_stands() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let limits = cluster.clerk().typed::<u8, Vec<Option<f32>>>("limits");
     for number in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         assert!(matches!(limits.put(&1, &vec![None, Some(number)]).await, Err(TypedError::Value { .. })));
@@ -53,7 +52,7 @@ async fn a_float_that_json_lacks_is_refused_wherever_it_stands() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn maps_within_prefixes_keep_them_in_a_shared_transaction() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let [ada, bob] = &["ada/", "bob/"].map(|tenant| map.within(tenant).typed::<u8, i64>("cash"));
     ada.put(&1, &100).await.unwrap();

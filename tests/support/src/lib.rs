@@ -14,6 +14,7 @@
 )]
 
 mod command;
+mod load;
 mod nodes;
 mod operator;
 mod ports;
@@ -23,6 +24,7 @@ mod running;
 mod wait;
 
 pub use self::command::{Ended, raftmap, run};
+pub use self::load::Load;
 pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
 pub use self::operator::{ALL, Gate, Init, PAST_BOOTSTRAP, files};
 pub use self::ports::{free_address, free_addresses};

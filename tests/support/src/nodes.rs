@@ -6,7 +6,7 @@ use std::ops::{Deref, Index};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap::{Clerk, ConnectOptions, Node, NodeConfig, NodeOptions, Timing};
+use raftmap::{Clerk, ConnectOptions, Members, Node, NodeConfig, NodeOptions, Timing};
 use tempfile::TempDir;
 
 use crate::{DEADLINE, eventually, free_addresses};
@@ -36,6 +36,11 @@ pub struct Member {
 impl Member {
     pub async fn start(options: impl Into<NodeOptions>) -> Self {
         Node::start(options).await.unwrap().into()
+    }
+
+    /// As `Node::open`: without a network.
+    pub async fn open(dir: impl Into<PathBuf>) -> Self {
+        Node::open(dir.into()).await.unwrap().into()
     }
 
     /// Waits until the node has applied all that was committed before this call.
@@ -77,6 +82,21 @@ impl Nodes {
         let mut nodes = Self::prepare(count);
         nodes.configs.values_mut().for_each(adjust);
         nodes.spawn_all().await;
+        nodes
+    }
+
+    /// Two voters, of which node 1 goes on leading and accepting writes while node 2 is down: its election timeout is an hour.
+    pub async fn pair_with_lasting_leader() -> Self {
+        let (mut nodes, hour) = (Self::prepare(2), Duration::from_secs(3_600));
+        for config in nodes.configs.values_mut() {
+            config.peers.clear();
+            (config.timing.election_min, config.timing.election_max) = (hour, 2 * hour);
+        }
+        nodes.spawn(1).await;
+        let first = nodes.address(1);
+        nodes.spawn_with(2, |options| options.join([first.into()])).await;
+        let both_vote = |members: &Members| members.voters() == 2 && members.waits_for.is_none();
+        eventually("two voters", async || both_vote(&nodes[1].members().await.unwrap())).await;
         nodes
     }
 

@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::sync::Mutex;
 
-/// Below the ephemeral ports, and below those that `raftmap torture` and `local_cluster` take.
-const PORTS: Range<u16> = 6_400..16_384;
+/// Above a node's default port, and below the ephemeral ports and those that `raftmap torture` and `local_cluster` take.
+const PORTS: Range<u16> = 7_296..16_384;
 /// A process reserves a block of so many ports by listening on the first.
 const BLOCK: usize = 64;
 
@@ -20,18 +20,22 @@ static RESERVED: Mutex<Reserved> = Mutex::new(Reserved { blocks: Vec::new(), unu
 /// An address that no other test gets, in this process or in another.
 pub fn free_address() -> SocketAddr {
     let mut reserved = RESERVED.lock().unwrap();
-    loop {
-        let Some(port) = reserved.unused.next() else {
-            let listen = |first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?));
-            let (first, block) = PORTS.step_by(BLOCK).find_map(listen).expect("all test ports are reserved");
-            reserved.blocks.push(block);
-            reserved.unused = first + 1..first + BLOCK as u16;
-            continue;
-        };
-        if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) {
-            return socket.local_addr().unwrap();
-        }
+    if reserved.unused.is_empty() {
+        let (listener, unused) = PORTS.step_by(BLOCK).find_map(reserve).expect("all test ports are taken");
+        reserved.blocks.push(listener);
+        reserved.unused = unused;
     }
+    (Ipv4Addr::LOCALHOST, reserved.unused.next().unwrap()).into()
+}
+
+/// Reserves the block that begins at `first`, unless another program uses one of its ports.
+fn reserve(first: u16) -> Option<(TcpListener, Range<u16>)> {
+    let (listener, ports) =
+        (TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?, first + 1..first + BLOCK as u16);
+    ports
+        .clone()
+        .all(|port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
+        .then_some((listener, ports))
 }
 
 /// Node ids from 1, each with a [`free_address`].
