@@ -5,6 +5,7 @@
 #![allow(clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends there")]
 
 mod absent;
+mod clocks;
 mod faults;
 mod pages;
 mod rules;
@@ -127,6 +128,25 @@ fn nothing_asks_for_the_date() {
 }
 
 #[test]
+fn only_the_timed_suite_reads_a_clock() {
+    holds(clocks::in_suites);
+}
+
+/// The lock file lists a package's dev-dependencies with the others.
+#[test]
+fn a_unit_test_builds_no_package_that_depends_on_its_library() {
+    let mut packages = include_str!("../../Cargo.lock").split("[[package]]");
+    let mut own_dependencies = |name: &str| {
+        let package = packages.find(|package| package.contains(&format!("name = \"{name}\""))).expect(name);
+        Vec::from_iter(
+            package.lines().filter_map(|line| line.strip_prefix(" \"raftmap")?.strip_suffix("\",")),
+        )
+    };
+    assert_eq!(own_dependencies("raftmap"), ["-net", "-storage"]);
+    assert_eq!(own_dependencies("raftmap-net"), [""; 0]);
+}
+
+#[test]
 fn no_path_comes_from_the_network() {
     holds(absent::paths);
 }
@@ -185,6 +205,7 @@ fn what_the_pages_name_is_there() {
 #[test]
 fn every_suite_runs_in_a_tier() {
     none(tiers::left_out(&files()));
+    none(tiers::scripts_left_out(&files()));
 }
 
 /// A released version keeps its number for good, so the manifest has the one that the changelog is still adding to.

@@ -22,6 +22,24 @@ pub(crate) fn left_out(files: &[File]) -> Vec<String> {
     lost.map(|name| format!("no tier runs the tests of `{name}`")).collect()
 }
 
+/// The scripts `.ci/NAME` and `tests/NAME/run` that no step of the two tiers runs.
+pub(crate) fn scripts_left_out(files: &[File]) -> Vec<String> {
+    let tiers = files.iter().filter(|(path, _)| path == ".ci/run" || path == ".ci/full");
+    let lines = Vec::from_iter(tiers.flat_map(|(_, script)| script.lines()).map(str::trim_start));
+    let is_run = |path: &str| {
+        let runs = |line: &&str| line.starts_with("step ") && !line.contains("shellcheck");
+        let tool = path.strip_prefix("tests/").and_then(|rest| rest.strip_suffix("/run"));
+        lines.iter().copied().filter(runs).any(|line| line.split(' ').any(|word| word == path))
+            || tool.is_some_and(|tool| lines.contains(&format!("{tool}() {{ with_tools {tool}; }}").as_str()))
+    };
+    let is_script = |path: &str| {
+        let is_part = path.strip_prefix(".ci/").is_some_and(|name| !["run", "full", "steps"].contains(&name));
+        is_part || path.starts_with("tests/") && path.ends_with("/run")
+    };
+    let lost = files.iter().map(|(path, _)| path).filter(|path| is_script(path) && !is_run(path));
+    lost.map(|path| format!("no tier runs `{path}`")).collect()
+}
+
 /// A comment runs nothing, and neither does a line that only builds or lints.
 fn runs_tests(line: &str) -> bool {
     line.trim_start().starts_with("tests ")
@@ -61,4 +79,14 @@ fn planted_tests_of_tools_and_docs_without_a_tier_are_found() {
     assert_eq!(check("tests/sim/src/a.rs", "#[test]"), 1);
     assert_eq!(check("Cargo.toml", "\n[[example]]\nname = \"a\"\ntest = true\n"), 1);
     assert_eq!(check("Cargo.toml", "\n[lib]\ndoctest = false\n"), 1);
+}
+
+#[test]
+fn a_planted_script_without_a_tier_is_found() {
+    let check = |script: &str| {
+        let files = [(".ci/full", script), (".ci/miri", ""), ("tests/faults/run", "")];
+        scripts_left_out(&files.map(|(path, text)| (path.into(), text.into()))).len()
+    };
+    assert_eq!(check("step \"Miri\" .ci/miri\nfaults() { with_tools faults; }"), 0);
+    assert_eq!(check("step \"shellcheck\" shellcheck .ci/miri\n# step tests/faults/run"), 2);
 }
