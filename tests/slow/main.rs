@@ -49,4 +49,5 @@ mod tolerance;
 mod torture;
 mod transactions;
 mod transfer;
+mod transport;
 mod tutorial;

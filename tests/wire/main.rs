@@ -12,7 +12,6 @@ mod bare;
 mod clients;
 mod endpoints;
 mod hostile;
-mod hosts;
 mod identity;
 mod initials;
 mod links;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use raftmap_net::Authority;
 
-use crate::endpoints::{Plan, any_port, free_addr, node, runtime};
+use super::endpoints::{Plan, any_port, free_addr, node, runtime};
 
 /// Runs itself once more where a file of its own stands in for the system's list of hosts.
 #[test]
@@ -20,7 +20,7 @@ fn a_name_that_leads_elsewhere_is_followed() {
         let probe = apart("true");
         let works = probe.as_ref().is_ok_and(|ended| ended.status.success());
         assert!(works, "this test needs `unshare --map-root-user --mount`: {probe:?}");
-        let ended = apart("\"$0\" --exact hosts::a_name_that_leads_elsewhere_is_followed").unwrap();
+        let ended = apart("\"$0\" --exact transport::hosts::a_name_that_leads_elsewhere_is_followed").unwrap();
         return assert!(String::from_utf8_lossy(&ended.stdout).contains("ok. 1 passed"), "{ended:?}");
     };
     let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_addr().port());
