@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quinn::{Connection, RecvStream, SendStream};
+use quinn::{Connection, RecvStream, SendStream, WriteError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
@@ -226,7 +226,11 @@ async fn send_body(
             biased;
             // Any response before the end of the body is a refusal: the rest need not be sent.
             answer = answers.next() => return Err(refusal(&answer?)),
-            written = timed(stall, send.write_chunk(chunk)) => written?.map_err(StreamError::from)?,
+            written = timed(stall, send.write_chunk(chunk)) => match written? {
+                // A receiver that refuses stops the stream first, so its reason may still be on the way.
+                Err(WriteError::Stopped(_)) => return Err(refusal(&timed(stall, answers.next()).await??)),
+                written => written.map_err(StreamError::from)?,
+            },
         }
         report(SnapshotReport::Progress { sent });
         let pause = share.as_mut().map_or(Duration::ZERO, |share| share.sent(Instant::now(), length));
