@@ -1,12 +1,12 @@
-//! Hostile peers against whole nodes: strangers who should not come in, and a member whose certificate is
-//! sound but who says what no member would. During each attack no thread and no task panics, the heap grows
-//! by less than 64 MiB (the attackers' included: they are in this process), nobody is elected, writes go on,
-//! and every node hears of them within the time after which a follower would ask for votes.
+//! Hostile peers against whole nodes: strangers, clients that misbehave, and a member whose certificate is sound but who says
+//! what no member would. During each attack no thread and no task panics, the heap grows by less than 64 MiB (the attackers'
+//! included: they are in this process), and writes go on. `tests/timed/hostile.rs` runs the same attacks with bounds on time.
 
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::panic,
+    clippy::print_stdout,
     reason = "helpers of tests fail like tests"
 )]
 
@@ -14,5 +14,46 @@ mod arena;
 #[path = "../wire/bare.rs"]
 #[allow(dead_code, reason = "the transport's own tests use the rest")]
 mod bare;
+#[path = "../heap/counted.rs"]
+mod counted;
 mod member;
 mod strangers;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use self::arena::Arena;
+use self::counted::{HEAP, ran_in_own_process};
+
+/// How many waves a flood has.
+const WAVES: usize = 1;
+const EXTRA_BYTES: usize = 64 * 1024 * 1024;
+/// Between two writes. They probe the cluster; without a pause they take a whole processor.
+const WRITE_PAUSE: Duration = Duration::from_millis(20);
+
+/// Starts these members of three, and attacks them while a client writes.
+fn under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
+    // Any thread or task counts, also one that is never joined.
+    static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+    if ran_in_own_process() {
+        return;
+    }
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        HAS_PANICKED.store(true, Ordering::SeqCst);
+        report(info);
+    }));
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let arena = Arena::start(running, support::TIMING).await;
+        let clerk = arena.clerk().await;
+        let write = async |key, value| {
+            clerk.put(key, value).await.expect("acknowledged");
+        };
+        HEAP.reset_peak_usage();
+        let heap = HEAP.current_usage();
+        arena.while_writing(WRITE_PAUSE, write, attack(&arena)).await;
+        let extra = HEAP.peak_usage().saturating_sub(heap);
+        assert!(extra < EXTRA_BYTES, "{extra} bytes of heap more than before");
+    });
+    assert!(!HAS_PANICKED.load(Ordering::SeqCst), "something panicked");
+}

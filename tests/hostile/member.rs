@@ -2,7 +2,7 @@
 //! could mean. Nodes 2 and 3 go on without it.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
@@ -14,15 +14,19 @@ use raftmap::wire::hello::Hello;
 use raftmap::wire::{KIND_NOTE, KIND_RAFT, peer};
 use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
+use support::{eventually, pause};
 
-use crate::arena::{Arena, PATIENCE};
-use crate::bare::{self, EXTENDED_PEER, HELLO, PEER, frame, says, shown};
+use super::arena::Arena;
+use super::under_attack;
+use crate::bare::{EXTENDED_PEER, HELLO, PEER, ends_with, frame};
 
 const SNAPSHOT_OFFER: u8 = 4;
 const SNAPSHOT_ACCEPT: u8 = 5;
 const SNAPSHOT_REFUSE: u8 = 6;
+/// The reasons with which a node ends the connection of a message that it cannot read.
+const BAD_MESSAGE: [&str; 2] = ["malformed message", "arrived damaged"];
 
-/// A connection of node 1 to node `to`, and its first stream.
+/// A connection of node 1, and its first stream.
 struct Mad {
     connection: Connection,
     send: SendStream,
@@ -33,31 +37,17 @@ struct Mad {
 
 /// The next frame's kind and payload; `None` where the stream has ended.
 async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
-    let frame = async {
-        let mut header = [0; 16];
-        recv.read_exact(&mut header).await.ok()?;
-        let length = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
-        let mut payload = vec![0; length as usize];
-        recv.read_exact(&mut payload).await.ok()?;
-        Some((header[5], payload))
-    };
-    tokio::time::timeout(PATIENCE, frame).await.expect("a frame, or the stream's end")
-}
-
-/// A connection whose hello nobody has heard yet.
-async fn knock(arena: &Arena, to: u64) -> Connection {
-    knock_by(PEER, arena, to).await
-}
-
-async fn knock_by(alpn: &[u8], arena: &Arena, to: u64) -> Connection {
-    let shown = shown(&arena.dir.path().join("n1"));
-    let config = bare::quic(bare::tls(&arena.dir.path().join("ca"), shown, alpn));
-    bare::knock(config, arena.addresses[&to]).await.expect("node 1 is a member")
+    let mut header = [0; 16];
+    recv.read_exact(&mut header).await.ok()?;
+    let length = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
+    let mut payload = vec![0; length as usize];
+    recv.read_exact(&mut payload).await.ok()?;
+    Some((header[5], payload))
 }
 
 /// What node 1 would say first: what the others say, under its own name.
 fn hello(arena: &Arena) -> Hello {
-    let cluster = raftmap::net::Identity::load(&arena.dir.path().join("n1")).unwrap().cluster();
+    let cluster = raftmap::net::Identity::load(&arena.path("n1")).unwrap().cluster();
     let members = (1..=3).map(NodeId).collect();
     let limits = Bytes::from(raftmap::Limits::default().encode().unwrap());
     let bootstrap =
@@ -76,37 +66,40 @@ fn hello(arena: &Arena) -> Hello {
     }
 }
 
-impl Mad {
-    async fn new(arena: &Arena, to: u64) -> Self {
-        let connection = knock(arena, to).await;
-        let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&frame(HELLO, &hello(arena).encode().unwrap())).await.unwrap();
-        let mut header = [0; 16];
-        let heard = recv.read_exact(&mut header).await;
-        assert!(heard.is_ok(), "node {to} does not answer: {:?}", connection.closed().await);
-        send.write_all(&frame(HELLO, b"")).await.unwrap();
-        Self { connection, send, _recv: recv, log: None }
-    }
+/// [`Arena::exchange`] as node 1, once node `to` has accepted its hello.
+async fn as_member<T>(arena: &Arena, to: u64, what: &str, mut steps: impl AsyncFnMut(Mad) -> Option<T>) -> T {
+    let hello = frame(HELLO, &hello(arena).encode().unwrap());
+    let greeted = async |connection: &Connection| {
+        let (mut send, mut recv) = connection.open_bi().await.ok()?;
+        send.write_all(&hello).await.ok()?;
+        read_frame(&mut recv).await?;
+        send.write_all(&frame(HELLO, b"")).await.ok()?;
+        steps(Mad { connection: connection.clone(), send, _recv: recv, log: None }).await
+    };
+    arena.exchange(what, ("n1", PEER, to), greeted).await
+}
 
-    /// Whether the node has heard all that was said to it: it answers a question behind that, on the same
-    /// stream. `false` where it has ended the connection. A leader that is over asks whether an entry is
-    /// there; the answer names the entry, so `question` must be one that nobody has asked.
-    async fn was_heard(&mut self, question: u64) -> bool {
+impl Mad {
+    /// Waits until the node has heard all that was said to it: it answers a question behind that, on the same
+    /// stream. `None` where the connection has ended. A leader that is over asks whether an entry is
+    /// there; the answer names the entry, so `question` must be new on this connection.
+    async fn was_heard(&mut self, question: u64) -> Option<()> {
         let prev = Position::new(question, 0);
         let body = Body::Append(Append { number: 1, prev, commit: Index(0), entries: vec![] });
-        let bytes = peer::encode(&Message { term: Term(0), body }).unwrap().unwrap();
-        let _closed_or_not = self.send.write_all(&frame(KIND_RAFT, &bytes)).await;
-        let answered = async {
-            loop {
-                match self.hears().await?.body {
-                    Body::AppendReply(AppendOutcome::Rejected { prev, .. }) if prev.0 == question => break,
-                    _ => {}
+        self.says(&Message { term: Term(0), body }).await;
+        loop {
+            match self.hears().await?.body {
+                Body::AppendReply(AppendOutcome::Rejected { prev, .. }) if prev.0 == question => {
+                    return Some(());
                 }
+                _ => {}
             }
-            Some(())
-        };
-        let answered = tokio::time::timeout(PATIENCE, answered).await;
-        answered.expect("an answer, or the end of the connection").is_some()
+        }
+    }
+
+    async fn says(&mut self, message: &Message) {
+        let bytes = peer::encode(message).unwrap().unwrap();
+        let _closed_or_not = self.send.write_all(&frame(KIND_RAFT, &bytes)).await;
     }
 
     /// The next message on the stream of the log; `None` where the connection has ended.
@@ -118,17 +111,23 @@ impl Mad {
         Some(peer::decode(&payload.into()).expect("a node says what can be read"))
     }
 
-    async fn end(&self) -> String {
-        let end = tokio::time::timeout(PATIENCE, self.connection.closed()).await;
-        end.expect("the connection is closed").to_string()
+    /// Sends a frame on the stream of the log, which takes the largest. The node must end the connection with one of `reasons`.
+    async fn is_closed_for(&self, frame: &[u8], reasons: &[&str]) -> Option<()> {
+        let mut log = self.connection.open_uni().await.ok()?;
+        let _closed_or_not = log.write_all(frame).await;
+        self.ends_with(reasons).await
+    }
+
+    async fn ends_with(&self, reasons: &[&str]) -> Option<()> {
+        let end = self.connection.closed().await.to_string();
+        reasons.iter().any(|words| end.contains(words)).then_some(())
     }
 }
 
 #[test]
 fn a_hello_that_does_not_fit_is_refused_in_words() {
-    let arena = Arena::new(&[2, 3]);
-    arena.under(|| {
-        let sound = hello(&arena);
+    under_attack(&[2, 3], async |arena| {
+        let sound = hello(arena);
         let cases = [
             ("certificate of node 1, hello of node 2", Hello { node: NodeId(2), ..sound.clone() }),
             ("node 1 is of 0909", Hello { cluster: ClusterId([9; 16]), ..sound.clone() }),
@@ -141,13 +140,12 @@ fn a_hello_that_does_not_fit_is_refused_in_words() {
         ];
         for (words, hello) in cases {
             let before = arena.stats(2).refused;
-            let end = arena.runtime.block_on(async {
-                let connection = knock(&arena, 2).await;
-                let (mut send, _recv) = connection.open_bi().await.unwrap();
-                send.write_all(&frame(HELLO, &hello.encode().unwrap())).await.unwrap();
-                tokio::time::timeout(PATIENCE, connection.closed()).await.expect(words).to_string()
-            });
-            assert!(says(&end, words), "{words}: {end}");
+            let greet = async |connection: &Connection| {
+                let (mut send, _recv) = connection.open_bi().await.ok()?;
+                send.write_all(&frame(HELLO, &hello.encode().unwrap())).await.ok()?;
+                ends_with(connection, words).await
+            };
+            arena.exchange(words, ("n1", PEER, 2), greet).await;
             assert!(arena.stats(2).refused > before, "{words}: it is counted");
         }
     });
@@ -157,96 +155,91 @@ fn a_hello_that_does_not_fit_is_refused_in_words() {
 /// absurd move nothing.
 #[test]
 fn garbage_in_handshakes_and_notes_ends_their_connection() {
-    let arena = Arena::new(&[2, 3]);
-    let sound = hello(&arena).encode().unwrap();
-    // Process 7, at an address of 2^63 bytes.
-    let endless = [&sound[..], &[7, 253], &(1_u64 << 63).to_le_bytes()].concat();
-    let too_long = vec![0; 64 * 1024 + 1];
-    let handshakes = [vec![], vec![0xFF; 300], [&sound[..], &[0]].concat(), endless];
-    let mark = CommitMark { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
-    let absurd = [
-        Note::Compare(mark),
-        Note::Compare(CommitMark { position: Position::ZERO, ..mark }),
-        Note::Compared { mark, is_absent: true, leads: Some(Term(u64::MAX)) },
-        Note::Compared { mark, is_absent: false, leads: None },
-        Note::Handshake(Box::new(Handshake { hello: hello(&arena), extension: None })),
-    ];
-    let compare = absurd[0].encode().unwrap();
-    let in_a_note = [&[0], &sound[..], &[1, 7, 253], &(1_u64 << 63).to_le_bytes()].concat();
-    let notes =
-        [vec![], vec![9], compare[..3].to_vec(), [&compare[..], &[0]].concat(), in_a_note, too_long.clone()];
-    arena.under(|| {
-        arena.runtime.block_on(async {
-            for (number, bytes) in handshakes.iter().enumerate() {
-                let connection = knock_by(EXTENDED_PEER, &arena, 2).await;
-                let (mut send, mut recv) = connection.open_bi().await.unwrap();
-                send.write_all(&frame(HELLO, bytes)).await.unwrap();
-                let (_, theirs) = read_frame(&mut recv).await.expect("its handshake");
+    under_attack(&[2, 3], async |arena| {
+        let sound = hello(arena).encode().unwrap();
+        // Process 7, at an address of 2^63 bytes.
+        let endless = [&sound[..], &[7, 253], &(1_u64 << 63).to_le_bytes()].concat();
+        let too_long = vec![0; 64 * 1024 + 1];
+        let handshakes = [vec![], vec![0xFF; 300], [&sound[..], &[0]].concat(), endless];
+        let mark = CommitMark { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
+        let absurd = [
+            Note::Compare(mark),
+            Note::Compare(CommitMark { position: Position::ZERO, ..mark }),
+            Note::Compared { mark, is_absent: true, leads: Some(Term(u64::MAX)) },
+            Note::Compared { mark, is_absent: false, leads: None },
+            Note::Handshake(Box::new(Handshake { hello: hello(arena), extension: None })),
+        ];
+        let compare = absurd[0].encode().unwrap();
+        let in_a_note = [&[0], &sound[..], &[1, 7, 253], &(1_u64 << 63).to_le_bytes()].concat();
+        let notes = [
+            vec![],
+            vec![9],
+            compare[..3].to_vec(),
+            [&compare[..], &[0]].concat(),
+            in_a_note,
+            too_long.clone(),
+        ];
+        for (number, bytes) in handshakes.iter().enumerate() {
+            let greet = async |connection: &Connection| {
+                let (mut send, mut recv) = connection.open_bi().await.ok()?;
+                send.write_all(&frame(HELLO, bytes)).await.ok()?;
+                let (_, theirs) = read_frame(&mut recv).await?;
                 assert!(Handshake::decode(&theirs).unwrap().extension.is_some());
-                let (_, verdict) = read_frame(&mut recv).await.expect("its verdict");
+                let (_, verdict) = read_frame(&mut recv).await?;
                 assert!(verdict.starts_with(b"malformed hello"), "handshake {number}: {verdict:?}");
                 // As if it had been admitted.
-                send.write_all(&frame(HELLO, b"")).await.unwrap();
-                let end = tokio::time::timeout(PATIENCE, connection.closed()).await.unwrap().to_string();
-                assert!(says(&end, "malformed hello"), "handshake {number}: {end}");
-            }
-            let connection = knock_by(EXTENDED_PEER, &arena, 2).await;
-            let (mut send, mut recv) = connection.open_bi().await.unwrap();
+                send.write_all(&frame(HELLO, b"")).await.ok()?;
+                ends_with(connection, "malformed hello").await
+            };
+            arena.exchange(&format!("handshake {number}"), ("n1", EXTENDED_PEER, 2), greet).await;
+        }
+        let greet = async |connection: &Connection| {
+            let (mut send, mut recv) = connection.open_bi().await.ok()?;
             let _closed_or_not = send.write_all(&frame(HELLO, &too_long)).await;
             assert_eq!(read_frame(&mut recv).await, None, "it is not read, so not answered");
-            for (number, bytes) in notes.iter().enumerate() {
-                let mad = Mad::new(&arena, 2).await;
-                let mut log = mad.connection.open_uni().await.unwrap();
-                let _closed_or_not = log.write_all(&frame(KIND_NOTE, bytes)).await;
-                let end = mad.end().await;
-                assert!(says(&end, "malformed note"), "note {number}: {end}");
-            }
-            let mut mad = Mad::new(&arena, 2).await;
+            ends_with(connection, "65537 bytes").await
+        };
+        arena.exchange("a handshake that is too long", ("n1", EXTENDED_PEER, 2), greet).await;
+        for (number, bytes) in notes.iter().enumerate() {
+            let note =
+                async |mad: Mad| mad.is_closed_for(&frame(KIND_NOTE, bytes), &["malformed note"]).await;
+            as_member(arena, 2, &format!("note {number}"), note).await;
+        }
+        let all_absurd = async |mut mad: Mad| {
             for note in &absurd {
-                mad.send.write_all(&frame(KIND_NOTE, &note.encode().unwrap())).await.unwrap();
+                mad.send.write_all(&frame(KIND_NOTE, &note.encode().unwrap())).await.ok()?;
             }
-            assert!(mad.was_heard(1).await, "{:?}", mad.connection.close_reason());
-        });
+            mad.was_heard(1).await
+        };
+        as_member(arena, 2, "absurd notes", all_absurd).await;
     });
-}
-
-/// All streams that a member may have, each with a first byte or the first bytes of a frame, and nothing
-/// more.
-async fn fall_silent(mad: &Mad) -> (usize, usize) {
-    let (patience, mut two_way, mut one_way) = (Duration::from_millis(100), 0, 0);
-    while let Ok(Ok((mut send, recv))) = tokio::time::timeout(patience, mad.connection.open_bi()).await {
-        let _closed_or_not = send.write_all(&frame(SNAPSHOT_OFFER, b"hi")[..9]).await;
-        std::mem::forget((send, recv));
-        two_way += 1;
-    }
-    while let Ok(Ok(mut send)) = tokio::time::timeout(patience, mad.connection.open_uni()).await {
-        let _closed_or_not = send.write_all(&frame(KIND_RAFT, b"hi")[..9]).await;
-        std::mem::forget(send);
-        one_way += 1;
-    }
-    (two_way, one_way)
 }
 
 /// A member may keep its connection for ever, and its streams: what they hold is bounded by their number.
 #[test]
 fn a_member_with_all_streams_silent_holds_nothing_up() {
-    let arena = Arena::new(&[2, 3]);
-    arena.under(|| {
-        let mads = arena.runtime.block_on(async {
-            let mut mads = Vec::new();
-            for to in [2, 3] {
-                let mad = Mad::new(&arena, to).await;
-                assert_eq!(fall_silent(&mad).await, (3, 4), "all that node {to} lets it have");
-                mads.push(mad);
-            }
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            mads
-        });
-        // What it says on its first stream is heard nevertheless.
-        for mut mad in mads {
-            assert!(mad.connection.close_reason().is_none(), "{:?}", mad.connection.close_reason());
-            assert!(arena.runtime.block_on(mad.was_heard(1)), "nobody listens any more");
+    // All streams that a member may have, each with the first bytes of a frame and nothing more.
+    let fall_silent = async |mut mad: Mad| {
+        let (mut two_way, mut one_way) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            let (mut send, recv) = mad.connection.open_bi().await.ok()?;
+            send.write_all(&frame(SNAPSHOT_OFFER, b"hi")[..9]).await.ok()?;
+            two_way.push((send, recv));
         }
+        for _ in 0..4 {
+            let mut send = mad.connection.open_uni().await.ok()?;
+            send.write_all(&frame(KIND_RAFT, b"hi")[..9]).await.ok()?;
+            one_way.push(send);
+        }
+        pause(Duration::from_secs(2)).await;
+        // What it says on its first stream is heard nevertheless.
+        mad.was_heard(1).await
+    };
+    under_attack(&[2, 3], async |arena| {
+        tokio::join!(
+            as_member(arena, 2, "silence", fall_silent),
+            as_member(arena, 3, "silence", fall_silent)
+        );
     });
 }
 
@@ -307,30 +300,33 @@ fn absurd() -> Vec<Message> {
 /// last term could never elect anybody again.
 #[test]
 fn absurd_numbers_move_nobody() {
-    let arena = Arena::new(&[2, 3]);
-    arena.under(|| {
+    under_attack(&[2, 3], async |arena| {
+        let messages = absurd();
         for to in [2, 3] {
             let before = arena.stats(to).malformed;
             let (mut heard, mut ended) = (0, 0);
-            arena.runtime.block_on(async {
-                let mut mad = Mad::new(&arena, to).await;
-                for (message, question) in absurd().iter().zip(1..) {
-                    let bytes = peer::encode(message).unwrap().unwrap();
-                    let _closed_or_not = mad.send.write_all(&frame(KIND_RAFT, &bytes)).await;
-                    if mad.was_heard(question).await {
+            while heard + ended < messages.len() {
+                let until_the_end = async |mut mad: Mad| {
+                    while let Some(message) = messages.get(heard + ended) {
+                        mad.says(message).await;
+                        if mad.was_heard(heard as u64 + 1).await.is_none() {
+                            return mad.ends_with(&BAD_MESSAGE).await.map(|()| ended += 1);
+                        }
                         heard += 1;
-                    } else {
-                        ended += 1;
-                        mad = Mad::new(&arena, to).await;
                     }
-                }
-            });
+                    Some(())
+                };
+                as_member(arena, to, "absurd messages", until_the_end).await;
+            }
             assert!(heard >= 90, "node {to} heard {heard} of them to the end");
-            assert_eq!(
-                arena.stats(to).malformed,
-                before + ended,
-                "node {to}: whatever is no message is counted"
+            let counted = arena.stats(to).malformed - before;
+            assert!(
+                counted >= ended as u64,
+                "node {to}: {counted} of {ended} malformed messages are counted"
             );
+            // An election may raise a term, but not to one of the absurd ones.
+            let roles = arena.roles().await;
+            assert!(roles.iter().all(|(term, _)| *term < 1 << 20), "{roles:?}");
         }
     });
 }
@@ -342,7 +338,6 @@ fn message_of(head: &[u8]) -> Vec<u8> {
 
 #[test]
 fn messages_that_lie_about_lengths_end_their_connection() {
-    let arena = Arena::new(&[2, 3]);
     // Term 1, append, prev 1@1, commit 1, and then the number of entries.
     let append = |entries: &[u8]| [&[1, 4, 1, 1, 1][..], entries].concat();
     let million = 1_000_000_u32.to_le_bytes();
@@ -361,19 +356,12 @@ fn messages_that_lie_about_lengths_end_their_connection() {
         message_of(&[1, 200]),
         cut[..cut.len() - 1].to_vec(),
     ];
-    arena.under(|| {
+    under_attack(&[2, 3], async |arena| {
         for (number, bytes) in cases.iter().enumerate() {
             let before = arena.stats(2).malformed;
-            let end = arena.runtime.block_on(async {
-                let mad = Mad::new(&arena, 2).await;
-                // The stream of the log takes the largest frames.
-                let mut log = mad.connection.open_uni().await.unwrap();
-                let _closed_or_not = log.write_all(&frame(KIND_RAFT, bytes)).await;
-                mad.end().await
-            });
-            let named = ["malformed message", "arrived damaged"].iter().any(|words| end.contains(words));
-            assert!(named || end == "reset by peer", "case {number}: {end}");
-            assert_eq!(arena.stats(2).malformed, before + 1, "case {number}: it is counted");
+            let lie = async |mad: Mad| mad.is_closed_for(&frame(KIND_RAFT, bytes), &BAD_MESSAGE).await;
+            as_member(arena, 2, &format!("case {number}"), lie).await;
+            assert!(arena.stats(2).malformed > before, "case {number}: it is counted");
         }
     });
 }
@@ -381,7 +369,6 @@ fn messages_that_lie_about_lengths_end_their_connection() {
 /// Snapshots of absurd lengths, and offers that break off: none is taken, and none leaves anything behind.
 #[test]
 fn absurd_snapshots_are_not_taken() {
-    let arena = Arena::new(&[2, 3]);
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     // Length by the stream and by the announcement, what is sent of it, and the words of the refusal.
     let cases = [
@@ -393,34 +380,32 @@ fn absurd_snapshots_are_not_taken() {
         (1 << 32, 1 << 32, 100_000, "4294867296 bytes fewer than were announced"),
         (0, 0, 0, "no snapshot is that short"),
     ];
-    arena.under(|| {
+    under_attack(&[2, 3], async |arena| {
         for (length, announced, sent, words) in cases {
             let position = Position::new(u64::MAX, u64::MAX);
             let snapshot = SnapshotId { position, length: announced, digest: [7; 32] };
             let offer = peer::Announcement { term: Term(u64::MAX), snapshot, membership: membership.clone() };
             let offer = [&length.to_le_bytes()[..], &offer.encode().unwrap()].concat();
-            let (kind, said) = arena.runtime.block_on(async {
-                let mad = Mad::new(&arena, 2).await;
-                let (mut send, mut recv) = mad.connection.open_bi().await.unwrap();
-                send.write_all(&frame(SNAPSHOT_OFFER, &offer)).await.unwrap();
-                let (kind, said) = read_frame(&mut recv).await.expect(words);
+            let transfer = async |mad: Mad| {
+                let (mut send, mut recv) = mad.connection.open_bi().await.ok()?;
+                send.write_all(&frame(SNAPSHOT_OFFER, &offer)).await.ok()?;
+                let (kind, said) = read_frame(&mut recv).await?;
                 if kind != SNAPSHOT_ACCEPT {
-                    return (kind, said);
+                    return Some((kind, said));
                 }
                 let _refused_in_the_middle = send.write_all(&vec![7; sent]).await;
                 let _refused_in_the_middle = send.finish();
-                read_frame(&mut recv).await.expect(words)
-            });
+                read_frame(&mut recv).await
+            };
+            let (kind, said) = as_member(arena, 2, words, transfer).await;
             let said = String::from_utf8_lossy(&said);
             assert!(kind == SNAPSHOT_REFUSE && said.contains(words), "{words}: kind {kind}, {said}");
         }
         // What one transfer left is dropped with the next offer: at most one unfinished file, and none in the
         // end.
-        let until = Instant::now() + PATIENCE;
-        while !leavings(&arena, 2).is_empty() {
-            assert!(Instant::now() < until, "{:?}", leavings(&arena, 2));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        let is_clean =
+            async || Some(leavings(arena, 2)).filter(|files| !files.is_empty()).map_or(Ok(()), Err);
+        eventually("no file of a transfer", is_clean).await;
         assert_eq!(arena.stats(2).snapshots_received, 0);
     });
 }

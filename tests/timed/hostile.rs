@@ -1,1 +1,73 @@
-//! Bounds on time: hostile.
+//! The attacks of the suite `hostile`, with bounds on time: no election happens, no write is slow, and every node hears of the
+//! writes within the time after which a follower would ask for votes.
+
+#[path = "../hostile/arena.rs"]
+mod arena;
+#[path = "../hostile/member.rs"]
+mod member;
+#[path = "../hostile/strangers.rs"]
+mod strangers;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use raftmap::Timing;
+use tokio::time::sleep;
+
+use self::arena::Arena;
+
+/// How many waves a flood has.
+const WAVES: usize = 3;
+/// Twice the default election timeouts.
+const TIMING: Timing = Timing {
+    election_min: Duration::from_millis(500),
+    election_max: Duration::from_secs(1),
+    ..support::TIMING
+};
+/// A write takes longer than this only after an election, or if the leader was held up.
+const WRITE_MAX: Duration = Duration::from_secs(1);
+const WRITE_PAUSE: Duration = Duration::from_millis(3);
+/// How long a follower waits for a leader by default.
+const HEARING: Duration = Duration::from_millis(250);
+/// Of all such periods of all nodes, so many per hundred may pass without a commit, and a few more for a machine that halts.
+const DEAF_PERCENT: usize = 5;
+const DEAF_MORE: usize = 2;
+
+/// Starts these members of three, and attacks them while a client writes.
+fn under_attack(running: &[u64], attack: impl AsyncFnOnce(&Arena)) {
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let arena = Arena::start(running, TIMING).await;
+        let (clerk, before, is_over) = (arena.clerk().await, arena.roles().await, Cell::new(false));
+        let write = async |key, value| {
+            let began = Instant::now();
+            clerk.put(key, value).await.expect("acknowledged");
+            assert!(began.elapsed() < WRITE_MAX, "a write took {:?}", began.elapsed());
+        };
+        let attack = async {
+            attack(&arena).await;
+            // An election that the attack has caused may still come.
+            sleep(TIMING.election_max + HEARING).await;
+            is_over.set(true);
+        };
+        let ((), (deaf, all)) =
+            tokio::join!(arena.while_writing(WRITE_PAUSE, write, attack), deaf_periods(&arena, &is_over));
+        assert_eq!(arena.roles().await, before, "an election has happened");
+        let most = all * DEAF_PERCENT / 100 + DEAF_MORE;
+        assert!(deaf <= most, "in {deaf} of {all} periods of {HEARING:?} a node heard of no commit");
+    });
+}
+
+/// The periods in which a node's commit index stood still, and all periods, summed over the nodes.
+async fn deaf_periods(arena: &Arena, is_over: &Cell<bool>) -> (usize, usize) {
+    let (mut deaf, mut all, mut heard) = (0, 0, BTreeMap::new());
+    while !is_over.get() {
+        for (id, member) in &arena.nodes.running {
+            let committed = member.node.node_status().await.expect("it runs").committed;
+            all += 1;
+            deaf += usize::from(heard.insert(id, committed) == Some(committed));
+        }
+        sleep(HEARING).await;
+    }
+    (deaf, all)
+}

@@ -13,6 +13,10 @@
     reason = "a test that cannot go on has failed"
 )]
 
+#[path = "../wire/bare.rs"]
+#[allow(dead_code, reason = "the suite `wire` uses the rest")]
+mod bare;
+
 mod commands;
 mod embedded;
 mod hostile;

@@ -1,1 +1,420 @@
-//! Bounds on time: transport.
+//! Bounds on the transport's times, mostly with its default limits. The suite `wire` has the outcomes.
+
+#[path = "../wire/endpoints.rs"]
+#[allow(dead_code, reason = "the suite `wire` uses the rest")]
+mod endpoints;
+#[path = "../wire/world.rs"]
+#[allow(dead_code, reason = "the suite `wire` uses the rest")]
+mod world;
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raftmap_net::relay::{Relay, Weather};
+use raftmap_net::*;
+use support::{DEADLINE, free_address};
+use tokio::runtime::Runtime;
+
+use self::endpoints::*;
+use self::world::World;
+use crate::bare::{self, CLIENT, HELLO, REPLY, REQUEST, frame};
+
+/// Fails the test unless `step` takes from `least` to `most` milliseconds.
+#[track_caller]
+fn takes<T>((least, most): (u128, u128), step: impl FnOnce() -> T) -> T {
+    let began = Instant::now();
+    let outcome = step();
+    assert!((least..most).contains(&began.elapsed().as_millis()), "it took {:?}", began.elapsed());
+    outcome
+}
+
+/// A node with the default limits.
+fn usual(identity: Identity, listen: SocketAddr, peers: &[(u64, SocketAddr)]) -> Plan {
+    Plan { limits: Limits::default(), ..Plan::new(identity, listen, peers) }
+}
+
+fn usual_pair(runtime: &Runtime) -> (Running, Running) {
+    pair(runtime, |_, plan| plan.limits = Limits::default())
+}
+
+#[test]
+fn a_restarted_peer_is_noticed_and_reconnected_within_a_second() {
+    let authority = Authority::new().unwrap();
+    let identities = [node(&authority, 1), node(&authority, 2)];
+    // Whichever side is lost: the one that dials, and the one that is dialled.
+    for lost in [0, 1] {
+        let addrs = [free_address(), free_address()];
+        let plan = |i: usize| usual(identities[i].clone(), addrs[i], &[(2 - i as u64, addrs[1 - i])]);
+        let (home, doomed, peer) = (runtime(), runtime(), lost as u64 + 1);
+        let (stays, goes) = (plan(1 - lost).start(&home), plan(lost).start(&doomed));
+        stays.connected();
+        goes.connected();
+        // As after SIGKILL: the socket is gone, and no connection is closed.
+        drop((doomed, goes));
+        takes((0, 1_000), || {
+            let back = plan(lost).start(&home);
+            // As a leader's heartbeat.
+            stays.peers.send(peer, Class::Urgent, KIND, &[vec![0; 64].into()]);
+            assert_eq!((stays.disconnected(), stays.connected().0), (peer, peer));
+            back.connected();
+        });
+    }
+}
+
+#[test]
+fn a_client_notices_a_restarted_node_within_a_second() {
+    let (home, doomed, authority) = (runtime(), runtime(), Authority::new().unwrap());
+    let (addr, identity) = (free_address(), node(&authority, 1));
+    let old = usual(identity.clone(), addr, &[]).start(&doomed);
+    let (connection, heard) = connect(&home, client(&authority, "alice"), addr).unwrap();
+    drop((doomed, old));
+    let _new = usual(identity, addr, &[]).start(&home);
+    let _closed_or_not = connection.send(&[vec![0; 100].into()]);
+    assert!(matches!(takes((0, 1_000), || heard.recv_timeout(DEADLINE)), Ok(Heard::Closed(_))));
+}
+
+#[test]
+fn a_silent_peer_is_given_up_within_seconds() {
+    let (authority, home, doomed) = (Authority::new().unwrap(), runtime(), runtime());
+    let two = usual(node(&authority, 2), free_address(), &[]).start(&doomed);
+    let one = usual(node(&authority, 1), free_address(), &[(2, two.addr)]).start(&home);
+    one.connected();
+    drop(doomed);
+    takes((500, 4_000), || one.disconnected());
+}
+
+/// Signs of life and their answers, and nothing else.
+#[test]
+fn a_quiet_link_lives_on_and_costs_few_datagrams() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
+    let relay = runtime.block_on(Relay::bind(any_port(), two.addr, 7)).unwrap();
+    let one = usual(node(&authority, 1), free_address(), &[(2, relay.address())]).start(&runtime);
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    // Until the connection has found out how long a datagram may be.
+    sleep(Duration::from_secs(1));
+    let (before, time) = (relay.counts(), Duration::from_secs(3));
+    sleep(time);
+    let after = relay.counts();
+    let most = time.div_duration_f32(Limits::default().keep_alive) as u64 * 2;
+    for (before, after) in [(before.0, after.0), (before.1, after.1)] {
+        assert!(after.came > before.came && after.came <= before.came + most, "{before:?} {after:?}");
+    }
+    one.nothing_for(Duration::ZERO);
+    two.nothing_for(Duration::ZERO);
+}
+
+#[test]
+fn a_new_hello_and_a_shutdown_take_effect_at_once() {
+    let runtime = runtime();
+    let (one, two) = usual_pair(&runtime);
+    for node in [&one, &two] {
+        takes((0, 500), || {
+            node.peers.meet_again();
+            assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
+            assert_eq!((one.connected().0, two.connected().0), (2, 1));
+        });
+    }
+    takes((0, 1_100), || {
+        takes((0, 900), || runtime.block_on(two.peers.shutdown()));
+        one.disconnected();
+    });
+}
+
+#[test]
+fn two_processes_of_one_node_replace_each_other_at_once_and_then_slow_down() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
+    let start = || usual(node(&authority, 1), free_address(), &[(2, two.addr)]).start(&runtime);
+    let _old = start();
+    two.connected();
+    let _new = takes((0, 500), || (start(), two.disconnected(), two.connected()));
+    two.rivals.recv_timeout(DEADLINE).unwrap();
+    let (before, time) = (two.peers.stats().peer_replaced, Duration::from_secs(2));
+    sleep(time);
+    let replaced = two.peers.stats().peer_replaced - before;
+    assert!(replaced < 20, "{replaced} connections replaced within {time:?}");
+    assert!(two.rivals.try_recv().is_err(), "said once a minute");
+}
+
+#[test]
+fn the_larger_id_dials_after_a_second() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let one = usual(node(&authority, 1), free_address(), &[(2, free_address())]).start(&runtime);
+    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
+    takes((1_000, 3_000), || {
+        two.peers.set([(1, vec![one.addr.to_string().into()])].into());
+        assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    });
+    // The smaller id need not dial any more.
+    one.nothing_for(Duration::from_secs(2));
+}
+
+/// A starting member must meet a restored cluster, or the other process of its data directory, before its first election.
+#[test]
+fn a_node_that_seeks_peers_dials_a_smaller_id_at_once() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let [one, two] = [1, 2].map(|id| usual(node(&authority, id), free_address(), &[]).start(&runtime));
+    two.node.seeks_peers.store(true, Ordering::Relaxed);
+    let started = Instant::now();
+    two.peers.set([(1, vec![one.addr.to_string().into()])].into());
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    one.peers.disconnect(2, "once more");
+    assert_eq!((one.disconnected(), two.disconnected()), (2, 1));
+    assert_eq!((one.connected().0, two.connected().0), (2, 1));
+}
+
+#[test]
+fn a_new_address_is_dialled_at_once() {
+    let (runtime, authority) = (runtime(), Authority::new().unwrap());
+    let one = usual(node(&authority, 1), free_address(), &[(2, free_address())]).start(&runtime);
+    let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
+    one.nothing_for(Duration::from_secs(1));
+    one.peers.set([(2, vec![two.addr.to_string().into()])].into());
+    takes((0, 400), || one.connected());
+}
+
+#[test]
+fn sending_to_a_full_queue_does_not_wait() {
+    let runtime = runtime();
+    let ((one, _two), payload) = (usual_pair(&runtime), [Bytes::from(vec![1; 256 << 10])]);
+    let queued =
+        takes((0, 2_000), || (0..400).filter(|_| one.peers.send(2, Class::Log, KIND, &payload)).count());
+    assert!(queued < 400, "100 MiB do not fit");
+}
+
+#[test]
+fn silent_clients_are_closed_within_seconds() {
+    let world = World::new(|plan| plan.limits = Limits { handshakes: 8, ..Limits::default() });
+    takes((0, 3_000), || {
+        for connection in Vec::from_iter((0..8).map(|_| world.knock("eve", CLIENT))) {
+            let end = world.end(&connection);
+            assert!(bare::says(&end, "no hello in time"), "{end}");
+        }
+    });
+}
+
+#[test]
+fn a_slow_request_that_goes_on_is_answered() {
+    let world = World::new(|plan| {
+        plan.limits.request_patience = Duration::from_millis(500);
+        plan.limits.request_pace = 1_000;
+    });
+    let (connection, hello, request) =
+        (world.knock("eve", CLIENT), frame(HELLO, b"hi"), frame(REQUEST, &[b'x'; 3_000]));
+    world.run(async {
+        let (mut send, mut recv) = connection.open_bi().await.unwrap();
+        for part in [&hello[..], &request].concat().chunks(700) {
+            send.write_all(part).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        recv.read_exact(&mut vec![0; hello.len() + request.len()]).await.unwrap();
+        // Silence between two requests is allowed.
+        tokio::time::sleep(Duration::from_millis(700)).await;
+    });
+    assert_eq!(connection.close_reason(), None);
+}
+
+/// A large request gets a window of its length: 64 KiB a round trip would take half as long again as it has.
+#[test]
+fn a_large_request_crosses_a_long_road_in_time() {
+    let world = World::new(|plan| {
+        plan.limits.request_patience = Duration::from_secs(4);
+        plan.limits.request_pace = plan.limits.request_frame;
+    });
+    let request = [b"hold".as_slice(), &vec![b'x'; Limits::default().request_frame - 4]].concat();
+    let asked = [frame(HELLO, b"hi"), frame(REQUEST, &request), frame(REQUEST, b"who am i")].concat();
+    let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
+    let answer = world.runtime.block_on(async {
+        let road = Relay::bind(any_port(), world.server.addr, 1).await.unwrap();
+        let connection = bare::knock(&world.endpoint, config, road.address()).await.unwrap();
+        let long = Weather { delay: Duration::from_millis(120), ..Weather::default() };
+        road.set_there(long);
+        road.set_back(long);
+        let (mut send, mut recv) = connection.open_bi().await.unwrap();
+        let mut answers = vec![0; frame(HELLO, b"hi").len() + frame(REPLY, b"client/eve").len()];
+        let sent = async { send.write_all(&asked).await.map_err(|error| error.to_string()) };
+        let read = async { recv.read_exact(&mut answers).await.map_err(|error| error.to_string()) };
+        tokio::try_join!(sent, read).map(|_| answers)
+    });
+    let answer =
+        answer.unwrap_or_else(|end| panic!("{end}; slow: {}", world.server.peers.stats().slow_senders));
+    assert!(answer.ends_with(&frame(REPLY, b"client/eve")), "{answer:?}");
+}
+
+#[tokio::test]
+async fn the_relay_delays_a_datagram_by_no_less_than_it_is_told() {
+    let (socket, delay) = (tokio::net::UdpSocket::bind(any_port()).await.unwrap(), Duration::from_millis(50));
+    let relay = Relay::bind(any_port(), socket.local_addr().unwrap(), 7).await.unwrap();
+    relay.set_there(Weather { delay, ..Weather::default() });
+    let began = Instant::now();
+    socket.send_to(b"hello", relay.address()).await.unwrap();
+    support::finishes(socket.recv_from(&mut [0; 16])).await.unwrap();
+    assert!(began.elapsed() >= delay, "{:?}", began.elapsed());
+}
+
+/// A receiver's disk. It takes so long for each chunk and for the verdict, and counts the bytes.
+#[derive(Clone, Default)]
+struct Disk {
+    chunk: Duration,
+    verdict: Duration,
+    bytes: Arc<AtomicUsize>,
+}
+
+impl Disk {
+    fn accepts(&self) -> Start {
+        let disk = self.clone();
+        Box::new(move |_| Ok(SnapshotAccept { offset: 0, writer: Box::new(disk.clone()) }))
+    }
+
+    /// Two nodes with this disk.
+    fn pair(&self, runtime: &Runtime, snapshot_stall: Duration) -> (Running, Running) {
+        pair(runtime, |_, plan| {
+            (plan.limits, plan.snapshot) = (Limits { snapshot_stall, ..Limits::default() }, self.accepts());
+        })
+    }
+}
+
+impl SnapshotWriter for Disk {
+    fn chunk(&mut self, bytes: Bytes) -> Result<(), String> {
+        sleep(self.chunk);
+        self.bytes.fetch_add(bytes.len(), Ordering::SeqCst);
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>) -> Result<(), String> {
+        sleep(self.verdict);
+        Ok(())
+    }
+}
+
+const STALL: Duration = Duration::from_secs(1);
+
+/// Starts a transfer of so many bytes to node 2. The channel gets its end.
+fn send_snapshot(one: &Running, length: usize) -> Receiver<Result<(), SnapshotError>> {
+    let (report, end) = channel();
+    let report = Box::new(move |said| {
+        if let SnapshotReport::Ended(ended) = said {
+            let _test_is_over = report.send(ended);
+        }
+    });
+    one.peers.send_snapshot(2, Bytes::new(), vec![0; length].into(), report).unwrap();
+    end
+}
+
+/// How long an urgent frame takes.
+fn heartbeat(one: &Running, two: &Running) -> Duration {
+    let sent = Instant::now();
+    one.peers.send(2, Class::Urgent, KIND, &["heartbeat".into()]);
+    while two.frame().1 != Class::Urgent {}
+    sent.elapsed()
+}
+
+#[test]
+fn a_stuck_receiver_ends_the_transfer_within_seconds() {
+    let runtime = runtime();
+    let (one, _two) = Disk { chunk: Duration::from_millis(2_500), ..Disk::default() }.pair(&runtime, STALL);
+    takes((0, 5_000), || send_snapshot(&one, 20_000_000).recv_timeout(DEADLINE).unwrap()).unwrap_err();
+}
+
+/// In `wire` only the sender has a short timeout.
+#[test]
+fn a_receiver_waits_for_its_verdict_longer_than_for_a_piece() {
+    let runtime = runtime();
+    let (one, _two) = Disk { verdict: 2 * STALL, ..Disk::default() }.pair(&runtime, STALL);
+    assert_eq!(send_snapshot(&one, 1_000).recv_timeout(DEADLINE).unwrap(), Ok(()));
+}
+
+#[test]
+fn urgent_frames_pass_a_snapshot_and_a_full_log() {
+    let (runtime, disk, length) = (runtime(), Disk::default(), 100_000_000);
+    let (one, two) = disk.pair(&runtime, STALL);
+    let end = send_snapshot(&one, length);
+    let (mut slowest, mut during) = (Duration::ZERO, 0);
+    for _ in 0..100 {
+        one.peers.send(2, Class::Log, KIND, &[Bytes::from(vec![0; 100_000])]);
+        slowest = slowest.max(heartbeat(&one, &two));
+        during += u32::from(disk.bytes.load(Ordering::SeqCst) < length);
+        sleep(Duration::from_millis(2));
+    }
+    assert!(during > 10, "only {during} heartbeats went beside the snapshot");
+    assert!(slowest < Duration::from_millis(250), "a heartbeat took {slowest:?}");
+    assert_eq!(end.recv_timeout(DEADLINE).unwrap(), Ok(()));
+}
+
+#[test]
+fn urgent_frames_pass_a_snapshot_on_a_slow_link() {
+    let (runtime, authority, disk, length) =
+        (runtime(), Authority::new().unwrap(), Disk::default(), 40_000_000);
+    let two =
+        Plan { snapshot: disk.accepts(), ..usual(node(&authority, 2), free_address(), &[]) }.start(&runtime);
+    let one = usual(node(&authority, 1), any_port(), &[(2, slow_link(two.addr, 4_000_000))]).start(&runtime);
+    one.connected();
+    two.connected();
+    let _end = send_snapshot(&one, length);
+    let mut slowest = Duration::ZERO;
+    for _ in 0..30 {
+        slowest = slowest.max(heartbeat(&one, &two));
+        sleep(Duration::from_millis(50));
+    }
+    let arrived = disk.bytes.load(Ordering::SeqCst);
+    assert!((1_000_000..length).contains(&arrived), "the snapshot is not under way: {arrived} bytes");
+    assert!(slowest < Duration::from_millis(500), "a heartbeat took {slowest:?}");
+}
+
+/// The receiver's disk is the narrowest place here, so that the log, which does not pass it, shows whose pace it keeps.
+#[test]
+fn the_log_behind_a_long_snapshot_keeps_its_pace() {
+    let runtime = runtime();
+    // 5 MiB a second at most.
+    let (one, two) = Disk { chunk: Duration::from_millis(50), ..Disk::default() }.pair(&runtime, NEVER);
+    assert_eq!(send_snapshot(&one, 40 << 20).recv_timeout(DEADLINE).unwrap(), Ok(()));
+    let (sent, frame) = (Instant::now(), Bytes::from(vec![7; 1 << 20]));
+    let send = || one.peers.send(2, Class::Log, KIND, std::slice::from_ref(&frame));
+    // A window as a leader's: each frame that arrives makes room for another, and none may be dropped.
+    for _ in 0..10 {
+        send();
+    }
+    for arrived in 1..=20 {
+        assert!(two.frame().3 == frame);
+        if arrived <= 10 {
+            send();
+        }
+    }
+    assert!(sent.elapsed() > Duration::from_millis(1_500), "20 MiB in {:?}", sent.elapsed());
+}
+
+/// An address behind which `to` is, over a link that carries so much towards it, and everything back.
+fn slow_link(to: SocketAddr, bytes_per_second: u32) -> SocketAddr {
+    let near = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None).unwrap();
+    // A short queue at the link's entry, as a switch has: what does not fit is lost.
+    near.set_recv_buffer_size(64 << 10).unwrap();
+    near.bind(&any_port().into()).unwrap();
+    let near = Arc::new(std::net::UdpSocket::from(near));
+    let far = Arc::new(std::net::UdpSocket::bind(any_port()).unwrap());
+    let addr = near.local_addr().unwrap();
+    let dialler = Arc::new(Mutex::new(addr));
+    let (back_near, back_far, back_dialler) = (near.clone(), far.clone(), dialler.clone());
+    std::thread::spawn(move || {
+        let mut packet = [0; 1 << 16];
+        while let Ok((length, from)) = near.recv_from(&mut packet) {
+            *dialler.lock().unwrap() = from;
+            sleep(Duration::from_secs(1) * length as u32 / bytes_per_second);
+            let _ = far.send_to(&packet[..length], to);
+        }
+    });
+    std::thread::spawn(move || {
+        let mut packet = [0; 1 << 16];
+        while let Ok((length, _)) = back_far.recv_from(&mut packet) {
+            let to = *back_dialler.lock().unwrap();
+            let _ = back_near.send_to(&packet[..length], to);
+        }
+    });
+    addr
+}

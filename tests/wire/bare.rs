@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::crypto::rustls::QuicClientConfig;
-use quinn::{Connection, ConnectionError, Endpoint};
+use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use raftmap_net::{frame, identity};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use support::{eventually, finishes};
 
 /// The protocol of members of versions 0.1.0 and 0.2.0.
 pub(crate) const PEER: &[u8] = b"raftmap-peer/1";
@@ -18,7 +19,6 @@ pub(crate) const EXTENDED_PEER: &[u8] = b"raftmap-peer/2";
 pub(crate) const CLIENT: &[u8] = b"raftmap-client/1";
 pub(crate) const HELLO: u8 = 1;
 pub(crate) const REQUEST: u8 = 2;
-#[allow(dead_code, reason = "of the tests that share this file, one needs it")]
 pub(crate) const REPLY: u8 = 3;
 
 /// What somebody shows who knocks.
@@ -65,42 +65,78 @@ pub(crate) fn tls(authority: &Path, shown: Shown, alpn: &[u8]) -> rustls::Client
 }
 
 /// With signs of life: should the packet that closes the connection be lost, the next one brings the answer
-/// again.
+/// again. Only the server has an idle timeout.
 pub(crate) fn quic(tls: rustls::ClientConfig) -> quinn::ClientConfig {
     let mut transport = quinn::TransportConfig::default();
-    transport.keep_alive_interval(Some(Duration::from_millis(300)));
+    transport.keep_alive_interval(Some(Duration::from_millis(300))).max_idle_timeout(None);
     let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     config.transport_config(Arc::new(transport));
     config
 }
 
-/// Knocks from a port of its own.
-pub(crate) async fn knock(
-    config: quinn::ClientConfig,
-    addr: SocketAddr,
-) -> Result<Connection, ConnectionError> {
-    knock_from(&Endpoint::client(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap(), config, addr).await
+/// A port to connect from. Each takes megabytes for its buffers.
+pub(crate) fn endpoint() -> Endpoint {
+    Endpoint::client(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap()
 }
 
-/// Knocks from a port that is there: each port takes megabytes for its buffers.
-pub(crate) async fn knock_from(
+/// The client's part of a handshake. With TLS 1.3 the server's verdict on the certificate comes later.
+pub(crate) async fn knock(
     endpoint: &Endpoint,
     config: quinn::ClientConfig,
     addr: SocketAddr,
 ) -> Result<Connection, ConnectionError> {
-    let connection = endpoint.connect_with(config, addr, identity::SERVER_NAME).unwrap().await?;
-    // With TLS 1.3 the server's verdict on our certificate comes after our handshake's end.
-    let _ = tokio::time::timeout(Duration::from_millis(50), connection.closed()).await;
-    match connection.close_reason() {
-        Some(error) => Err(error),
-        None => Ok(connection),
-    }
+    finishes(endpoint.connect_with(config, addr, identity::SERVER_NAME).unwrap()).await
 }
 
 /// Whether a connection ended with these words. On a busy machine the last packet, which has them, may be
 /// lost or read together with a reset of the connection that the server has forgotten by then.
 pub(crate) fn says(end: &str, words: &str) -> bool {
     end.contains(words) || end == "reset by peer"
+}
+
+/// Takes `steps` on a new connection to a server whose timeouts are short. The steps return `None` if the connection ends
+/// under them. If a timeout ended it, the machine has stalled before the server's verdict was known, and the steps are taken
+/// on another connection. Any other end fails the test.
+pub(crate) async fn exchange<T>(
+    what: &str,
+    connect: impl AsyncFn() -> Result<Connection, ConnectionError>,
+    mut steps: impl AsyncFnMut(&Connection) -> Option<T>,
+) -> T {
+    let attempt = async || {
+        let end = match connect().await {
+            Ok(connection) => match finishes(steps(&connection)).await {
+                Some(outcome) => return Ok(outcome),
+                None => finishes(connection.closed()).await,
+            },
+            Err(end) => end,
+        };
+        assert!(is_timeout(&end), "{what}: {end}");
+        println!("{what}: the connection was lost: {end}");
+        Err(end)
+    };
+    eventually(what, attempt).await
+}
+
+/// The last step of an [`exchange`] that the server must end with these words.
+pub(crate) async fn ends_with(connection: &Connection, words: &str) -> Option<()> {
+    connection.closed().await.to_string().contains(words).then_some(())
+}
+
+fn is_timeout(end: &ConnectionError) -> bool {
+    match end {
+        ConnectionError::TimedOut | ConnectionError::Reset => true,
+        // The server drops a handshake that takes too long, which gives no reason.
+        ConnectionError::ApplicationClosed(close) => {
+            let reason = String::from_utf8_lossy(&close.reason);
+            reason.is_empty() || reason.contains("no hello")
+        }
+        // The same at an earlier stage, or the token of a QUIC retry has expired.
+        ConnectionError::ConnectionClosed(close) => {
+            [TransportErrorCode::APPLICATION_ERROR, TransportErrorCode::INVALID_TOKEN]
+                .contains(&close.error_code)
+        }
+        _ => false,
+    }
 }
 
 pub(crate) fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {

@@ -4,25 +4,35 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_net::*;
+use support::{DEADLINE, eventually_blocking, free_address, pause_blocking};
 
 use crate::endpoints::*;
 
 fn alone(runtime: &tokio::runtime::Runtime, authority: &Authority, limits: Limits) -> Running {
-    let mut plan = Plan::new(node(authority, 1), any_port(), &[]);
+    let mut plan = Plan::new(node(authority, 1), free_address(), &[]);
     plan.limits = limits;
     plan.start(runtime)
+}
+
+/// The reason for which `connect` is refused. A client that was stalled may see the end of the stream or a reset in its place,
+/// and asks again.
+fn refusal(connect: impl Fn() -> ConnectError) -> String {
+    eventually_blocking("a reason", || {
+        let error = connect().to_string();
+        if error.ends_with("reset by peer") || error.ends_with("has ended") { Err(error) } else { Ok(error) }
+    })
 }
 
 #[test]
 fn requests_are_answered_and_the_certificate_says_who_asks() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, Limits::default());
+    let server = alone(&runtime, &authority, patient());
     for (identity, name) in [(client(&authority, "alice"), "client/alice"), (node(&authority, 7), "node/7")] {
         let (connection, heard) = connect(&runtime, identity, server.addr).unwrap();
         assert_eq!((connection.node(), connection.hello()), (1, &Bytes::from_static(b"hi")));
         connection.send(&["who am i".into()]).unwrap();
-        assert_eq!(heard.recv_timeout(PATIENCE).unwrap(), Heard::Reply(name.into()));
+        assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply(name.into()));
     }
 }
 
@@ -30,14 +40,14 @@ fn requests_are_answered_and_the_certificate_says_who_asks() {
 fn many_requests_are_in_flight_at_once() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, Limits::default());
+    let server = alone(&runtime, &authority, patient());
     let (connection, heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
     let request = |i: u32| Bytes::from(vec![(i % 251) as u8; (i % 700) as usize]);
     for i in 0..10_000 {
         connection.send(&[request(i)]).unwrap();
     }
     for i in 0..10_000 {
-        assert_eq!(heard.recv_timeout(PATIENCE).unwrap(), Heard::Reply(request(i)), "request {i}");
+        assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply(request(i)), "request {i}");
     }
 }
 
@@ -45,21 +55,17 @@ fn many_requests_are_in_flight_at_once() {
 fn closing_is_heard_on_both_sides() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, Limits { clients: 1, ..Limits::default() });
+    let server = alone(&runtime, &authority, Limits { clients: 1, ..patient() });
     let (connection, heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
-    let refused = connect(&runtime, client(&authority, "bob"), server.addr).unwrap_err();
-    assert!(refused.to_string().contains("too many clients"), "{refused}");
+    let bob = || connect(&runtime, client(&authority, "bob"), server.addr);
+    let refused = refusal(|| bob().unwrap_err());
+    assert!(refused.contains("too many clients"), "{refused}");
     drop(connection);
-    assert!(matches!(heard.recv_timeout(PATIENCE).unwrap(), Heard::Closed(_)));
+    assert!(matches!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Closed(_)));
     // The server hears it too: the only place is free again.
-    let mut second = None;
-    eventually("a place", || {
-        second = connect(&runtime, client(&authority, "bob"), server.addr).ok();
-        second.is_some()
-    });
-    let (connection, heard) = second.unwrap();
+    let (connection, heard) = eventually_blocking("a place", bob);
     runtime.block_on(server.peers.shutdown());
-    let reason = match heard.recv_timeout(PATIENCE).unwrap() {
+    let reason = match heard.recv_timeout(DEADLINE).unwrap() {
         Heard::Closed(reason) => reason,
         other => panic!("{other:?}"),
     };
@@ -72,36 +78,21 @@ fn closing_is_heard_on_both_sides() {
 fn a_refused_hello_is_told_in_words() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, Limits::default());
-    let endpoint =
-        ClientEndpoint::new(client(&authority, "alice"), Limits::default(), runtime.handle()).unwrap();
+    let server = alone(&runtime, &authority, patient());
+    let endpoint = ClientEndpoint::new(client(&authority, "alice"), patient(), runtime.handle()).unwrap();
     let (ear, heard) = std::sync::mpsc::channel();
-    // On a busy machine the server may have forgotten the connection before its words are read; then ask
-    // again.
-    eventually("the words", || {
-        let connecting = endpoint.connect(server.addr, "not you".into(), Ear(ear.clone()), PATIENCE);
-        runtime.block_on(connecting).unwrap_err().to_string().contains("you said so yourself")
-    });
+    let connecting = || endpoint.connect(server.addr, "not you".into(), Ear(ear.clone()), DEADLINE);
+    let refused = refusal(|| runtime.block_on(connecting()).unwrap_err());
+    assert!(refused.contains("you said so yourself"), "{refused}");
     drop(ear);
     assert!(heard.recv().is_err(), "a connection that never was is never closed");
-}
-
-#[test]
-fn nobody_there_is_a_timeout() {
-    let runtime = runtime();
-    let authority = Authority::new().unwrap();
-    let endpoint =
-        ClientEndpoint::new(client(&authority, "alice"), Limits::default(), runtime.handle()).unwrap();
-    let (ear, _heard) = std::sync::mpsc::channel();
-    let connecting = endpoint.connect(free_addr(), "hi".into(), Ear(ear), Duration::from_millis(200));
-    assert!(matches!(runtime.block_on(connecting), Err(ConnectError::Timeout { .. })));
 }
 
 #[test]
 fn a_request_too_large_or_too_many_is_busy() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, Limits::default());
+    let server = alone(&runtime, &authority, patient());
     let (connection, heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
     let limit = Limits::default().request_frame;
     assert_eq!(connection.send(&[vec![0; limit + 1].into()]), Err(SendError::Busy));
@@ -111,48 +102,54 @@ fn a_request_too_large_or_too_many_is_busy() {
     let held = Bytes::from(held);
     let sent = (0..200).take_while(|_| connection.send(std::slice::from_ref(&held)).is_ok()).count();
     assert!(sent < 200, "50 MiB do not fit");
-    assert!(heard.recv_timeout(Duration::from_millis(200)).is_err());
+    pause_blocking(Duration::from_millis(200));
+    assert!(heard.try_recv().is_err());
     assert!(connection.is_open());
     // Others do not wait for it.
     let (other, heard) = connect(&runtime, client(&authority, "bob"), server.addr).unwrap();
     other.send(&["quick".into()]).unwrap();
-    assert_eq!(heard.recv_timeout(PATIENCE).unwrap(), Heard::Reply("quick".into()));
+    assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply("quick".into()));
 }
 
 #[test]
 fn a_panic_in_the_service_is_reported() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server = alone(&runtime, &authority, Limits::default());
+    let server = alone(&runtime, &authority, patient());
     let (connection, _heard) = connect(&runtime, client(&authority, "alice"), server.addr).unwrap();
     connection.send(&["panic".into()]).unwrap();
-    assert!(server.dead.recv_timeout(PATIENCE).unwrap().contains("panicked"));
+    assert!(server.dead.recv_timeout(DEADLINE).unwrap().contains("panicked"));
 }
 
 #[test]
 fn a_restarted_node_is_noticed_by_its_clients() {
     let (home, doomed, reborn) = (runtime(), runtime(), runtime());
     let authority = Authority::new().unwrap();
-    let (addr, identity) = (free_addr(), node(&authority, 1));
+    let (addr, identity) = (free_address(), node(&authority, 1));
     let old = Plan::new(identity.clone(), addr, &[]).start(&doomed);
     let (connection, heard) = connect(&home, client(&authority, "alice"), addr).unwrap();
-    doomed.shutdown_timeout(Duration::from_secs(1));
+    drop(doomed);
     drop(old);
     let _new = Plan::new(identity, addr, &[]).start(&reborn);
-    let started = std::time::Instant::now();
     // Unless a sign of life was quicker, this is what the new life does not understand.
     let _ = connection.send(&[vec![0; 100].into()]);
-    let end = heard.recv_timeout(PATIENCE).unwrap();
+    let end = heard.recv_timeout(DEADLINE).unwrap();
     assert_eq!(end, Heard::Closed("reset by peer".into()), "the reset key outlives the process");
-    assert!(started.elapsed() < Duration::from_millis(1000), "{:?}", started.elapsed());
 }
 
 /// Most often a port that was published, or let through, for TCP alone.
 #[test]
 fn silence_is_said_to_be_udp_s() {
+    let (runtime, authority, short) = (runtime(), Authority::new().unwrap(), Duration::from_millis(200));
     let silent = std::net::UdpSocket::bind(any_port()).unwrap();
-    let identity = client(&Authority::new().unwrap(), "alice");
-    let error = connect(&runtime(), identity, silent.local_addr().unwrap()).unwrap_err();
-    assert!(matches!(error, ConnectError::Timeout { .. }), "{error}");
-    assert!(error.to_string().contains("UDP") && !error.is_about_identity(), "{error}");
+    // Either the call's timeout or the idle timeout ends the wait.
+    for (timeout, idle) in [(short, NEVER), (DEADLINE, short)] {
+        let limits = Limits { idle, keep_alive: short / 2, ..patient() };
+        let endpoint = ClientEndpoint::new(client(&authority, "alice"), limits, runtime.handle()).unwrap();
+        let (ear, _heard) = std::sync::mpsc::channel();
+        let connecting = endpoint.connect(silent.local_addr().unwrap(), "hi".into(), Ear(ear), timeout);
+        let error = runtime.block_on(connecting).unwrap_err();
+        assert!(matches!(error, ConnectError::Timeout { timeout, .. } if timeout == short), "{error}");
+        assert!(error.to_string().contains("UDP") && !error.is_about_identity(), "{error}");
+    }
 }

@@ -2,17 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_net::*;
+use support::{DEADLINE, free_address, pause_blocking};
 use tokio::runtime::Runtime;
 
-/// Longer than anything here takes; only a failing test waits for it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+/// A timeout that no test reaches.
+pub(crate) const NEVER: Duration = Duration::from_secs(3_600);
+
+/// Limits whose timeouts never fire, so that a stalled machine loses no connection. A dial to an address where no node
+/// listens does not end either.
+pub(crate) fn patient() -> Limits {
+    Limits {
+        handshake: NEVER,
+        idle: NEVER,
+        request_patience: NEVER,
+        snapshot_stall: NEVER,
+        ..Limits::default()
+    }
+}
 
 pub(crate) const KIND: u8 = frame::FIRST_USER_KIND;
 
@@ -138,7 +151,7 @@ pub(crate) struct Running {
     pub(crate) node: Arc<Node>,
 }
 
-/// How a node is to be started; the defaults are a node that says its id and refuses snapshots.
+/// How a node is to be started; the defaults are a [`patient`] node that says its id and refuses snapshots.
 pub(crate) struct Plan {
     pub(crate) identity: Identity,
     pub(crate) listen: SocketAddr,
@@ -156,7 +169,7 @@ impl Plan {
             identity,
             listen,
             peers: peers.iter().copied().collect(),
-            limits: Limits::default(),
+            limits: patient(),
             extended_hello: None,
             refuse_hello: None,
             refuse_rivals: None,
@@ -192,12 +205,12 @@ impl Plan {
 }
 
 impl Running {
-    pub(crate) fn allow_hello(&self) {
-        *self.node.refuse_hello.lock().unwrap() = None;
+    pub(crate) fn refuse_hello(&self, reason: Option<&str>) {
+        *self.node.refuse_hello.lock().unwrap() = reason.map(Into::into);
     }
 
     pub(crate) fn next(&self) -> Event {
-        self.events.recv_timeout(PATIENCE).expect("an event")
+        self.events.recv_timeout(DEADLINE).expect("an event")
     }
 
     /// The next event, which must be a connection.
@@ -224,9 +237,11 @@ impl Running {
         }
     }
 
+    #[track_caller]
     pub(crate) fn nothing_for(&self, time: Duration) {
-        match self.events.recv_timeout(time) {
-            Err(RecvTimeoutError::Timeout) => {}
+        pause_blocking(time);
+        match self.events.try_recv() {
+            Err(TryRecvError::Empty) => {}
             other => panic!("{other:?} instead of nothing"),
         }
     }
@@ -240,16 +255,6 @@ pub(crate) fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-/// An address that nobody has, for nodes that must know each other's before they start: each has a loopback
-/// address of its own, and a port that the system gives to nobody who asks for any.
-pub(crate) fn free_addr() -> SocketAddr {
-    static NEXT: AtomicU8 = AtomicU8::new(1);
-    let [.., high, low] = std::process::id().to_be_bytes();
-    let next = NEXT.fetch_add(1, Ordering::Relaxed);
-    assert_ne!(next, u8::MAX, "more addresses than one process has");
-    SocketAddr::from(([127, high | 1, low, next], 7001))
-}
-
 pub(crate) fn node(authority: &Authority, id: u64) -> Identity {
     authority.issue(&Role::Node(id)).unwrap()
 }
@@ -258,27 +263,19 @@ pub(crate) fn client(authority: &Authority, name: &str) -> Identity {
     authority.issue(&Role::Client(name.into())).unwrap()
 }
 
-/// Nodes 1 and 2, connected.
+/// Nodes 1 and 2, connected. Only node 1 dials: a second dial could replace the connection.
 pub(crate) fn pair(runtime: &Runtime, change: impl Fn(u64, &mut Plan)) -> (Running, Running) {
     let authority = Authority::new().unwrap();
-    let (one, two) = (free_addr(), free_addr());
-    let start = |id, addr, other| {
-        let mut plan = Plan::new(node(&authority, id), addr, &[other]);
+    let start = |id, peers: &[_]| {
+        let mut plan = Plan::new(node(&authority, id), free_address(), peers);
         change(id, &mut plan);
         plan.start(runtime)
     };
-    let (one, two) = (start(1, one, (2, two)), start(2, two, (1, one)));
+    let two = start(2, &[]);
+    let one = start(1, &[(2, two.addr)]);
     assert_eq!(one.connected(), (2, "hello from node/2".into()));
     assert_eq!(two.connected(), (1, "hello from node/1".into()));
     (one, two)
-}
-
-pub(crate) fn eventually(what: &str, mut check: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !check() {
-        assert!(Instant::now() < until, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 /// What a client hears.
@@ -306,40 +303,10 @@ pub(crate) fn connect(
     identity: Identity,
     addr: SocketAddr,
 ) -> Result<(ClientConnection, Receiver<Heard>), ConnectError> {
-    let endpoint = ClientEndpoint::new(identity, Limits::default(), runtime.handle()).unwrap();
+    let endpoint = ClientEndpoint::new(identity, patient(), runtime.handle()).unwrap();
     let (ear, heard) = channel();
-    let connection =
-        runtime.block_on(endpoint.connect(addr, "hi".into(), Ear(ear), Duration::from_secs(2)))?;
+    let connection = runtime.block_on(endpoint.connect(addr, "hi".into(), Ear(ear), DEADLINE))?;
     // The endpoint lives as long as a test may need it; its sockets are closed with the runtime.
     std::mem::forget(endpoint);
     Ok((connection, heard))
-}
-
-/// An address behind which `to` is, over a link that carries so much towards it, and everything back.
-pub(crate) fn slow_link(to: SocketAddr, bytes_per_second: u32) -> SocketAddr {
-    let near = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None).unwrap();
-    // A short queue at the link's entry, as a switch has: what does not fit is lost.
-    near.set_recv_buffer_size(64 << 10).unwrap();
-    near.bind(&any_port().into()).unwrap();
-    let near = Arc::new(std::net::UdpSocket::from(near));
-    let far = Arc::new(std::net::UdpSocket::bind(any_port()).unwrap());
-    let addr = near.local_addr().unwrap();
-    let dialler = Arc::new(Mutex::new(addr));
-    let (back_near, back_far, back_dialler) = (near.clone(), far.clone(), dialler.clone());
-    std::thread::spawn(move || {
-        let mut packet = [0; 1 << 16];
-        while let Ok((length, from)) = near.recv_from(&mut packet) {
-            *dialler.lock().unwrap() = from;
-            std::thread::sleep(Duration::from_secs(1) * length as u32 / bytes_per_second);
-            let _ = far.send_to(&packet[..length], to);
-        }
-    });
-    std::thread::spawn(move || {
-        let mut packet = [0; 1 << 16];
-        while let Ok((length, _)) = back_far.recv_from(&mut packet) {
-            let to = *back_dialler.lock().unwrap();
-            let _ = back_near.send_to(&packet[..length], to);
-        }
-    });
-    addr
 }

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use raftmap_net::*;
+use support::{eventually_blocking, free_address};
 
 use crate::endpoints::*;
 
@@ -221,48 +222,32 @@ fn homeless(home: &Path, words: &str) {
     assert!(said.contains(&format!("cluster={}", authority.cluster())), "{said}");
 }
 
-/// Starts node 2 and lets `stranger` dial it as node 1: nothing must come of it.
-fn never_connects(
-    home: &Authority,
-    stranger: Plan,
-    addr: std::net::SocketAddr,
-    runtime: &tokio::runtime::Runtime,
-) {
-    let two = Plan::new(node(home, 2), addr, &[(1, stranger.listen)]).start(runtime);
-    let one = stranger.start(runtime);
-    two.nothing_for(Duration::from_millis(700));
-    one.nothing_for(Duration::from_millis(1));
-    assert!(one.peers.stats().dials_failed > 0 || two.peers.stats().refused > 0, "nobody even tried");
+/// `caller` dials node 2 of `home`, and expects node `expected` there. Returns the caller's counters after the dial has failed.
+fn never_connects(home: &Authority, caller: Identity, expected: u64) -> Stats {
+    let runtime = runtime();
+    let two = Plan::new(node(home, 2), free_address(), &[]).start(&runtime);
+    let one = Plan::new(caller, free_address(), &[(expected, two.addr)]).start(&runtime);
+    eventually_blocking("it has tried twice", || one.peers.stats().dials_failed > 1);
+    one.nothing_for(Duration::ZERO);
+    two.nothing_for(Duration::ZERO);
+    one.peers.stats()
 }
 
 #[test]
 fn another_authority_is_refused() {
-    let runtime = runtime();
-    let (home, foreign) = (Authority::new().unwrap(), Authority::new().unwrap());
-    let addr = free_addr();
-    never_connects(&home, Plan::new(node(&foreign, 1), free_addr(), &[(2, addr)]), addr, &runtime);
+    never_connects(&Authority::new().unwrap(), node(&Authority::new().unwrap(), 1), 2);
 }
 
 #[test]
 fn another_cluster_under_the_same_authority_is_refused() {
-    let runtime = runtime();
     let home = Authority::new().unwrap();
-    let identity = home.issue_for(ClusterId([9; 16]), &Role::Node(1)).unwrap();
-    let addr = free_addr();
-    never_connects(&home, Plan::new(identity, free_addr(), &[(2, addr)]), addr, &runtime);
+    never_connects(&home, home.issue_for(ClusterId([9; 16]), &Role::Node(1)).unwrap(), 2);
 }
 
 #[test]
 fn another_node_than_the_one_dialled_is_refused() {
-    let runtime = runtime();
     let home = Authority::new().unwrap();
-    let addrs = [free_addr(), free_addr()];
-    // Node 1 believes that node 3 is at the address where node 2 is.
-    let one = Plan::new(node(&home, 1), addrs[0], &[(3, addrs[1])]).start(&runtime);
-    let two = Plan::new(node(&home, 2), addrs[1], &[(1, addrs[0])]).start(&runtime);
-    one.nothing_for(Duration::from_millis(700));
-    two.nothing_for(Duration::from_millis(1));
-    eventually("it is counted", || one.peers.stats().refused > 0);
+    assert!(never_connects(&home, node(&home, 1), 3).refused > 0);
 }
 
 #[test]
@@ -347,15 +332,16 @@ fn a_node_starts_only_with_a_chain_that_others_accept() {
             fs::write(dir.path().join(file), text).unwrap();
             fs::set_permissions(dir.path().join(file), fs::Permissions::from_mode(0o600)).unwrap();
         }
-        Identity::resolve(Some(dir.path()), free_addr(), &Role::Node(id)).map_err(|error| error.to_string())
+        Identity::resolve(Some(dir.path()), free_address(), &Role::Node(id))
+            .map_err(|error| error.to_string())
     };
     assert!(start(1, "node.raftmap", "").unwrap_err().contains("intermediate"));
     assert!(start(1, "node-1.example", &middle.pem()).unwrap_err().contains("DNS name node.raftmap"));
 
     let [one, two] = [1, 2].map(|id| start(id, "node.raftmap", &middle.pem()).unwrap());
     let runtime = runtime();
-    let two = Plan::new(two, free_addr(), &[]).start(&runtime);
-    let one = Plan::new(one, free_addr(), &[(2, two.addr)]).start(&runtime);
+    let two = Plan::new(two, free_address(), &[]).start(&runtime);
+    let one = Plan::new(one, free_address(), &[(2, two.addr)]).start(&runtime);
     assert_eq!((one.connected().0, two.connected().0), (2, 1));
 }
 
@@ -374,8 +360,8 @@ fn only_a_member_holds_up_the_end_of_an_authority() {
     let new = issue(2, "new").unwrap();
 
     let runtime = runtime();
-    let two = Plan::new(both, free_addr(), &[(1, free_addr())]).start(&runtime);
-    let one = Plan::new(old, free_addr(), &[(2, two.addr)]).start(&runtime);
+    let two = Plan::new(both, free_address(), &[(1, free_address())]).start(&runtime);
+    let one = Plan::new(old, free_address(), &[(2, two.addr)]).start(&runtime);
     assert_eq!((one.connected().0, two.connected().0), (2, 1));
     assert!(two.peers.renew(&new).unwrap_err().to_string().contains("node 1"));
     two.peers.set([].into());

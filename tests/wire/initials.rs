@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftmap_net::identity;
+use raftmap_net::{Limits, identity};
 use rustls::Side;
 use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::quic::{ClientConnection, Suite, Version};
+use support::{eventually_blocking, pause_blocking};
 
 use crate::bare::CLIENT;
-use crate::endpoints::{PATIENCE, eventually};
-use crate::hostile::World;
+use crate::world::World;
 
 /// Least size of a datagram that begins a connection (RFC 9000, 14.1).
 const DATAGRAM: usize = 1_200;
@@ -72,7 +72,7 @@ fn parameters() -> Vec<u8> {
 
 /// A client's first words, with these transport parameters.
 fn client_hello(world: &World, parameters: Vec<u8>) -> Vec<u8> {
-    let config = Arc::new(world.tls(Some("eve"), CLIENT));
+    let config = Arc::new(world.tls(world.shown("eve"), CLIENT));
     let name = identity::SERVER_NAME.try_into().expect("a name");
     let mut client = ClientConnection::new(config, Version::V1, name, parameters).expect("sound");
     let mut hello = Vec::new();
@@ -80,12 +80,19 @@ fn client_hello(world: &World, parameters: Vec<u8>) -> Vec<u8> {
     hello
 }
 
-/// Sends it from an address of its own; whether anything comes back within a second.
-fn is_answered(target: SocketAddr, packet: &[u8]) -> bool {
+/// A server that has room for all handshakes, and gives up those that do not go on.
+fn impatient() -> World {
+    World::new(|plan| (plan.limits.handshakes, plan.limits.handshake) = (4_096, Limits::default().handshake))
+}
+
+/// Sends it from an address of its own, and waits for an answer. Returns the socket, which does not block, with the answer in it.
+#[track_caller]
+fn answered(target: SocketAddr, packet: &[u8]) -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("an address");
-    socket.set_read_timeout(Some(Duration::from_secs(1))).expect("settable");
+    socket.set_nonblocking(true).expect("settable");
     socket.send_to(packet, target).expect("sent");
-    socket.recv(&mut [0; 2_048]).is_ok()
+    eventually_blocking("an answer", || socket.peek(&mut [0; 2_048]));
+    socket
 }
 
 fn send(target: SocketAddr, packets: &[Vec<u8>]) {
@@ -122,41 +129,33 @@ fn malformed_parameters() -> Vec<Vec<u8>> {
 #[test]
 fn first_packets_are_answered_with_little() {
     const GOODBYE: usize = 64;
-    let world = World::new(|plan| plan.limits.handshakes = 4_096);
+    let world = impatient();
     let hello = client_hello(&world, parameters());
-    // All at once, each from an address that never says anything again.
-    let sockets: Vec<UdpSocket> = (0..40)
-        .map(|_| {
-            let socket = UdpSocket::bind("127.0.0.1:0").expect("an address");
-            socket.set_read_timeout(Some(Duration::from_millis(100))).expect("settable");
-            socket.send_to(&packet(&crypto(0, &hello)), world.server.addr).expect("sent");
-            socket
-        })
-        .collect();
-    eventually("they are given up", || world.server.peers.stats().refused >= sockets.len() as u64);
+    // Each from an address that never says anything again.
+    let sockets: Vec<UdpSocket> =
+        (0..40).map(|_| answered(world.server.addr, &packet(&crypto(0, &hello)))).collect();
+    eventually_blocking("they are given up", || world.server.peers.stats().refused >= sockets.len() as u64);
+    pause_blocking(Duration::from_millis(300));
     let mut answer = [0; 2_048];
-    let answers =
-        sockets.iter().map(|socket| std::iter::from_fn(|| socket.recv(&mut answer).ok()).sum::<usize>());
-    let answers: Vec<usize> = answers.collect();
+    let all_answers =
+        |socket: &UdpSocket| std::iter::from_fn(|| socket.recv(&mut answer).ok()).sum::<usize>();
+    let answers: Vec<usize> = sockets.iter().map(all_answers).collect();
     assert!(answers.iter().all(|bytes| (1..=3 * DATAGRAM + GOODBYE).contains(bytes)), "{answers:?}");
 }
 
 #[test]
 fn malformed_transport_parameters_are_refused() {
-    // Longer than it takes to be counted for one's words: what is only given up in its time is not counted
-    // here.
-    let world = World::new(|plan| (plan.limits.handshakes, plan.limits.handshake) = (4_096, PATIENCE * 3));
+    let world = World::new(|plan| plan.limits.handshakes = 4_096);
     let target = world.server.addr;
     let hello = |parameters| packet(&crypto(0, &client_hello(&world, parameters)));
-    assert!(is_answered(target, &hello(parameters())), "a sound one is heard");
+    answered(target, &hello(parameters()));
     let refused = || world.server.peers.stats().refused;
     assert_eq!(refused(), 0, "nobody goes on with the sound one, and it has its time");
     for (number, parameters) in (1..).zip(malformed_parameters()) {
-        assert!(is_answered(target, &hello(parameters.clone())), "{parameters:02x?} is not answered");
-        eventually("it is counted", || refused() == number);
+        answered(target, &hello(parameters));
+        eventually_blocking("it is counted", || refused() == number);
     }
-    assert!(world.knock(Some("eve"), CLIENT).is_ok());
-    assert!(world.server.dead.try_recv().is_err(), "a panic");
+    world.admits(|| world.shown("eve"));
 }
 
 /// Frames that have no place in a first packet, or contradict themselves.
@@ -193,10 +192,9 @@ fn malformed_frames(hello: &[u8]) -> Vec<Vec<u8>> {
 
 #[test]
 fn malformed_first_packets_change_nothing() {
-    let world = World::new(|plan| plan.limits.handshakes = 4_096);
+    let world = impatient();
     let target = world.server.addr;
     let hello = client_hello(&world, parameters());
-    assert!(is_answered(target, &packet(&crypto(0, &hello))), "a sound one is heard");
     let sound = packet(&crypto(0, &hello));
     let mut packets: Vec<Vec<u8>> = malformed_frames(&hello).iter().map(|frames| packet(frames)).collect();
     // Each byte of a client's first words, wrong in its turn, and each shorter word.
@@ -214,16 +212,13 @@ fn malformed_first_packets_change_nothing() {
             packets.push(wrong);
         }
     }
-    let refused = || world.server.peers.stats().refused;
-    let before = refused();
     for some in packets.chunks(50) {
         send(target, some);
-        std::thread::sleep(Duration::from_millis(20));
+        // The server has read them by then, so its socket does not overflow.
+        answered(target, &packet(&crypto(0, &hello)));
     }
-    // Words that are wrong are refused; words that are cut are waited for, and given up. A full socket may
-    // lose some.
-    let least = before + 2 * hello.len() as u64 * 19 / 20;
-    eventually("they are heard, and counted", || refused() >= least);
-    assert!(world.knock(Some("eve"), CLIENT).is_ok());
-    assert!(world.server.dead.try_recv().is_err(), "a panic");
+    // Hellos that are wrong are refused. Those that are cut are given up, as are the sound ones.
+    let least = (packets.chunks(50).len() + 2 * hello.len() * 19 / 20) as u64;
+    eventually_blocking("they are heard, and counted", || world.server.peers.stats().refused >= least);
+    world.admits(|| world.shown("eve"));
 }

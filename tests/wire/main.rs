@@ -1,4 +1,5 @@
-//! The transport on real sockets: friends, strangers, restarts, bursts and hostile bytes.
+//! The transport on real sockets: friends, strangers, restarts, bursts and hostile bytes. The bounds on its times are in
+//! `tests/timed/transport.rs`.
 
 #![expect(
     clippy::unwrap_used,
@@ -18,3 +19,4 @@ mod links;
 mod peers;
 mod relay;
 mod snapshots;
+mod world;

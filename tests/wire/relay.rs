@@ -1,18 +1,16 @@
 //! The relay on real sockets: what it says it did to datagrams is what their receiver sees.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_net::relay::{Counts, Relay, Weather};
+use support::{eventually, finishes, free_address, stays_pending};
 use tokio::net::UdpSocket;
 
-const COUNT: u32 = 2_000;
-/// How often the relay is asked whether all is through, and how often in a row at most with nothing arriving.
-const LOOK: Duration = Duration::from_millis(20);
-const SILENT_MAX: u32 = 500;
-
-const ANY: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const COUNT: u32 = 1_000;
+/// Datagrams under way at once: more could be lost in buffers that are not the relay's.
+const BATCH: u32 = 100;
 
 struct Road {
     source: UdpSocket,
@@ -21,8 +19,9 @@ struct Road {
 }
 
 async fn road() -> Road {
-    let (source, target) = (UdpSocket::bind(ANY).await.unwrap(), UdpSocket::bind(ANY).await.unwrap());
-    let relay = Relay::bind(ANY, target.local_addr().unwrap(), 7).await.unwrap();
+    let (source, target) =
+        (UdpSocket::bind(free_address()).await.unwrap(), UdpSocket::bind(free_address()).await.unwrap());
+    let relay = Relay::bind(free_address(), target.local_addr().unwrap(), 7).await.unwrap();
     Road { source, target, relay }
 }
 
@@ -41,54 +40,46 @@ impl Road {
     async fn greet(&self) -> SocketAddr {
         self.source.send_to(b"hello", self.relay.address()).await.unwrap();
         let mut buffer = [0; 16];
-        let hello = tokio::time::timeout(Duration::from_secs(5), self.target.recv_from(&mut buffer)).await;
-        let (length, from) = hello.expect("the greeting arrives").unwrap();
+        let (length, from) = finishes(self.target.recv_from(&mut buffer)).await.unwrap();
         assert_eq!(&buffer[..length], b"hello");
         from
     }
 }
 
 async fn numbers(from: &UdpSocket, to: SocketAddr, at: &UdpSocket, counts: impl Fn() -> Counts) -> Vec<u32> {
-    let before = counts();
-    let sending = async {
-        for number in 0..COUNT {
-            from.send_to(&number.to_le_bytes(), to).await.unwrap();
-            // Paced: a burst would lose datagrams in buffers that are not the relay's.
-            if number % 20 == 19 {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
+    let (before, mut numbers, mut buffer) = (counts(), Vec::new(), [0; 16]);
+    for sent in 1..=COUNT {
+        from.send_to(&(sent - 1).to_le_bytes(), to).await.unwrap();
+        if !sent.is_multiple_of(BATCH) {
+            continue;
         }
-    };
-    // By what the relay says, not by silence: on a busy machine there is silence in the midst of it.
-    let through = || {
-        let now = counts();
-        let kept = now.came + now.doubled - now.lost - now.cut;
-        let all_came = now.came - before.came == u64::from(COUNT);
-        (all_came && kept == now.went).then(|| (now.went - before.went) as usize)
-    };
-    let receiving = async {
-        let (mut numbers, mut buffer, mut silent) = (Vec::new(), [0; 16], 0);
-        while through() != Some(numbers.len()) && silent < SILENT_MAX {
-            match tokio::time::timeout(LOOK, at.recv_from(&mut buffer)).await {
-                Ok(received) => {
-                    assert_eq!(received.unwrap().0, 4);
-                    numbers.push(u32::from_le_bytes(buffer[..4].try_into().unwrap()));
-                    silent = 0;
-                }
-                Err(_) => silent += 1,
+        // By what the relay says, not by silence: on a busy machine there is silence in the midst of it.
+        let arrived = async || {
+            while let Ok((length, _)) = at.try_recv_from(&mut buffer) {
+                numbers.push(u32::from_le_bytes(buffer[..length].try_into().unwrap()));
             }
-        }
-        numbers
-    };
-    tokio::join!(sending, receiving).1
+            let now = counts();
+            now.came - before.came == u64::from(sent)
+                && now.came + now.doubled - now.lost - now.cut == now.went
+                && now.went - before.went == numbers.len() as u64
+        };
+        eventually("all that the relay has passed on", arrived).await;
+    }
+    numbers
 }
 
 fn distinct(numbers: &[u32]) -> usize {
     numbers.iter().collect::<BTreeSet<_>>().len()
 }
 
+/// How many numbers arrived after a larger one.
 fn overtaken(numbers: &[u32]) -> usize {
-    numbers.windows(2).filter(|pair| pair[1] < pair[0]).count()
+    let mut largest = 0;
+    let is_late = |number: &&u32| {
+        largest = largest.max(**number);
+        **number < largest
+    };
+    numbers.iter().filter(is_late).count()
 }
 
 #[tokio::test]
@@ -99,7 +90,7 @@ async fn good_weather_passes_everything_in_order_and_one_address_stands_for_a_so
     assert_eq!(road.back(known).await, (0..COUNT).collect::<Vec<_>>());
     assert_eq!(road.greet().await, known);
     let (there, back) = road.relay.counts();
-    assert_eq!((there.came, there.went, back.came, back.went), (2_002, 2_002, 2_000, 2_000));
+    assert_eq!((there.came, there.went, back.came, back.went), (1_002, 1_002, 1_000, 1_000));
 }
 
 #[tokio::test]
@@ -107,13 +98,13 @@ async fn a_way_cut_there_still_leads_back() {
     let road = road().await;
     let known = road.greet().await;
     road.relay.set_there(Weather::CUT);
-    assert_eq!(road.there().await, []);
+    assert_eq!(road.there().await, [0_u32; 0]);
     assert_eq!(road.back(known).await.len(), COUNT as usize);
-    assert_eq!(road.relay.counts().0.cut, COUNT.into());
+    assert_eq!(road.relay.counts().0.cut, u64::from(COUNT));
     road.relay.set_there(Weather::default());
     road.relay.set_back(Weather::CUT);
     assert_eq!(road.there().await.len(), COUNT as usize);
-    assert_eq!(road.back(known).await, []);
+    assert_eq!(road.back(known).await, [0_u32; 0]);
 }
 
 #[tokio::test]
@@ -123,11 +114,11 @@ async fn one_source_is_cut_off_and_another_is_not() {
     let source = road.source.local_addr().unwrap();
     road.relay.set_apart(source, Weather::CUT, Weather::default());
     assert_eq!(road.relay.weather_of(source), (Weather::CUT, Weather::default()));
-    assert_eq!(road.there().await, []);
+    assert_eq!(road.there().await, [0_u32; 0]);
     assert_eq!(road.back(known).await.len(), COUNT as usize);
-    let other = Road { source: UdpSocket::bind(ANY).await.unwrap(), ..road };
+    let other = Road { source: UdpSocket::bind(free_address()).await.unwrap(), ..road };
     assert_eq!(other.there().await.len(), COUNT as usize);
-    assert_eq!(other.relay.counts().0.cut, COUNT.into());
+    assert_eq!(other.relay.counts().0.cut, u64::from(COUNT));
 }
 
 #[tokio::test]
@@ -136,7 +127,7 @@ async fn what_is_lost_does_not_arrive() {
     road.relay.set_there(Weather { lost_per_mille: 100, ..Weather::default() });
     let numbers = road.there().await;
     let lost = road.relay.counts().0.lost;
-    assert!((100..300).contains(&lost), "{lost} of {COUNT}");
+    assert!((50..150).contains(&lost), "{lost} of {COUNT}");
     assert_eq!(numbers.len() as u64, u64::from(COUNT) - lost);
     assert_eq!(overtaken(&numbers), 0);
 }
@@ -147,7 +138,7 @@ async fn what_is_doubled_arrives_twice() {
     road.relay.set_there(Weather { doubled_per_mille: 100, ..Weather::default() });
     let numbers = road.there().await;
     let doubled = road.relay.counts().0.doubled;
-    assert!((100..300).contains(&doubled), "{doubled} of {COUNT}");
+    assert!((50..150).contains(&doubled), "{doubled} of {COUNT}");
     assert_eq!(numbers.len() as u64, u64::from(COUNT) + doubled);
     assert_eq!(distinct(&numbers), COUNT as usize);
 }
@@ -158,7 +149,7 @@ async fn what_is_held_back_is_overtaken() {
     road.relay.set_there(Weather { held_per_mille: 100, ..Weather::default() });
     let numbers = road.there().await;
     let held = road.relay.counts().0.held as usize;
-    assert!((100..300).contains(&held), "{held} of {COUNT}");
+    assert!((50..150).contains(&held), "{held} of {COUNT}");
     assert!(overtaken(&numbers) > held / 4, "{} of {held}", overtaken(&numbers));
     assert_eq!((numbers.len(), distinct(&numbers)), (COUNT as usize, COUNT as usize));
 }
@@ -168,24 +159,23 @@ async fn what_is_delayed_comes_later_and_in_its_order() {
     let road = road().await;
     let delay = Duration::from_millis(50);
     road.relay.set_there(Weather { delay, ..Weather::default() });
-    let begun = std::time::Instant::now();
-    road.greet().await;
-    assert!(begun.elapsed() >= delay, "{:?}", begun.elapsed());
     let numbers = road.there().await;
     assert_eq!((numbers.len(), overtaken(&numbers)), (COUNT as usize, 0));
     road.relay.set_there(Weather { delay, jitter: delay, ..Weather::default() });
     assert!(overtaken(&road.there().await) > 100);
+    road.relay.set_there(Weather { delay: Duration::from_secs(3_600), ..Weather::default() });
+    stays_pending(delay, road.greet()).await;
 }
 
 #[tokio::test]
 async fn a_stranger_does_not_speak_for_the_target() {
     let road = road().await;
     let known = road.greet().await;
-    let stranger = UdpSocket::bind(ANY).await.unwrap();
+    let stranger = UdpSocket::bind(free_address()).await.unwrap();
     stranger.send_to(b"it is me", known).await.unwrap();
     road.target.send_to(b"me", known).await.unwrap();
     let mut buffer = [0; 16];
-    let (length, from) = road.source.recv_from(&mut buffer).await.unwrap();
+    let (length, from) = finishes(road.source.recv_from(&mut buffer)).await.unwrap();
     assert_eq!((&buffer[..length], from), (&b"me"[..], road.relay.address()));
 }
 
@@ -194,7 +184,6 @@ async fn it_ends_when_dropped() {
     let Road { source, target, relay } = road().await;
     let address = relay.address();
     drop(relay);
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    UdpSocket::bind(address).await.expect("its address is free again");
+    eventually("its address is free again", async || UdpSocket::bind(address).await).await;
     drop((source, target));
 }

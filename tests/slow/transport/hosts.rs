@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use raftmap_net::Authority;
+use raftmap_net::{Authority, Limits};
+use support::free_address;
 
-use super::endpoints::{Plan, any_port, free_addr, node, runtime};
+use super::endpoints::{Plan, node, runtime};
 
 /// Runs itself once more where a file of its own stands in for the system's list of hosts.
 #[test]
@@ -20,11 +21,15 @@ fn a_name_that_leads_elsewhere_is_followed() {
         let probe = apart("true");
         let works = probe.as_ref().is_ok_and(|ended| ended.status.success());
         assert!(works, "this test needs `unshare --map-root-user --mount`: {probe:?}");
-        let ended = apart("\"$0\" --exact transport::hosts::a_name_that_leads_elsewhere_is_followed").unwrap();
+        let ended =
+            apart("\"$0\" --exact transport::hosts::a_name_that_leads_elsewhere_is_followed").unwrap();
         return assert!(String::from_utf8_lossy(&ended.stdout).contains("ok. 1 passed"), "{ended:?}");
     };
-    let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_addr().port());
-    let one = Plan::new(node(&authority, 1), any_port(), &[]).start(&runtime);
+    let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_address().port());
+    let mut plan = Plan::new(node(&authority, 1), free_address(), &[]);
+    // A dial to the old address must end.
+    plan.limits.handshake = Limits::default().handshake;
+    let one = plan.start(&runtime);
     for host in [2, 3] {
         let addr = SocketAddr::from(([127, 0, 0, host], port));
         std::fs::write(&hosts, format!("{} two.test\n", addr.ip())).unwrap();

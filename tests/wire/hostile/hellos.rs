@@ -7,7 +7,6 @@ impl World {
     /// A server whose extended hello differs from its plain one.
     fn extended(refusal: Option<&str>) -> Self {
         Self::new(|plan| {
-            plan.limits.handshake = PATIENCE / 2;
             plan.extended_hello = Some("more".into());
             plan.refuse_hello = refusal.map(Into::into);
         })
@@ -15,19 +14,19 @@ impl World {
 
     /// Node 1 says hello, and reads so many bytes. `None`: the connection ends before that.
     fn greet(&self, alpn: &[u8], length: usize) -> (Connection, SendStream, Option<Vec<u8>>) {
-        let connection = self.knock(Some("n1"), alpn).unwrap();
-        self.runtime.block_on(async {
+        let connection = self.knock("n1", alpn);
+        self.run(async {
             let (mut send, mut recv) = connection.open_bi().await.unwrap();
             send.write_all(&frame(HELLO, b"hi")).await.unwrap();
             let mut bytes = vec![0; length];
-            let read = tokio::time::timeout(PATIENCE, recv.read_exact(&mut bytes)).await.expect("an answer");
+            let read = recv.read_exact(&mut bytes).await;
             std::mem::forget(recv);
             (connection.clone(), send, read.ok().map(|()| bytes))
         })
     }
 
     fn agree(&self, send: &mut SendStream) {
-        self.runtime.block_on(send.write_all(&frame(HELLO, b""))).unwrap();
+        self.run(send.write_all(&frame(HELLO, b""))).unwrap();
     }
 }
 
@@ -62,9 +61,9 @@ fn a_released_peer_gets_the_plain_hello_and_no_verdict_beside_a_new_one() {
     let new = Plan::new(Identity::load(&third).unwrap(), any_port(), &[(2, world.server.addr)])
         .start(&world.runtime);
     assert_eq!((new.connected(), world.server.connected().0), ((2, "more".into()), 3));
-    let connection = world.knock(Some("n1"), PEER).unwrap();
-    let (mut send, mut recv) = world.runtime.block_on(connection.open_bi()).unwrap();
-    world.runtime.block_on(send.write_all(&frame(HELLO, b"hi"))).unwrap();
+    let connection = world.knock("n1", PEER);
+    let (mut send, mut recv) = world.run(connection.open_bi()).unwrap();
+    world.run(send.write_all(&frame(HELLO, b"hi"))).unwrap();
     world.agree(&mut send);
     assert_eq!(world.server.connected(), (1, "hi".into()));
     for peer in [1, 3] {
@@ -72,7 +71,7 @@ fn a_released_peer_gets_the_plain_hello_and_no_verdict_beside_a_new_one() {
     }
     let expected = [frame(HELLO, b"hello from node/2"), frame(KIND, b"next")].concat();
     let mut said = vec![0; expected.len()];
-    world.runtime.block_on(recv.read_exact(&mut said)).unwrap();
+    world.run(recv.read_exact(&mut said)).unwrap();
     assert_eq!((said, new.frame().3), (expected, "next".into()));
 }
 

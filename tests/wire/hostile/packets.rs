@@ -20,8 +20,7 @@ fn noise_on_the_port_changes_nothing() {
         }
         socket.send_to(&packet, world.server.addr).unwrap();
     }
-    assert!(world.knock(Some("eve"), CLIENT).is_ok());
-    assert!(world.server.dead.try_recv().is_err());
+    world.admits(|| world.shown("eve"));
 }
 
 /// With a ticket of an earlier connection a client could send requests before the handshake, and whoever
@@ -29,47 +28,33 @@ fn noise_on_the_port_changes_nothing() {
 #[test]
 fn nothing_is_said_before_the_handshake_is_over() {
     let world = World::new(|_| {});
-    let config = bare::quic(world.tls(Some("eve"), CLIENT));
-    let endpoint = world.runtime.block_on(async { Endpoint::client(any_port()).unwrap() });
-    for _ in 0..2 {
-        let early = world.runtime.block_on(async {
-            let connecting =
-                endpoint.connect_with(config.clone(), world.server.addr, identity::SERVER_NAME).unwrap();
-            match connecting.into_0rtt() {
-                Ok(_) => true,
-                Err(connecting) => {
-                    let connection = connecting.await.unwrap();
-                    // Long enough for a ticket to arrive, if one were sent.
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                    connection.close(0_u32.into(), b"");
-                    false
-                }
-            }
-        });
-        assert!(!early, "the server handed out a ticket and takes early data");
-    }
+    let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
+    let connecting =
+        || world.endpoint.connect_with(config.clone(), world.server.addr, identity::SERVER_NAME).unwrap();
+    world.run(async {
+        // A ticket would come before the answer to the hello.
+        let first = connecting().await.unwrap();
+        let (mut send, mut recv) = first.open_bi().await.unwrap();
+        send.write_all(&frame(HELLO, b"hi")).await.unwrap();
+        recv.read_exact(&mut [0; frame::HEADER_LEN]).await.unwrap();
+        assert!(connecting().into_0rtt().is_err(), "the server handed out a ticket and takes early data");
+    });
 }
 
 /// A connection stays where it was made: whoever shows up from another address with its packets is not
 /// answered there.
 #[test]
 fn a_connection_does_not_move() {
-    let world = World::new(|plan| plan.limits.idle = 2 * plan.limits.keep_alive);
-    let config = bare::quic(world.tls(Some("eve"), CLIENT));
-    let closed = world.runtime.block_on(async {
-        let endpoint = Endpoint::client(any_port()).unwrap();
-        let connection = endpoint.connect_with(config, world.server.addr, identity::SERVER_NAME).unwrap();
-        let connection = connection.await.unwrap();
+    let world = World::new(|_| {});
+    let (connection, hello) = (world.knock("eve", CLIENT), frame(HELLO, b"hi"));
+    world.run(async {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&frame(HELLO, b"hi")).await.unwrap();
-        let mut answer = [0; 16];
-        recv.read_exact(&mut answer).await.unwrap();
-        endpoint.rebind(UdpSocket::bind(any_port()).unwrap()).unwrap();
+        send.write_all(&hello).await.unwrap();
+        recv.read_exact(&mut vec![0; hello.len()]).await.unwrap();
+        world.endpoint.rebind(UdpSocket::bind(any_port()).unwrap()).unwrap();
         send.write_all(&frame(REQUEST, b"from elsewhere")).await.unwrap();
-        tokio::time::timeout(PATIENCE, connection.closed()).await
+        stays_pending(SHORT, recv.read(&mut [0])).await;
     });
-    let end = closed.expect("the server hears nothing more of it").to_string();
-    assert!(end == "timed out" || end == "reset by peer", "{end}");
 }
 
 /// A middleman in front of the server, who sends every packet of the client twice: once more at the end, all
@@ -112,13 +97,13 @@ fn packets_that_are_played_again_do_nothing() {
     for number in 0..50 {
         let words = Bytes::from(format!("request {number}"));
         connection.send(std::slice::from_ref(&words)).unwrap();
-        assert_eq!(heard.recv_timeout(PATIENCE).unwrap(), Heard::Reply(words), "once, in order");
+        assert_eq!(heard.recv_timeout(DEADLINE).unwrap(), Heard::Reply(words), "once, in order");
     }
     stop.store(true, Ordering::SeqCst);
     let packets = middleman.join().unwrap();
     assert!(packets >= 50, "only {packets} packets went through the middle");
-    assert!(heard.recv_timeout(Duration::from_millis(300)).is_err(), "a packet counted twice");
+    pause_blocking(SHORT);
+    assert!(heard.try_recv().is_err(), "a packet counted twice");
     assert_eq!(world.server.peers.stats().client_connections, 1);
-    assert!(world.knock(Some("eve"), CLIENT).is_ok());
-    assert!(world.server.dead.try_recv().is_err());
+    world.admits(|| world.shown("eve"));
 }

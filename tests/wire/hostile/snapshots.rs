@@ -4,6 +4,7 @@ use super::*;
 
 const SNAPSHOT_OFFER: u8 = 4;
 const SNAPSHOT_ACCEPT: u8 = 5;
+const SNAPSHOT_REFUSE: u8 = 6;
 
 /// Remembers only whether it was told that the body is whole.
 struct Finished(Arc<AtomicBool>);
@@ -30,10 +31,8 @@ fn a_snapshot_of_another_length_than_announced_is_not_kept() {
                 Ok(SnapshotAccept { offset: 0, writer: Box::new(Finished(writer.clone())) })
             });
         });
-        let connection = world.knock(Some("n1"), PEER).unwrap();
-        world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
-        world.server.connected();
-        let answer = world.runtime.block_on(async {
+        let connection = world.peer();
+        let answer = world.run(async {
             let (mut send, mut recv) = connection.open_bi().await.unwrap();
             let offer = [&100_u64.to_le_bytes()[..], b"index 7"].concat();
             send.write_all(&frame(SNAPSHOT_OFFER, &offer)).await.unwrap();
@@ -53,18 +52,16 @@ fn a_snapshot_of_another_length_than_announced_is_not_kept() {
 /// often.
 #[test]
 fn an_offer_that_breaks_off_is_counted() {
-    let world = World::new(|plan| plan.limits.snapshot_stall = Duration::from_millis(300));
-    let connection = world.knock(Some("n1"), PEER).unwrap();
-    world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
-    world.server.connected();
+    let world = World::new(|plan| plan.limits.snapshot_stall = SHORT);
+    let connection = world.peer();
     let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
     let refused = || world.server.peers.stats().snapshots_refused;
     world.say_all(&connection, &offer[..20]);
-    eventually("one that is cut", || refused() == 1);
+    eventually_blocking("one that is cut", || refused() == 1);
     world.say(&connection, &offer[..20]);
-    eventually("one that stalls", || refused() == 2);
+    eventually_blocking("one that stalls", || refused() == 2);
     world.say_all(&connection, b"");
-    eventually("one that never began", || refused() == 3);
+    eventually_blocking("one that never began", || refused() == 3);
     assert!(connection.close_reason().is_none(), "{:?}", connection.close_reason());
     assert_eq!(world.server.peers.stats().malformed, 0);
 }
@@ -85,12 +82,33 @@ fn a_malformed_offer_costs_a_peer_the_connection() {
     ];
     for (words, bytes) in cases {
         let world = World::new(|_| {});
-        let connection = world.knock(Some("n1"), PEER).unwrap();
-        world.say(&connection, &[frame(HELLO, b"hi"), frame(HELLO, b"")].concat());
-        world.server.connected();
+        let connection = world.peer();
         world.say_all(&connection, &bytes);
         let end = world.end(&connection);
         assert!(says(&end, words), "{words}: {end}");
-        eventually("it is counted", || world.server.peers.stats().malformed == 1);
+        eventually_blocking("it is counted", || world.server.peers.stats().malformed == 1);
     }
+}
+
+/// A receiver stops the stream before it gives its reason, and the two may arrive in separate packets.
+#[test]
+fn a_refusal_that_follows_the_stop_of_the_stream_is_heard() {
+    let world = World::new(|_| {});
+    let connection = world.peer();
+    let (report, reports) = std::sync::mpsc::channel();
+    let report = Box::new(move |said| {
+        if let SnapshotReport::Ended(ended) = said {
+            report.send(ended).unwrap();
+        }
+    });
+    world.server.peers.send_snapshot(1, "index 7".into(), vec![0; 4 << 20].into(), report).unwrap();
+    world.run(async {
+        let (mut send, mut recv) = connection.accept_bi().await.unwrap();
+        send.write_all(&frame(SNAPSHOT_ACCEPT, &0_u64.to_le_bytes())).await.unwrap();
+        recv.read_exact(&mut [0; 1_000]).await.unwrap();
+        drop(recv);
+        pause(SHORT).await;
+        let _stopped_or_not = send.write_all(&frame(SNAPSHOT_REFUSE, b"disk full")).await;
+    });
+    assert_eq!(reports.recv_timeout(DEADLINE).unwrap(), Err(SnapshotError::Refused("disk full".into())));
 }
