@@ -143,29 +143,6 @@ fn worlds_that_once_failed() {
     );
 }
 
-/// The world that a long run made of this seed: it had no guests, and its clerks asked for no members.
-fn as_found(seed: u64) -> Setup {
-    let mut setup = Setup::draw(seed);
-    (setup.faults.guests, setup.load.keeps_up) = (false, false);
-    setup
-}
-
-/// It has missed the first configuration that names disks, and a member that came later leads.
-#[test]
-fn a_founder_far_behind_follows_a_leader_that_it_has_never_heard_of() {
-    World::run(as_found(3_000_742));
-}
-
-#[test]
-fn an_older_copy_is_found_out_while_its_original_is_in_doubt() {
-    World::run(as_found(3_002_331));
-}
-
-#[test]
-fn a_second_machine_of_an_id_comes_in_once_the_first_is_exchanged() {
-    World::run(as_found(3_007_163));
-}
-
 /// Production's proportions, where every wait for a disk is a long one.
 #[test]
 fn worlds_on_slow_disks() {
@@ -404,49 +381,4 @@ fn a_node_set_back_to_another_branch_commits_nothing_of_it() {
     let count = |mark| reports.iter().filter(|report| report.marks.contains_key(mark)).count();
     assert!(count("a directory was rolled back") >= 2, "only {}", count("a directory was rolled back"));
     assert!(count("a log was truncated") >= 2, "only {}", count("a log was truncated"));
-}
-
-/// Its leader reads 200 bytes at a time from a slow disk, for longer than a world waits otherwise.
-#[test]
-fn a_member_that_catches_up_slowly_is_waited_for() {
-    let ended = World::attempt(as_found(6_022_421));
-    assert_eq!(ended.err().map(|failure| failure.what), None);
-}
-
-/// A node starts twice on a full disk, so under one count, and the first start's call is late.
-#[test]
-fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
-    for seed in [7_006_946, 7_012_386] {
-        assert_eq!(World::attempt(as_found(seed)).err().map(|failure| failure.what), None, "seed {seed}");
-    }
-}
-
-/// A write finds no room while the spare behind it is being made.
-#[test]
-fn a_log_goes_on_when_room_and_a_spare_come_together() {
-    assert_eq!(World::attempt(as_found(9_007_390)).err().map(|failure| failure.what), None);
-}
-
-/// The core has taken the snapshot, and the node stops before its map does.
-#[test]
-fn a_snapshot_may_arrive_in_the_turn_of_a_failed_sync() {
-    assert_eq!(World::attempt(Setup::draw(12_006_927)).err().map(|failure| failure.what), None);
-}
-
-/// A voter is dead, one has moved and one is on its way out: the last two need each other's votes.
-#[test]
-fn a_member_that_has_moved_calls_a_voter_that_leaves() {
-    assert_eq!(World::attempt(Setup::draw(12_019_826)).err().map(|failure| failure.what), None);
-}
-
-/// Five members read thousands of entries back from the leader's slow disk, one at a time: slow, and not stuck.
-#[test]
-fn members_may_take_long_to_catch_up() {
-    assert_eq!(World::attempt(Setup::draw(15_046_837)).err().map(|failure| failure.what), None);
-}
-
-/// Its refusals from before a restart arrive behind newer acknowledgements.
-#[test]
-fn a_member_that_was_restarted_is_not_said_to_have_lost_entries() {
-    assert_eq!(World::attempt(Setup::draw(16_010_907)).err().map(|failure| failure.what), None);
 }

@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
+use raftmap::cluster::StopReason;
 use raftmap::node::replica::Input;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
-use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Status};
+use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Start, Status};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
+use raftmap_sim::end::PATIENCE;
 use raftmap_sim::history::{End, What};
 use raftmap_sim::life::Crash;
 use raftmap_sim::net::{Bad, End as NetEnd};
@@ -282,6 +284,14 @@ fn raft(world: &World, at: usize) -> Status {
     world.nodes[at].life.as_ref().expect("it runs").replica.raft().status()
 }
 
+/// Cuts a follower off, and returns the leader and that follower.
+fn isolate_a_follower(world: &mut World) -> (usize, usize) {
+    let leader = world.leader().expect("a leader");
+    let away = (leader + 1) % 3;
+    world.links.cut_only((0..3).filter(|at| *at != away).flat_map(|at| BOTH_WAYS(at, away)).collect());
+    (leader, away)
+}
+
 /// Case N7. Leader and follower do not see each other, the third sees both: nobody is elected, and calls go
 /// on.
 #[test]
@@ -309,10 +319,7 @@ fn a_follower_behind_an_empty_log_gets_a_snapshot() {
         setup.safety = LONG;
         let mut world = World::new(setup);
         run(&mut world, Duration::from_secs(3));
-        let leader = world.leader().expect("a leader");
-        let away = (leader + 1) % 3;
-        let others = (0..3).filter(|at| *at != away);
-        world.links.cut_only(others.flat_map(|at| BOTH_WAYS(at, away)).collect());
+        let (leader, away) = isolate_a_follower(&mut world);
         run(&mut world, Duration::from_secs(5));
         world.clients[0].stopped = true;
         // One large write at a time, until the last of them has left nothing behind.
@@ -336,10 +343,7 @@ fn a_follower_behind_an_empty_log_gets_a_snapshot() {
 fn away_and_back(setup: Setup) -> (World, usize, usize) {
     let mut world = World::new(Setup { safety: LONG, ..setup });
     run(&mut world, Duration::from_secs(3));
-    let leader = world.leader().expect("a leader");
-    let away = (leader + 1) % 3;
-    let apart = (0..3).filter(|at| *at != away).flat_map(|at| BOTH_WAYS(at, away));
-    world.links.cut_only(apart.collect());
+    let (leader, away) = isolate_a_follower(&mut world);
     run_for(&mut world, Duration::from_secs(5));
     world.links.heal();
     // What is sent to it in bulk takes its time.
@@ -403,10 +407,7 @@ fn a_snapshot_on_its_way_when_another_leader_is_elected() {
         (setup.load.filler, setup.load.keys) = (4_000, 20);
         let mut world = World::new(setup);
         run(&mut world, Duration::from_secs(3));
-        let leader = world.leader().expect("a leader");
-        let away = (leader + 1) % 3;
-        let apart = (0..3).filter(|at| *at != away).flat_map(|at| BOTH_WAYS(at, away));
-        world.links.cut_only(apart.collect());
+        let (leader, away) = isolate_a_follower(&mut world);
         run_for(&mut world, Duration::from_secs(3));
         world.links.heal();
         // Piece by piece, each a while after the other.
@@ -617,4 +618,85 @@ fn clerks_that_ask_for_the_members_outlive_the_only_server_they_were_given() {
     };
     assert_eq!(calls_after_its_end(false), 0);
     assert!(calls_after_its_end(true) >= 20);
+}
+
+/// The leader reads a long log back from a slow disk, one entry at a time. A world waits for as long as the follower gains.
+#[test]
+fn a_member_that_catches_up_slowly_is_waited_for() {
+    let mut setup = Setup { safety: Duration::from_secs(25), recipes: false, rebound: false, ..three(0) };
+    (setup.max_raft_state, setup.sizes.tail_bytes, setup.reads) = (None, 0, 300);
+    (setup.sizes.append_entries, setup.sizes.append_bytes) = (1, 200);
+    (setup.sizes.log.segment_bytes, setup.load.filler, setup.load.reads) = (32_768, 1_000, 0);
+    let mut world = World::new(setup);
+    run(&mut world, Duration::from_secs(3));
+    isolate_a_follower(&mut world);
+    let report = world.to_the_end();
+    assert!(report.time > 22 * PATIENCE, "it had caught up after {:?} already", report.time);
+}
+
+/// The Raft core has taken the snapshot, and the node stops before its map does.
+#[test]
+fn a_snapshot_may_arrive_in_the_turn_of_a_failed_sync() {
+    let mut setup = Setup { safety: Duration::from_secs(10), ..three(0) };
+    (setup.max_raft_state, setup.sizes.tail_bytes) = (Some(1_000), 0);
+    let mut world = World::new(setup);
+    run(&mut world, Duration::from_secs(3));
+    let (_, away) = isolate_a_follower(&mut world);
+    run_for(&mut world, Duration::from_secs(3));
+    world.links.heal();
+    world.trace.marks.clear();
+    step_until(&mut world, |world| world.trace.marks.contains_key("a snapshot was delivered"));
+    let before = raft(&world, away);
+    assert!(before.last.index < raft(&world, (away + 1) % 3).snapshot, "the snapshot has left the inbox");
+    world.excuse(away);
+    world.push(away, Input::Failed(StopReason::Storage("a sync failed".into())));
+    assert_eq!(world.to_the_end().marks["a node stopped by itself"], 1);
+}
+
+/// As in the real transport. On a full disk two starts have one boot counter, and the late call would pass for a copy's.
+#[test]
+fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
+    let mut world = World::new(Setup { speaks: Speaks::Second, safety: LONG, ..three(0) });
+    run(&mut world, Duration::from_secs(2));
+    let (dead, disk) = (world.nodes[1].lives, world.nodes[1].incarnation().disk);
+    world.crash(1, Crash::Kill);
+    world.after(millis(100), Event::Start(1));
+    step_until(&mut world, |world| world.has_met_since(0, 1, dead));
+    let (term, body) = (raft(&world, 0).term, Body::Call { start: Start { count: 1, mark: 0 } });
+    let call = peer::encode(&Message { term, body }).unwrap().unwrap();
+    let inputs = |world: &World| world.nodes[0].life.as_ref().expect("it runs").inbox.drain().unwrap().len();
+    inputs(&world);
+    for (life, delivered) in [(dead, 0), (world.nodes[1].lives, 1)] {
+        world.heard(1, life, disk, 0, &call);
+        assert_eq!(inputs(&world), delivered, "a call of life {life}");
+    }
+}
+
+/// The second machine then loses its disk as the faults end. It is the only one of its id, so the world must keep it.
+#[test]
+fn a_second_machine_of_an_id_comes_in_once_the_first_is_exchanged() {
+    let mut world = World::new(Setup { speaks: Speaks::Second, safety: LONG, ..three(0) });
+    let wait = |world: &mut World, comes: &dyn Fn(&World) -> bool| {
+        while !comes(world) {
+            assert!(world.step(Duration::from_secs(100)), "{:?}", world.watch.configuration());
+        }
+    };
+    wait(&mut world, &|world| world.members_have_settled().is_ok());
+    let second = world.install(NodeId(3), ModelFs::new(0), WantedRole::Vote { replacing: None });
+    world.nodes[second].is_double = true;
+    run_for(&mut world, Duration::from_secs(2));
+    assert!(world.nodes[second].life.is_some() && raft(&world, second).applied.0 == 0, "it waits");
+    world.add(WantedRole::Vote { replacing: Some(NodeId(3)) });
+    let votes = |world: &World| {
+        let own = world.nodes[second].incarnation();
+        let configuration = world.watch.configuration().expect("a configuration");
+        !configuration.is_joint() && configuration.voters().any(|voter| voter == own)
+    };
+    wait(&mut world, &votes);
+    world.crash(second, Crash::Kill);
+    world.empty(second);
+    world.calm_down();
+    world.live();
+    assert!(votes(&world));
+    world.to_the_end();
 }
