@@ -1,63 +1,93 @@
-//! What a put costs where many are under way: counted, not timed, so that a busy machine does not matter. Each bound
-//! is some way above what is usual; the usual is in the message of whoever breaks it.
+//! What a put costs while many are in flight. The ratios depend on the scheduler and on elections, so the test that bounds them
+//! has the prefix `timed_`, and runs alone on a quiet machine. It is here because it needs this allocator.
 
-#![allow(clippy::expect_used, reason = "a test that cannot go on ends there")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that cannot go on ends there")]
 
 use std::alloc::System;
 use std::collections::BTreeMap;
-use std::error::Error;
 
 use raftmap::{Clerk, Node};
+use raftmap_storage::model::{ModelFs, Op, Step};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
+use support::{Member, Nodes};
+use tokio::sync::Mutex;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+/// The allocator counts for the whole process, so the tests take turns.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 const CLIENTS: u64 = 128;
-const PUTS: u64 = 100 * CLIENTS;
 const KEY_BYTES: u64 = 16;
 const VALUE_BYTES: u64 = 256;
 
-/// Each client puts its share, one after the other, over keys that are there after the first time.
-async fn put_all(clerk: &Clerk) -> Result<(), Box<dyn Error>> {
+/// Each client puts its share, one after the other. A second call overwrites the same keys.
+async fn put_all(clerk: &Clerk, puts: u64) {
     let clients = (0..CLIENTS).map(|client| {
         let clerk = clerk.clone();
         tokio::spawn(async move {
-            for number in 0..PUTS / CLIENTS {
+            for number in 0..puts / CLIENTS {
                 let key = format!("{:016}", number * CLIENTS + client);
-                clerk.put(key, [b'x'; VALUE_BYTES as usize]).await?;
+                clerk.put(key, [b'x'; VALUE_BYTES as usize]).await.unwrap();
             }
-            Ok::<(), raftmap::Error>(())
         })
     });
     for client in clients.collect::<Vec<_>>() {
-        client.await??;
+        client.await.unwrap();
     }
-    Ok(())
 }
 
 /// The counters of all members together.
-async fn counted(nodes: &[Node]) -> Result<BTreeMap<String, u64>, Box<dyn Error>> {
+async fn counted(nodes: &Nodes) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
-    for node in nodes {
-        for (name, count) in node.metrics().await?.counters {
+    for member in nodes.running.values() {
+        for (name, count) in member.node.metrics().await.unwrap().counters {
             *all.entry(name).or_default() += count;
         }
     }
-    Ok(all)
+    all
 }
 
+/// The disk counts the syncs, and the log the batches.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_put_among_many_costs_little() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    let nodes = raftmap::local_cluster(3, dir.path()).await?;
-    let leader = nodes.iter().find(|node| node.leader().is_some()).expect("there is one");
-    let leads = leader.leader().and_then(|id| nodes.get(id as usize - 1)).expect("one of them");
-    put_all(&leads.clerk()).await?;
-    let (before, heap) = (counted(&nodes).await?, Region::new(ALLOCATOR));
-    put_all(&leads.clerk()).await?;
+async fn one_fdatasync_makes_a_batch_durable() {
+    const ROUNDS: u64 = 20;
+    let _turn = TURN.lock().await;
+    let (mut nodes, disk) = (Nodes::prepare(3), ModelFs::new(1));
+    for (id, config) in &nodes.configs {
+        nodes.running.insert(*id, Member::from(Node::start_on(disk.clone(), config.clone()).await.unwrap()));
+    }
+    nodes.wait_all_applied().await;
+    let before = counted(&nodes).await;
+    disk.keep_trace();
+    put_all(&nodes[nodes.leader().await], ROUNDS * CLIENTS).await;
+    let syncs_a_segment =
+        |step: &&Step| step.op == Op::SyncData && step.path.extension().is_some_and(|ending| ending == "wal");
+    let syncs = disk.trace().iter().filter(syncs_a_segment).count() as u64;
+    assert!(syncs >= 2 * ROUNDS, "{syncs} syncs: a quorum syncs each of a client's puts");
+    // A log publishes its counters after the sync.
+    let all_are_counted = async || {
+        let after = counted(&nodes).await;
+        let [batches, idle] = ["log_batches", "log_idle_syncs"].map(|name| after[name] - before[name]);
+        (syncs <= batches + idle)
+            .then_some(())
+            .ok_or(format!("{syncs} syncs, {batches} batches, {idle} idle syncs"))
+    };
+    support::eventually("a batch for each sync", all_are_counted).await;
+}
+
+/// Each bound is some way above the usual figure, which the test prints.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn timed_a_put_among_many_costs_little() {
+    const PUTS: u64 = 100 * CLIENTS;
+    let _turn = TURN.lock().await;
+    let nodes = Nodes::start(3).await;
+    let leader = &nodes[nodes.leader().await];
+    put_all(leader, PUTS).await;
+    let (before, heap) = (counted(&nodes).await, Region::new(ALLOCATOR));
+    put_all(leader, PUTS).await;
     let allocations = heap.change().allocations as f64 / PUTS as f64;
-    let after = counted(&nodes).await?;
+    let after = counted(&nodes).await;
     let grown = |name: &str| (after[name] - before[name]) as f64;
     let datagrams = grown("net_datagrams_sent") / PUTS as f64;
     let syncs = grown("log_syncs") / PUTS as f64;
@@ -68,11 +98,6 @@ async fn a_put_among_many_costs_little() -> Result<(), Box<dyn Error>> {
     );
     let batches = grown("node_write_batches");
     assert!((1.0..PUTS as f64 / 2.0).contains(&batches), "{batches} write batches for {PUTS} puts");
-    assert_eq!(grown("log_syncs"), grown("log_batches"), "one fdatasync makes a batch durable");
     assert!(syncs < 0.3 && datagrams < 0.6 && allocations < 25.0 && written < 1.5, "{costs}");
     println!("{costs}");
-    for node in nodes {
-        node.shutdown().await?;
-    }
-    Ok(())
 }
