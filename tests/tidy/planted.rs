@@ -47,7 +47,6 @@ fn planted_imports_are_found() {
     red(arrows, "storage/src/wal.rs", "use raftmap_net::Peers;");
     red(arrows, "net/src/lib.rs", "use raftmap_storage::types::Term;");
     red(arrows, "src/kv/mod.rs", "use crate::mapreduce::Job;");
-    red(arrows, "src/mapreduce/store.rs", "use crate::clerk::Clerk;");
     red(arrows, "src/newcomer.rs", "");
 
     green(
@@ -67,6 +66,32 @@ fn planted_imports_are_found() {
         "use raftmap::{Node, storage::os::OsFs}; use crate::cli::exit;",
     );
     green(arrows, "storage/src/wal.rs", "use crate::types::Term;");
+}
+
+#[test]
+fn planted_imports_past_the_public_api_are_found() {
+    for file in ["src/mapreduce/store.rs", "src/redis/store.rs", "src/typed/key.rs", "src/http/page.rs"] {
+        for code in [
+            "use crate::clerk::Clerk;",
+            "use crate::kv::Keys;",
+            "use crate::config::NodeConfig;",
+            "use crate::Follower;",
+            "use crate::blocking::Map;",
+            "use crate::storage::Wal;",
+            "use crate::*;",
+            "use crate as ours;",
+            "use raftmap_storage::Wal;",
+        ] {
+            red(arrows, file, code);
+        }
+        green(arrows, file, "use crate::{Clerk, Error::Stopped, Scan, free_addresses, results::Pairs};");
+    }
+    red(arrows, "src/redis/store.rs", "use crate::chain;");
+    red(arrows, "src/redis/store.rs", "use crate::mapreduce::Job;");
+    red(arrows, "src/kv/mod.rs", "use crate::Clerk;");
+    let lib = "pub mod a; #[doc(hidden)] pub mod b; pub use crate::b::{C, d::E as F,}; #[doc(hidden)] pub use crate::b::G;
+        pub mod h { pub use crate::b::I; } use crate::b::J; pub(crate) use crate::b::K; pub use other as l;";
+    assert_eq!(public_api(lib), ["crate::C", "crate::F", "crate::h", "crate::I"]);
 }
 
 #[test]

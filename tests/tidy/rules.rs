@@ -1,5 +1,7 @@
 //! The rules: each takes a file and says what is wrong in it. `planted.rs` sees each of them red.
 
+use std::sync::LazyLock;
+
 use super::scan::{self, Path, Token};
 
 /// A source file, read.
@@ -41,6 +43,10 @@ fn within(path: &str, place: &str) -> bool {
 fn within_any(path: &str, places: &[&str]) -> bool {
     places.iter().any(|place| within(path, place))
 }
+
+/// In [`ARROWS`]: the items that `src/lib.rs` re-exports and does not hide, by their names at the crate's root or in `results`
+/// and its siblings. A module that has its own file is not included, so that [`cycles`] sees every arrow to one.
+const PUBLIC_API: &str = "the public API";
 
 /// Who may import what of ours. The first place that holds a file counts; the crate's own name is `crate`.
 pub(crate) const ARROWS: &[(&str, &[&str])] = &[
@@ -96,10 +102,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::raft::Version",
             "crate::wire",
             "raftmap_storage",
-            // Of its tests.
-            "crate::Node",
-            "crate::NodeConfig",
-            "crate::free_addresses",
+            PUBLIC_API,
         ],
     ),
     (
@@ -115,80 +118,20 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::wire::cluster::CommitMark",
         ],
     ),
-    // An application of the map: of ours it knows the public face, and nobody knows it.
-    (
-        "src/mapreduce",
-        &[
-            "crate::mapreduce",
-            "crate::Clerk",
-            "crate::Compared",
-            "crate::Error",
-            // Of its tests.
-            "crate::Node",
-            "crate::NodeConfig",
-            "crate::Pair",
-            "crate::Result",
-            "crate::Scan",
-            "crate::Written",
-            "crate::free_addresses",
-        ],
-    ),
-    (
-        "src/redis",
-        &[
-            "crate::redis",
-            "crate::Address",
-            "crate::Change",
-            "crate::Clerk",
-            "crate::Condition",
-            "crate::Error",
-            "crate::Event",
-            "crate::Keys",
-            "crate::Node::open",
-            "crate::WithTtl",
-            "crate::AbortReason",
-            "crate::Page",
-            "crate::Reads",
-            "crate::Result",
-            "crate::Scan",
-            "crate::Transacted",
-            "crate::Transaction",
-            "crate::Aborted",
-            "crate::Watch",
-            "raftmap_net",
-        ],
-    ),
-    (
-        "src/typed",
-        &[
-            "crate::typed",
-            "crate::Attempt",
-            "crate::Change",
-            "crate::Clerk",
-            "crate::Error",
-            "crate::Mirror",
-            "crate::Update",
-            "crate::Keys",
-            "crate::Condition",
-            "crate::Snapshot",
-            "crate::Versioned",
-            "crate::results",
-        ],
-    ),
+    // Applications of the map: they stand on the public API, and no other module imports them.
+    ("src/mapreduce", &["crate::mapreduce", PUBLIC_API]),
+    ("src/redis", &["crate::redis", PUBLIC_API, "raftmap_net"]),
+    ("src/typed", &["crate::typed", PUBLIC_API]),
     ("src/blocking", &["crate"]),
     (
         "src/http",
         &[
             "crate::http",
+            PUBLIC_API,
             "crate::admin",
+            "crate::chain",
             "crate::node::host::Timed",
             "crate::status",
-            "crate::Address",
-            "crate::Error",
-            "crate::Monitor",
-            "crate::NodeReport",
-            "crate::Result",
-            "crate::chain",
         ],
     ),
     ("src/status.rs", &["crate::wire", "raftmap_net"]),
@@ -212,16 +155,42 @@ const HIDDEN: &[&str] =
     &["raftmap::clerk", "raftmap::codec", "raftmap::kv", "raftmap::node", "raftmap::raft", "raftmap::wire"];
 const FACE_ONLY: &[&str] = &["src/cli", "src/main.rs", "examples"];
 
+/// The paths that [`PUBLIC_API`] stands for, given the text of `src/lib.rs`.
+pub(crate) fn public_api(text: &str) -> Vec<String> {
+    let lib = Source::new("src/lib.rs", text);
+    let (mut exported, mut hidden) = (Vec::new(), false);
+    for at in 0..lib.tokens.len() {
+        let next = |word| (at..lib.tokens.len()).find(|at| lib.reads(*at, &[word])).expect("valid Rust");
+        if lib.reads(at, &["pub", "mod"]) && lib.reads(at + 3, &["{"]) {
+            assert!(!hidden, "a hidden module in src/lib.rs needs a file of its own");
+            exported.push(format!("crate::{}", lib.tokens[at + 2].text));
+        } else if lib.reads(at, &["pub", "use", "crate"]) && !hidden {
+            let names =
+                (at..next(";")).filter(|at| [",", "}", ";"].iter().any(|end| lib.reads(at + 1, &[end])));
+            let names =
+                names.map(|at| &lib.tokens[at].text).filter(|name| name.starts_with(char::is_alphabetic));
+            exported.extend(names.map(|name| format!("crate::{name}")));
+        }
+        hidden = lib.reads(at, &["doc", "(", "hidden"]) || hidden && !lib.reads(at, &[";"]);
+    }
+    exported
+}
+
 /// Imports of ours against [`ARROWS`].
 pub(crate) fn arrows(source: &Source) -> Vec<String> {
     let Some((_, allowed)) = ARROWS.iter().find(|(place, _)| within(&source.path, place)) else {
         return vec![source.at(1, "no arrows are drawn for this file: give it a line in ARROWS")];
     };
+    static EXPORTED: LazyLock<Vec<String>> = LazyLock::new(|| public_api(include_str!("../../src/lib.rs")));
+    let permits = |path: &Path, allowed: &str| match allowed {
+        PUBLIC_API => EXPORTED.iter().any(|exported| path.is_below(exported)),
+        _ => path.is_below(allowed),
+    };
     let ours = ["crate", "raftmap", "raftmap_net", "raftmap_storage"];
     let face_only = within_any(&source.path, FACE_ONLY);
     let wrong = |path: &&Path| {
         let hidden = face_only && HIDDEN.iter().any(|hidden| path.is_below(hidden));
-        hidden || ours.contains(&path.first()) && !allowed.iter().any(|allowed| path.is_below(allowed))
+        hidden || ours.contains(&path.first()) && !allowed.iter().any(|allowed| permits(path, allowed))
     };
     source
         .paths
