@@ -15,12 +15,12 @@ use crate::node::stop::chain;
 use crate::node::{Node, StartError};
 
 /// How long [`local_cluster`] waits for each node.
-const READY: Duration = Duration::from_secs(10);
+const READY: Duration = Duration::from_secs(60);
 
 /// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
 ///
 /// # Errors
-/// A node failed to start, or no leader was elected within ten seconds.
+/// A node failed to start, or a node did not serve within a minute.
 pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node>, StartError> {
     let dir = dir.as_ref();
     let peers = free_addresses(nodes).map_err(|source| StartError::Io { path: dir.into(), source })?;

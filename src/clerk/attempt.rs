@@ -290,6 +290,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use raftmap::{Attempt, Error};
     ///
     /// async fn balance(t: &Attempt, name: &str) -> Result<i64, Error> {

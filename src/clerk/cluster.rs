@@ -16,6 +16,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put("color", "green").await?;
     /// if let Some(id) = map.cluster_id() {
     ///     assert_eq!(id.to_string().len(), 32);
@@ -36,6 +37,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let batch = map.with_one_cluster();
     /// let version = batch.put("color", "green").await?;
     /// assert!(batch.put("shape", "round").await? > version); // versions within one cluster are comparable

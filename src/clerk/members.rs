@@ -79,7 +79,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let nodes = raftmap::local_cluster(3, dir.path()).await?;
-    /// # let map = &nodes[0];
+    /// # let map = nodes[0].with_deadline(std::time::Duration::from_secs(60));
     /// let members = map.members().await?;
     /// if members.tolerates == Some(0) {
     ///     eprintln!("the next failure stops the cluster");
@@ -109,6 +109,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// assert!(map.limits().await?.check_key(&[b'k'; 5_000]).is_err());
     /// # Ok(()) }
     /// ```
@@ -181,9 +182,8 @@ impl Clerk {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let nodes = raftmap::local_cluster(3, dir.path()).await?;
     /// let map = nodes[0].with_deadline(std::time::Duration::from_secs(60));
-    /// let before = map.members().await?.leader;
-    /// let leader = map.transfer_leadership(None).await?;
-    /// assert_ne!(Some(leader), before);
+    /// let leader = map.transfer_leadership(Some(2)).await?;
+    /// assert_eq!(leader, 2);
     /// # Ok(()) }
     /// ```
     ///

@@ -38,6 +38,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put_many([("user/ada", "1"), ("user/bob", "2")]).await?;
     /// let mut users = map.pairs(raftmap::Keys::prefix("user/"));
     /// while let Some(pair) = users.next().await.transpose()? {

@@ -52,6 +52,7 @@ impl Pending {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use raftmap::Error;
     ///
     /// let version = match map.append("journal", "one line\n").await {
@@ -97,6 +98,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let map = map.resolving(std::time::Duration::from_secs(600));
     /// assert_eq!(map.add("visits", 1).await?, 1); // a lost response is asked for again, for up to ten minutes
     /// # Ok(()) }

@@ -15,6 +15,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let shop = map.within("shop/");
     /// shop.put("stock", "7").await?;
     /// assert_eq!(map.get("shop/stock").await?, shop.get("stock").await?);

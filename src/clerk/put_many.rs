@@ -56,6 +56,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let versions = map.put_many((0..1_000).map(|number| (format!("user/{number}"), "new"))).await?;
     /// assert_eq!(map.get("user/7").await?.ok_or("absent")?.version, versions[7]);
     /// # Ok(()) }

@@ -30,6 +30,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.set_quota(Some(10_000)).await?;
     /// let refused = map.put("large", vec![0; 20_000]).await;
     /// assert!(matches!(refused, Err(raftmap::Error::QuotaExceeded { quota: 10_000, .. })));

@@ -14,6 +14,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let nearby = map.with_reads(raftmap::Reads::Own);
     /// nearby.put("color", "green").await?;
     /// assert!(nearby.get("color").await?.is_some()); // without a round of heartbeats
@@ -51,6 +52,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let version = map.put("color", "green").await?;
     /// let found = map.get("color").await?.ok_or("absent")?;
     /// assert_eq!((found.version, &found.value[..]), (version, &b"green"[..]));
@@ -69,6 +71,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let version = map.put("color", "green").await?;
     /// let (index, found) = map.get_with_index("shape").await?;
     /// assert!(found.is_none() && index >= version); // absent, in a state that has the color
@@ -94,6 +97,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// // For a page that may show the banner of a moment ago.
     /// let banner = map.get_stale("banner").await?;
     /// assert!(banner.is_none());
@@ -112,6 +116,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put("user/ada", "1").await?;
     /// map.put("user/bob", "2").await?;
     /// let (mut keys, mut rest) = (Vec::new(), Some(raftmap::Scan::prefix("user/")));
@@ -138,6 +143,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put("color", "green").await?;
     /// assert_eq!(map.len().await?, 1);
     /// # Ok(()) }

@@ -38,6 +38,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use raftmap::Keys;
     ///
     /// map.put_many([("log/1", "start"), ("log/2", "stop")]).await?;

@@ -19,6 +19,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use raftmap::{Condition, Transacted, Transaction};
     ///
     /// let version = map.put("draft", "a text").await?;
@@ -56,6 +57,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let (first, second) = (map.insert("jobs/", "wash").await?, map.insert("jobs/", "dry").await?);
     /// assert!(first < second);
     /// assert_eq!(map.get(second).await?.ok_or("absent")?.value, "dry");
@@ -77,6 +79,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put("tmp/a", "1").await?;
     /// assert_eq!(map.delete_all(raftmap::Keys::prefix("tmp/")).await?, 1);
     /// # Ok(()) }
@@ -129,6 +132,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// assert_eq!(map.add("visits", 1).await?, 1);
     /// assert_eq!(map.add("visits", 2).await?, 3);
     /// assert_eq!(map.get("visits").await?.ok_or("absent")?.value, "3");
@@ -147,6 +151,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put("width", "3").await?;
     /// let (_, found) = map.get_many(["width", "height"]).await?;
     /// assert_eq!(found[0].as_ref().ok_or("absent")?.value, "3");
@@ -187,6 +192,7 @@ impl Pending {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use raftmap::{Error, Transacted, Transaction};
     ///
     /// let transacted = match map.commit(Transaction::new().add("visits", 1)).await {

@@ -33,6 +33,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use std::time::Duration;
     ///
     /// map.put_for("pages/home", "<h1>home</h1>", Duration::from_secs(60)).await?;
@@ -59,6 +60,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use std::time::Duration;
     ///
     /// map.put_for("session/ada", "…", Duration::from_secs(60)).await?;
@@ -80,6 +82,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let calls = map.add_for("calls/ada", 1, std::time::Duration::from_secs(60)).await?;
     /// assert!(calls <= 100, "too many calls in this minute");
     /// # Ok(()) }
@@ -96,6 +99,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put_for("code", "4711", std::time::Duration::from_secs(60)).await?;
     /// let code = map.get_with_ttl(["code"]).await?.remove(0).ok_or("gone")?;
     /// assert!(code.left.is_some_and(|left| left.as_secs() <= 60));

@@ -14,6 +14,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let first = map.put("color", "red").await?;
     /// let second = map.put("color", "green").await?;
     /// assert!(first < second); // versions increase
@@ -34,6 +35,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.append("journal", "one line\n").await?;
     /// map.append("journal", "and another\n").await?;
     /// assert_eq!(map.get("journal").await?.ok_or("absent")?.value, "one line\nand another\n");
@@ -51,6 +53,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put("color", "green").await?;
     /// assert!(map.delete("color").await?);
     /// assert!(!map.delete("color").await?); // there was nothing left to remove
@@ -70,6 +73,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use raftmap::Compared;
     ///
     /// let version = map.put("count", "1").await?;
@@ -95,6 +99,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// use raftmap::Command;
     ///
     /// let written = map.write(Command::Put { key: "color".into(), value: "green".into() }).await?;

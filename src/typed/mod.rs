@@ -65,6 +65,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let tags = map.typed::<u64, Vec<String>>("tags");
     /// tags.put(&7, &vec!["green".into()]).await?;
     /// assert_eq!(tags.range(..10, 100).await?, [(7, vec!["green".to_owned()])]);

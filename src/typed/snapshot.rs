@@ -38,6 +38,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let scores = map.typed::<u32, String>("scores");
     /// scores.put(&70, &"ada".into()).await?;
     /// scores.put(&900, &"bob".into()).await?;

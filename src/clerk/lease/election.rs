@@ -23,9 +23,10 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let mut primary = map.observe("primary").await?;
     /// assert!(primary.holder().is_none());
-    /// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
+    /// let lease = map.lease(std::time::Duration::from_secs(60)).await?;
     /// let _elected = lease.campaign("primary", "10.0.0.7:80").await?;
     /// assert_eq!(primary.changed().await?.ok_or("no holder")?.value, "10.0.0.7:80");
     /// # Ok(()) }

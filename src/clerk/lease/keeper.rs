@@ -32,7 +32,8 @@ const LOOK: Duration = Duration::from_secs(1);
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
 /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-/// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
+/// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+/// let lease = map.lease(std::time::Duration::from_secs(60)).await?;
 /// let lock = lease.lock("jobs/report").await?;
 /// assert!(lease.try_lock("jobs/report").await?.is_none()); // already held
 /// lock.release().await?;

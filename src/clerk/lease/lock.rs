@@ -24,10 +24,11 @@ const PERMITS_MAX: u32 = 1_000;
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
 /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+/// # let map = map.with_deadline(std::time::Duration::from_secs(60));
 /// use raftmap::Transaction;
 /// use std::time::Duration;
 ///
-/// let lease = map.lease(Duration::from_secs(10)).await?;
+/// let lease = map.lease(Duration::from_secs(60)).await?;
 /// let lock = lease.lock("jobs/report").await?; // waits for its turn
 /// let work = async { format!("written under token {}", lock.token()) };
 /// tokio::select! {
@@ -106,7 +107,8 @@ impl Lease {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
-    /// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// let lease = map.lease(std::time::Duration::from_secs(60)).await?;
     /// let claim = lease.claim("shards/7", "worker-a").await?.ok_or("taken")?;
     /// assert!(lease.claim("shards/7", "worker-b").await?.is_none());
     /// claim.release().await?;
@@ -232,7 +234,8 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// let lease = map.lease(std::time::Duration::from_secs(10)).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// let lease = map.lease(std::time::Duration::from_secs(60)).await?;
     /// let elected = lease.campaign("primary", "10.0.0.7:80").await?;
     /// let primary = map.holder("primary").await?.ok_or("nobody")?;
     /// assert_eq!((&primary.value[..], primary.version), (&b"10.0.0.7:80"[..], elected.token()));

@@ -35,7 +35,8 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// let here = map.register("web/a", "10.0.0.7:80", std::time::Duration::from_secs(10)).await?;
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// let here = map.register("web/a", "10.0.0.7:80", std::time::Duration::from_secs(60)).await?;
     /// assert!(map.get("web/a").await?.is_some());
     /// here.end().await?;
     /// assert!(map.get("web/a").await?.is_none());

@@ -105,6 +105,7 @@ impl Clerk {
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// let mut config = map.mirror(raftmap::Keys::prefix("config/")).await?;
     /// map.put("config/level", "debug").await?;
     /// assert_eq!(config.changed().await?.changes[0].key, "config/level");
