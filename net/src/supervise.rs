@@ -179,7 +179,6 @@ impl Runtime for Supervised {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
-    use std::time::Duration;
 
     use super::*;
 
@@ -199,7 +198,7 @@ mod tests {
         }
         Supervised(tasks.clone()).spawn(Box::pin(async { panic!("on purpose") }));
         tasks.stopped().await;
-        let reason = reports.recv_timeout(Duration::from_secs(5)).unwrap();
+        let reason = reports.try_recv().unwrap();
         assert!(reason.contains("panicked"), "{reason}");
         assert!(reports.try_recv().is_err(), "said once is enough");
     }

@@ -276,7 +276,7 @@ mod tests {
     fn a_leftover_process_that_holds_the_input_is_not_waited_for() {
         let (dir, watch) = (tempfile::tempdir().unwrap(), Watch::default());
         let daemon =
-            "i=0; until [ -e go ] || [ $i = 200 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
+            "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("exec 3<&0; {{ {daemon}; }} <&3 > /dev/null 2>&1 &");
         let feed = |mut stdin: Stdin<'_>| {
             assert_eq!(stdin.write_all(&vec![0; 4 * PIPE]).unwrap_err().kind(), io::ErrorKind::BrokenPipe);

@@ -237,11 +237,12 @@ mod tests {
     use super::*;
 
     /// Otherwise the pipelines of a hot counter would queue for one commit each, until their deadlines.
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test(start_paused = true)]
     async fn a_batch_gives_up_a_taken_turn_while_its_commands_have_time_to_run_singly() {
-        let dir = tempfile::tempdir().unwrap();
-        let node = crate::Node::open(dir.path()).await.unwrap();
-        let store = Store::new(&node, Database::all(&[]).unwrap().remove(0), None);
+        // The turn comes before the first read, so the server need not answer.
+        let server = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let clerk = Clerk::connect(&[server.local_addr().unwrap()], &Default::default()).unwrap();
+        let store = Store::new(&clerk, Database::all(&[]).unwrap().remove(0), None);
         let increments = [(); 2].map(|()| Command::of(vec!["INCR".into(), "n".into()]).unwrap());
         let _taken = store.turns[crc32fast::hash(b"n") as usize % TURNS].lock().await;
         let end = Instant::now() + DEADLINE;

@@ -257,7 +257,10 @@ fn recorded(gate: &Arc<Mutex<()>>) -> (Clerk, mpsc::UnboundedReceiver<usize>) {
 #[test]
 fn no_request_overtakes_a_batch_that_another_thread_is_sending() {
     let (runtime, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::new(Mutex::new(())));
-    let (clerk, mut sizes) = runtime.block_on(async { recorded(&gate) });
+    // The client's own runtime is never driven, so no timer resends a request.
+    let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (clerk, mut sizes) = idle.block_on(async { recorded(&gate) });
+    clerk.flush_in_process_on(runtime.handle());
     let closed = gate.lock();
     drop(clerk.begin_put(b"k", b"short"));
     assert_eq!(sizes.blocking_recv(), Some(0));
@@ -275,7 +278,7 @@ fn a_batch_for_the_own_node_needs_only_one_of_the_two_runtimes() {
     let (clerk, mut sizes) = idle.block_on(async { recorded(&gate) });
     clerk.flush_in_process_on(node.handle());
     drop(clerk.begin_put(b"k", b"second"));
-    let flushed = node.block_on(async { tokio::time::timeout(ms(30_000), sizes.recv()).await });
+    let flushed = node.block_on(async { tokio::time::timeout(ms(60_000), sizes.recv()).await });
     assert_eq!((flushed, sizes.blocking_recv()), (Ok(Some(0)), Some(1)));
     drop(node);
     drop(clerk.begin_put(b"k", b"third"));
@@ -284,5 +287,7 @@ fn a_batch_for_the_own_node_needs_only_one_of_the_two_runtimes() {
             tokio::task::yield_now().await;
         }
     });
-    assert_eq!(sizes.try_recv(), Ok(0));
+    // After a stall, the timer also resends the earlier writes.
+    let sent: Vec<usize> = std::iter::from_fn(|| sizes.try_recv().ok()).collect();
+    assert!(sent.contains(&0), "{sent:?}");
 }

@@ -118,7 +118,7 @@ impl LocalServer for LastWish {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_removal_that_was_granted_is_never_said_to_be_not_done() {
     let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
     let clerk = Clerk::new(vec![local()], Connector::new(endpoint)).with_deadline(ms(200));

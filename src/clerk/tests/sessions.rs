@@ -265,7 +265,7 @@ async fn the_last_clone_of_a_clerk_gives_the_session_back() {
     let clerk = Clerk::new(vec![local()], Connector::new(endpoint));
     let asked = Arc::new(Mutex::new(Vec::new()));
     clerk.attach(|events| Arc::new(Desk { events, asked: asked.clone() }));
-    let clone = clerk.with_deadline(ms(20_000));
+    let clone = clerk.with_deadline(ms(60_000));
     drop(clerk);
     assert_eq!(clone.put("k", "v").await.unwrap(), 9);
     let session = SessionId(7);

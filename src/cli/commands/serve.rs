@@ -557,7 +557,7 @@ mod tests {
         assert_eq!(asked.get(), 3);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_node_that_is_stopping_is_not_asked_on_and_on() {
         let asked = Cell::new(0);
         let stopping = async || {

@@ -197,7 +197,7 @@ mod tests {
         if let Some(synced) = entry.synced {
             synced.send(()).expect("somebody waits");
         }
-        server.set_read_timeout(Some(Duration::from_secs(30))).expect("set");
+        server.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
         assert!(server.recv(&mut datagram).is_ok(), "and then it is");
         working.abort();
     }

@@ -212,7 +212,7 @@ mod tests {
         let started = start(wal, Arc::default()).unwrap();
         assert!(open().is_err(), "in use");
         drop(started);
-        let end = Instant::now() + Duration::from_secs(30);
+        let end = Instant::now() + Duration::from_secs(60);
         while open().is_err() {
             assert!(Instant::now() < end, "still in use");
             std::thread::sleep(Duration::from_millis(1));

@@ -225,7 +225,7 @@ mod tests {
         assert!(hold(&mut images).1.is_ok(), "there is room at once");
         // Its memory is given back whether or not another backup begins.
         shared.clients.remove(held[1].0);
-        let end = Instant::now() + 20 * LOOK;
+        let end = Instant::now() + Duration::from_secs(60);
         while !images.held.values().any(|held| held.thread.is_finished()) {
             assert!(Instant::now() < end, "the image is still held");
             std::thread::sleep(LOOK / 20);

@@ -75,7 +75,8 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
         crate::node::Node::start(crate::config::NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into()))
     };
     let node = start().await.expect("it starts");
-    node.append("k", "once").await.expect("it serves");
+    let deadline = std::time::Duration::from_secs(60);
+    node.with_deadline(deadline).append("k", "once").await.expect("it serves");
     let (client, request) = (node.shared.clients.add(Arc::new(Panics)), Request { id: 1, body: Ask::Open });
     node.shared.inbox.push(Lane::Own, Input::Client { client, owner: OWNER, request }).expect("open");
     assert!(node.put("behind", "it").await.is_err());
@@ -83,5 +84,6 @@ async fn a_panic_while_an_entry_is_applied_stops_the_node_and_loses_nothing() {
     assert!(matches!(&fault, Some(StopReason::Thread(name)) if &**name == "the replica"), "{fault:?}");
     drop(node);
     let node = start().await.expect("it starts again");
-    assert_eq!(node.get("k").await.expect("it serves").expect("it is there").value, "once");
+    let found = node.with_deadline(deadline).get("k").await.expect("it serves");
+    assert_eq!(found.expect("it is there").value, "once");
 }

@@ -129,4 +129,20 @@ mod tests {
         theirs().unwrap();
         assert!(matches!(directory(temp.path(), Claim::Look), Err(LockError::Held { .. })));
     }
+
+    /// A killed process releases its locks after its memory.
+    #[test]
+    fn a_holder_that_is_ending_is_waited_for() {
+        let temp = tempfile::tempdir().unwrap();
+        let held = directory(temp.path(), Claim::Write).unwrap();
+        let (dir, path) = (fs::File::open(temp.path()).unwrap(), temp.path().join(LOCK));
+        assert!(matches!(wait_for(&dir, &path, Instant::now()), Err(LockError::Held { .. })));
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                std::thread::sleep(10 * POLL);
+                drop(held);
+            });
+            wait_for(&dir, &path, Instant::now() + Duration::from_secs(60)).unwrap();
+        });
+    }
 }

@@ -128,20 +128,6 @@ fn a_directory_is_held_whatever_becomes_of_its_lock_file() {
     OsFs.claim(temp.path(), Claim::Write).unwrap();
 }
 
-/// A killed process gives its locks back after its memory.
-#[test]
-fn a_holder_that_is_ending_is_waited_for() {
-    let temp = tempfile::tempdir().unwrap();
-    let held = OsFs.claim(temp.path(), Claim::Write).unwrap();
-    std::thread::scope(|scope| {
-        scope.spawn(move || {
-            std::thread::sleep(std::time::Duration::from_millis(500));
-            drop(held);
-        });
-        OsFs.claim(temp.path(), Claim::Write).unwrap();
-    });
-}
-
 /// As on a read-only mount: whoever looks writes nothing.
 #[test]
 fn a_look_makes_no_lock_file_and_leaves_one_as_it_is() {

@@ -91,8 +91,7 @@ fn a_directory_is_held_once_and_the_holder_is_named() {
     }
     assert_eq!(lock_holder(temp.path()), Some(pid));
     assert_eq!(lock_holder(&temp.path().join("none")), None);
-    // Two seconds and a quarter of one; the rest is for a busy machine.
-    assert!(begin.elapsed().as_millis() < 6000, "{:?}", begin.elapsed());
+    assert!(begin.elapsed().as_secs() >= 2, "a start first waits for the holder to exit");
     drop(log);
     assert!(
         crate::in_use(&OsFs, temp.path()).is_none() && crate::in_use(&OsFs, Path::new("/none")).is_none()

@@ -116,7 +116,8 @@ fn take_directory(nodes: &Nodes, dir: &Path) {
 async fn whoever_comes_in_turn_is_as_late_as_the_one_before() {
     let mut scene = Scene::new().await;
     let mut faults = scene.faults();
-    let (kill, at) = (Act { in_turn: true, ..act(Sort::KillOne) }, Instant::now() + Duration::from_secs(9));
+    let (kill, at) =
+        (Act { in_turn: true, ..act(Sort::KillOne) }, Instant::now() + Duration::from_secs(3_600));
     faults.plan(at, Step::Begin(kill.clone()));
     faults.put_off(kill);
     let times: Vec<Instant> = faults.steps.keys().map(|(at, _)| *at).collect();
