@@ -1,29 +1,26 @@
 //! Some of the course's service tests, by their names there, on real processes: real disks, real QUIC,
 //! SIGKILL, and for the bad network a relay in front of every node. What clients saw is
 //! judged by the checkers that `raftmap demo` uses. All of them, with all their numbers, are in
-//! `tests/lab`; the times here are short, and the course's where `RAFTMAP_EXHAUSTIVE` is set.
+//! `tests/lab`; the runs here are short, unless `RAFTMAP_EXHAUSTIVE` is set.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raftmap::check::{Call, Content, History, KeyId, Operation, Outcome, Reply};
 use raftmap::net::relay::{Relay, Weather};
-use raftmap::{Clerk, Error, Pending};
+use raftmap::{Clerk, Error};
 
-use support::{Cluster, DEADLINE as PATIENCE};
+use support::{Cluster, DEADLINE, eventually, pause};
 
-/// An iteration is over when clients have done so many more operations: a busy machine takes its time.
-const OPERATIONS: u64 = 60;
-/// It takes at most this long.
-const ITERATION_MAX: Duration = Duration::from_secs(120);
+/// A partition lasts at least this long, which is longer than an election.
+const PARTITION: Duration = Duration::from_secs(2);
+/// An iteration that needs more partitions for its operations has failed.
+const PARTITIONS_MAX: u32 = 100;
 /// All are dead for as long, and after a partition has ended all hear each other for as long.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Times for many processes on few processors: longer than those by default, so that nobody is deposed for
-/// want of one.
-const PATIENT: [&str; 6] = ["--heartbeat", "100ms", "--election-min", "800ms", "--election-max", "1600ms"];
 /// The course's bound of the log, and our least one.
 const BOUND: u64 = 1_000;
 /// The course's bad network, each way: up to 26 ms, and one message of ten lost. A message of ours is at
@@ -39,120 +36,89 @@ const BAD: Weather = Weather {
 /// Between two calls of a client, where there is no time for the course's length: many tests share the
 /// processors.
 const BREATH: Duration = Duration::from_millis(20);
-/// For an outcome that is unknown to be known.
-const DEADLINE: Duration = Duration::from_secs(2);
+/// Of the calls under faults: short, so that some end with an unknown outcome. The history records every error.
+const CALL_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The parameters that the course's workload has.
+/// The parameters of the course's workload. All nodes are killed after each iteration.
 #[derive(Clone, Copy)]
 struct Workload {
     clients: u32,
     servers: u64,
-    crash: bool,
     /// The network is bad, and parts come and go.
     bad_network: bool,
     bounded: bool,
 }
 
-const CALM: Workload = Workload { clients: 5, servers: 5, crash: false, bad_network: false, bounded: false };
+const CALM: Workload = Workload { clients: 5, servers: 5, bad_network: false, bounded: false };
 
 /// How long it goes on.
 #[derive(Clone, Copy)]
 struct Length {
     iterations: u32,
-    /// One takes at least this long.
-    iteration: Duration,
-    /// The first partition comes so late in it.
-    whole: Duration,
+    /// An iteration is over when the clients have done so many more operations,
+    operations: u64,
+    /// and a bad network has been split so many times.
+    partitions: u32,
 }
 
 impl Length {
-    /// The course's.
-    const FULL: Self =
-        Self { iterations: 3, iteration: Duration::from_secs(5), whole: Duration::from_secs(1) };
-
-    /// What there is time for, or all of it where `RAFTMAP_EXHAUSTIVE` asks for a long run.
+    /// What there is time for, or the course's three iterations where `RAFTMAP_EXHAUSTIVE` asks for a long run.
     fn of(workload: Workload) -> Self {
         if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() {
-            return Self::FULL;
+            return Self {
+                iterations: 3,
+                operations: if workload.bad_network { 200 } else { 5_000 },
+                partitions: 4,
+            };
         }
-        // The second iteration begins with what the crash left. Partitions take a second each.
-        let iterations = if workload.crash { 2 } else { 1 };
-        let iteration = Duration::from_secs(if workload.bad_network { 2 } else { 1 });
-        Self { iterations, iteration, whole: Duration::ZERO }
+        // The second iteration begins with what the crash left.
+        Self { iterations: 2, operations: if workload.bad_network { 60 } else { 200 }, partitions: 2 }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn basic_3a() {
-    Workload { clients: 1, ..CALM }.run("basic_3a").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn concurrent_3a() {
-    CALM.run("concurrent_3a").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn persist_concurrent_3a() {
-    Workload { crash: true, ..CALM }.run("persist_concurrent_3a").await;
+    CALM.run("persist_concurrent_3a").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_recover_many_clients_3b() {
-    let workload = Workload { clients: 20, crash: true, bounded: true, ..CALM };
+    let workload = Workload { clients: 20, bounded: true, ..CALM };
     workload.run("snapshot_recover_many_clients_3b").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b() {
-    let workload = Workload { clients: 15, servers: 7, crash: true, bad_network: true, bounded: true };
+    let workload = Workload { clients: 15, servers: 7, bad_network: true, bounded: true };
     workload.run("snapshot_unreliable_recover_concurrent_partition_linearizable_3b").await;
-}
-
-/// One operation after the other. Whoever commits by heartbeats alone takes a second for each here, and
-/// misses both limits: the course's mean, where `RAFTMAP_EXHAUSTIVE` is set, and one that tests beside this one leave
-/// time for.
-#[tokio::test(flavor = "multi_thread")]
-async fn speed_3a() {
-    let (count, mean_max) = match std::env::var_os("RAFTMAP_EXHAUSTIVE") {
-        Some(_) => (1_000, Duration::from_micros(33_300)),
-        None => (250, Duration::from_millis(150)),
-    };
-    let cluster =
-        Cluster::start(&["--heartbeat", "1s", "--election-min", "4s", "--election-max", "5s"]).await;
-    let clerk = cluster.clerk();
-    assert_eq!(clerk.get("key").await.unwrap(), None);
-    let (begun, mut value) = (Instant::now(), String::new());
-    for at in 0..count {
-        let token = format!("{at};");
-        clerk.append("key", &token).await.unwrap();
-        value.push_str(&token);
-        let took = begun.elapsed();
-        assert!(took <= mean_max * count, "{at} operations took {took:?}, all may take {mean_max:?} each");
-    }
-    println!("{:?} an operation", begun.elapsed() / count);
-    let found = clerk.get("key").await.unwrap().unwrap();
-    assert_eq!(found.value, value.as_bytes(), "each once, in order");
 }
 
 impl Workload {
     async fn run(self, name: &str) {
         let mut dice = Dice::new();
-        println!("RAFTMAP_SEED={} cargo slow --test slow lab::{name}", dice.0);
+        println!("RAFTMAP_SEED={} cargo slow --test long lab::{name}", dice.0);
         let bound = BOUND.to_string();
-        let mut more = PATIENT.to_vec();
+        let mut more = vec!["--heartbeat", "100ms"];
         more.extend(self.bounded.then_some(["--max-raft-state", &bound]).into_iter().flatten());
         let mut cluster = Cluster::prepare(self.servers, &more);
         let network = if self.bad_network { Some(Network::lay(&mut cluster).await) } else { None };
         cluster.spawn_all().await;
-        let (started, board) = (Instant::now(), Arc::new(Board::default()));
+        let (clock, board) = (Arc::new(AtomicU64::new(0)), Arc::new(Board::default()));
         let mut client = |id| {
             let servers = network
                 .as_ref()
                 .map_or_else(|| cluster.addresses.values().copied().collect(), Network::front);
-            let clerk = Clerk::connect(&servers, &cluster.options()).unwrap().with_deadline(DEADLINE);
+            let clerk = Clerk::connect(&servers, &cluster.options()).unwrap().with_deadline(CALL_DEADLINE);
             let dice = Dice(dice.draw(1 << 31));
-            Client { id, clerk, started, keys: self.clients, dice, history: History::default(), number: 0 }
+            Client {
+                id,
+                clerk,
+                clock: clock.clone(),
+                keys: self.clients,
+                dice,
+                history: History::default(),
+                number: 0,
+            }
         };
         let clients: Vec<Client> = (1..=self.clients).map(&mut client).collect();
         let clients: Vec<_> =
@@ -161,15 +127,12 @@ impl Workload {
         for _ in 0..length.iterations {
             match &network {
                 Some(network) => network.torn(&board, length, &mut dice).await,
-                None => board.wait_for(OPERATIONS, length.iteration).await,
+                None => board.wait_for(length.operations).await,
             }
-            if self.crash {
-                cluster.kill_all();
-                tokio::time::sleep(PAUSE).await;
-                let ids: Vec<u64> = cluster.addresses.keys().copied().collect();
-                ids.into_iter().for_each(|id| cluster.spawn(id));
-                board.wait_for(1, Duration::ZERO).await;
-            }
+            cluster.kill_all();
+            pause(PAUSE).await;
+            cluster.spawn_each(&Vec::from_iter(1..=self.servers));
+            board.wait_for(1).await;
         }
         board.stop.store(true, Ordering::Relaxed);
         if let Some(network) = &network {
@@ -179,17 +142,17 @@ impl Workload {
         for client in clients {
             history.extend(client.await.unwrap());
         }
-        self.judge(&cluster, history, started).await;
+        self.judge(&cluster, history, clock).await;
         if let Some(network) = network {
             assert!(network.harmed(), "nothing was lost or cut");
         }
     }
 
-    async fn judge(self, cluster: &Cluster, mut history: History, started: Instant) {
+    async fn judge(self, cluster: &Cluster, mut history: History, clock: Arc<AtomicU64>) {
         let last = Client {
             id: 0,
             clerk: cluster.clerk(),
-            started,
+            clock,
             keys: self.clients,
             dice: Dice(0),
             history: History::default(),
@@ -203,8 +166,7 @@ impl Workload {
         cluster.wait_all_applied().await;
         cluster.wait_equal().await;
         for id in cluster.addresses.keys() {
-            let status = raftmap::admin::status(cluster.addresses[id], &cluster.options(), PATIENCE).await;
-            let status = status.expect("it runs");
+            let status = cluster.status(*id).await;
             if self.bounded {
                 assert!(status.raft_state_bytes <= 8 * BOUND && status.snapshot.0 > 0, "{status:?}");
             } else {
@@ -236,18 +198,17 @@ impl Network {
         self.0.values().map(Relay::address).collect()
     }
 
-    /// One iteration: another partition every second, and at its end all hear each other again.
+    /// One iteration: one partition after another, and at its end all hear each other again.
     async fn torn(&self, board: &Board, length: Length, dice: &mut Dice) {
-        let (begun, before) = (Instant::now(), board.done());
-        self.heal();
-        tokio::time::sleep(length.whole).await;
-        while begun.elapsed() < length.iteration || board.done() - before < OPERATIONS {
-            board.not_for_ever(begun, before);
+        let (before, mut partitions) = (board.done(), 0);
+        while partitions < length.partitions || board.done() - before < length.operations {
+            assert!(partitions < PARTITIONS_MAX, "only {} operations", board.done() - before);
             self.split(dice);
-            tokio::time::sleep(Duration::from_millis(1_000 + dice.draw(200))).await;
+            partitions += 1;
+            pause(PARTITION + Duration::from_millis(dice.draw(200))).await;
         }
         self.heal();
-        tokio::time::sleep(PAUSE).await;
+        pause(PAUSE).await;
     }
 
     /// Two parts at random, none of them empty.
@@ -293,19 +254,12 @@ impl Board {
         self.done.load(Ordering::Relaxed)
     }
 
-    /// Until so many more operations are done, and at least so long.
-    async fn wait_for(&self, operations: u64, least: Duration) {
-        let (begun, before) = (Instant::now(), self.done());
-        while self.done() - before < operations || begun.elapsed() < least {
-            self.not_for_ever(begun, before);
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    /// Until so many more operations are done.
+    async fn wait_for(&self, operations: u64) {
+        let before = self.done();
+        for done in before..before + operations {
+            eventually("one more operation", async || self.done() > done).await;
         }
-    }
-
-    #[track_caller]
-    fn not_for_ever(&self, begun: Instant, before: u64) {
-        let (done, took) = (self.done() - before, begun.elapsed());
-        assert!(took < ITERATION_MAX, "{done} operations in {took:?}");
     }
 }
 
@@ -333,7 +287,8 @@ impl Dice {
 struct Client {
     id: u32,
     clerk: Clerk,
-    started: Instant,
+    /// Orders the calls and returns of all clients.
+    clock: Arc<AtomicU64>,
     keys: u32,
     dice: Dice,
     history: History,
@@ -342,7 +297,7 @@ struct Client {
 
 impl Client {
     fn now(&self) -> u64 {
-        self.started.elapsed().as_nanos() as u64
+        self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
     /// Calls until it is told to stop: half of them append, as in the course, to keys that all share.
@@ -370,7 +325,7 @@ impl Client {
             }
             let answered = self.history.operations().last().is_some_and(|last| last.reply().is_some());
             board.done.fetch_add(answered.into(), Ordering::Relaxed);
-            tokio::time::sleep(breath).await;
+            pause(breath).await;
         }
         self.history
     }
@@ -378,7 +333,15 @@ impl Client {
     async fn wrote(&mut self, name: &str, call: Call, invoked_ns: u64, result: raftmap::Result<u64>) {
         let version = match result {
             Ok(version) => Ok(version),
-            Err(Error::Unknown(pending)) => resolve(pending).await.ok_or(Outcome::Unknown),
+            Err(Error::Unknown(pending)) => {
+                // Asks again under the same request id.
+                pending
+                    .resolve(DEADLINE)
+                    .await
+                    .ok()
+                    .and_then(|written| written.version())
+                    .ok_or(Outcome::Unknown)
+            }
             Err(Error::SessionExpired) => Err(Outcome::Unknown),
             // Every other error promises that it was not done.
             Err(_) => Err(Outcome::Refused { returned_ns: self.now() }),
@@ -420,17 +383,4 @@ impl Client {
         }
         self.history
     }
-}
-
-/// Asks under the same number until somebody knows; `None`: nobody will.
-async fn resolve(mut pending: Pending) -> Option<u64> {
-    let until = Instant::now() + PATIENCE;
-    while Instant::now() < until {
-        match pending.resolve(DEADLINE).await {
-            Ok(written) => return written.version(),
-            Err(Error::Unknown(again)) => pending = again,
-            Err(_) => return None,
-        }
-    }
-    None
 }
