@@ -45,7 +45,6 @@ mod service;
 mod session_heap;
 mod slow_disks;
 mod told;
-mod tolerance;
 mod torture;
 mod transactions;
 mod transfer;

@@ -13,10 +13,12 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
 use crate::processes::ATTEMPT;
-use crate::{Cluster, Ended, Running, SHORT_WAITS, copy_dir, eventually, free_address, raftmap, run};
+use crate::{
+    Cluster, Ended, Running, SHORT_WAITS, TIMEOUT, copy_dir, eventually, free_address, raftmap, run,
+};
 
-/// Longer than a node with [`SHORT_WAITS`] waits for the others before it bootstraps, and than the election after it.
-pub const PAST_BOOTSTRAP: &str = "6s";
+/// Longer than a node with [`SHORT_WAITS`] waits for the others before it bootstraps.
+pub const PAST_BOOTSTRAP: &str = "3s";
 pub const ALL: [u64; 3] = [1, 2, 3];
 
 /// Clusters, as they begin.
@@ -32,7 +34,7 @@ impl Cluster {
     pub async fn by_init() -> Self {
         let mut cluster = Self::joining(3);
         cluster.spawn_each(&ALL);
-        cluster.init(&ALL, "60s").code(0);
+        cluster.init(&ALL, TIMEOUT).code(0);
         cluster.wait_whole(3).await;
         cluster
     }
@@ -57,7 +59,7 @@ impl Cluster {
     }
 
     pub fn spawn_init(&self, ids: &[u64]) -> Init {
-        let mut command = self.init_command(ids, "60s");
+        let mut command = self.init_command(ids, TIMEOUT);
         Init(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
     }
 }
@@ -124,20 +126,46 @@ impl Cluster {
 
     #[track_caller]
     pub fn put(&self, ids: &[u64], key: &str) {
-        let put = self.call_at(ids, "60s", &["put", key, "v"]);
+        let put = self.call_at(ids, TIMEOUT, &["put", key, "v"]);
         assert_eq!(put.code, Some(0), "{put:?}\n{}", self.logs());
     }
 
-    #[track_caller]
-    pub fn acknowledges_nothing(&self, ids: &[u64], within: &str) {
-        let put = self.call_at(ids, within, &["put", "unacknowledged", "v"]);
-        assert!(matches!(put.code, Some(3 | 4)), "{put:?}\n{}", self.logs());
+    /// These nodes answer, and a write that is sent to them for `within` is definitely not done. Afterwards each is in the given
+    /// state, and none has bootstrapped a cluster or taken in a request.
+    pub async fn acknowledges_nothing(&self, nodes: &[(u64, BootstrapState)], within: &str) {
+        let mut before = BTreeMap::new();
+        for (id, _) in nodes {
+            before.insert(*id, self.status(*id).await.last);
+        }
+        self.call_at(&Vec::from_iter(before.keys().copied()), within, &["put", "unacknowledged", "v"])
+            .code(4);
+        for (id, state) in nodes {
+            assert_eq!(self.info(*id).await.state, *state, "node {id}");
+            let status = self.status(*id).await;
+            match state {
+                // The node leads, and appends configurations.
+                BootstrapState::Initializing => {
+                    assert_eq!((status.sessions, status.pairs), (0, 0), "{status:?}")
+                }
+                BootstrapState::HasLog => assert_eq!(status.last, before[id], "{status:?}"),
+                _ => assert_eq!(status.last.0, 0, "{status:?}"),
+            }
+        }
+    }
+
+    /// A command with a member's identity, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
+    pub fn operate(&self, args: &[&str]) -> Ended {
+        let servers: Vec<String> = self.addresses.values().map(ToString::to_string).collect();
+        let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
+        let mut command = raftmap(args);
+        command.args(timeout).args(["--servers", &servers.join(",")]);
+        Ended::of(command.arg("--identity").arg(self.dir.path().join("identity-1")).output().unwrap())
     }
 
     /// All keys, by a linearizable read.
     #[track_caller]
     pub fn keys(&self, ids: &[u64]) -> Vec<String> {
-        let scan = self.call_at(ids, "60s", &["scan", ""]);
+        let scan = self.call_at(ids, TIMEOUT, &["scan", ""]);
         assert_eq!(scan.code, Some(0), "{scan:?}\n{}", self.logs());
         keys_of(&scan)
     }
@@ -156,7 +184,7 @@ impl Cluster {
         self.restore(from, &dir, listen);
         let mut serve = raftmap(&["serve", "--id", "1", "--listen", &listen.to_string()]);
         let _node = Running::start(serve.arg("--dir").arg(dir).arg("--identity").arg(&identity));
-        let mut scan = raftmap(&["scan", "", "--timeout", "60s", "--servers", &listen.to_string()]);
+        let mut scan = raftmap(&["scan", "", "--timeout", TIMEOUT, "--servers", &listen.to_string()]);
         keys_of(&Ended::of(scan.arg("--identity").arg(identity).output().unwrap()).code(0))
     }
 }
@@ -186,7 +214,12 @@ impl Cluster {
 
     pub async fn wait_state(&self, id: u64, state: BootstrapState) {
         let what = format!("node {id} in state {state:?}");
-        eventually(&what, async || (self.info(id).await.state == state).then_some(())).await;
+        eventually(&what, async || self.info(id).await.state == state).await;
+    }
+
+    /// Until any node has logged this text.
+    pub async fn wait_logged(&self, text: &str) {
+        eventually(&format!("the log line `{text}`"), async || self.logs().contains(text)).await;
     }
 
     /// Until a node has exited by itself, with the code of a storage that refuses.
