@@ -1,126 +1,97 @@
 //! Members whose addresses change: all at once, or one of which the others are not told.
 
 use std::collections::BTreeMap;
-use std::error::Error;
-use std::net::SocketAddr;
-use std::path::Path;
-use std::time::{Duration, Instant};
 
-use raftmap::{Node, NodeConfig, NodeOptions};
+use raftmap::Address;
+use support::{ALL, Nodes, eventually, free_address};
 
-type Addresses = BTreeMap<u64, SocketAddr>;
-
-const READY: Duration = Duration::from_secs(30);
-
-/// Node `id` at `listen`, told by name where the others are.
-async fn start(
-    protocol: u32,
-    id: u64,
-    dir: &Path,
-    listen: SocketAddr,
-    told: &Addresses,
-) -> Result<Node, Box<dyn Error>> {
-    let mut named = BTreeMap::new();
-    for (id, address) in told {
-        named.insert(*id, format!("localhost:{}", address.port()).parse()?);
-    }
-    let config = NodeConfig::new(id, dir.join(id.to_string()), listen);
-    Ok(Node::start(NodeOptions::of(config).peers(named).max_protocol(protocol)).await?)
+/// Gives a node that is down a new address.
+fn relocate(nodes: &mut Nodes, id: u64) {
+    let config = nodes.configs.get_mut(&id).unwrap();
+    config.listen = free_address();
+    config.peers.clear();
 }
 
-async fn start_all(
-    protocol: u32,
-    dir: &Path,
-    addresses: &Addresses,
-) -> Result<BTreeMap<u64, Node>, Box<dyn Error>> {
-    let mut nodes = BTreeMap::new();
-    for (id, address) in addresses {
-        nodes.insert(*id, start(protocol, *id, dir, *address, addresses).await?);
+/// Starts a node that is told by name where all nodes are now.
+async fn spawn(nodes: &mut Nodes, id: u64, protocol: u32) {
+    let name = |id| format!("localhost:{}", nodes.address(id).port()).parse().unwrap();
+    let named: BTreeMap<u64, Address> = ALL.map(|id| (id, name(id))).into();
+    nodes.spawn_with(id, |options| options.peers(named).max_protocol(protocol)).await;
+}
+
+async fn spawn_all_elsewhere(nodes: &mut Nodes, protocol: u32) {
+    ALL.into_iter().for_each(|id| relocate(nodes, id));
+    for id in ALL {
+        spawn(nodes, id, protocol).await;
     }
-    Ok(nodes)
+    nodes.wait_all_applied().await;
+}
+
+async fn all_read(nodes: &Nodes, key: &str, value: &str) {
+    for member in nodes.running.values() {
+        member.ready().await;
+        assert_eq!(member.get(key).await.unwrap().expect("it was acknowledged").value, value);
+    }
 }
 
 /// A cluster that was packed up and unpacked elsewhere, or whose machines all got new addresses from the network.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_members_come_back_elsewhere_and_find_each_other() -> Result<(), Box<dyn Error>> {
+async fn all_members_come_back_elsewhere_and_find_each_other() {
     for protocol in [1, 2] {
-        let dir = tempfile::tempdir()?;
-        for time in 0..3_u32 {
-            let nodes = start_all(protocol, dir.path(), &raftmap::free_addresses(3)?).await?;
-            for node in nodes.values() {
-                node.wait_ready(READY).await?;
-                let found = node.get("times").await?.map(|found| found.value);
-                assert_eq!(found, (time > 0).then(|| time.to_string().into()));
+        let mut nodes = Nodes::prepare(3);
+        for time in 0..3 {
+            spawn_all_elsewhere(&mut nodes, protocol).await;
+            if time > 0 {
+                all_read(&nodes, "times", &time.to_string()).await;
             }
-            nodes[&1].put("times", (time + 1).to_string()).await?;
-            for node in nodes.into_values() {
-                node.shutdown().await?;
+            nodes[1].put("times", (time + 1).to_string()).await.unwrap();
+            for id in ALL {
+                nodes.shutdown(id).await;
             }
         }
     }
-    Ok(())
 }
 
-/// Whoever has moved knows where the others are, and they know it by its certificate.
+/// The member that has moved knows where the others are, and they know it by its certificate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_has_moved_finds_the_others() -> Result<(), Box<dyn Error>> {
+async fn a_member_that_has_moved_finds_the_others() {
     // The smaller id dials, and by protocol 2 the larger one, too, if it must.
     for (protocol, moves, dies) in [(1, 1, 2), (2, 3, 1)] {
-        let (dir, mut addresses) = (tempfile::tempdir()?, raftmap::free_addresses(3)?);
-        let mut nodes = start_all(protocol, dir.path(), &addresses).await?;
-        nodes[&2].wait_ready(READY).await?;
-        nodes.remove(&moves).ok_or("it runs")?.shutdown().await?;
-        nodes[&2].put("moved", moves.to_string()).await?;
-        addresses.insert(moves, raftmap::free_addresses(1)?[&1]);
-        nodes.insert(moves, start(protocol, moves, dir.path(), addresses[&moves], &addresses).await?);
-        nodes[&moves].wait_ready(READY).await?;
+        let mut nodes = Nodes::prepare(3);
+        spawn_all_elsewhere(&mut nodes, protocol).await;
+        nodes.shutdown(moves).await;
+        nodes[2].put("moved", "yes").await.unwrap();
+        relocate(&mut nodes, moves);
+        spawn(&mut nodes, moves, protocol).await;
+        nodes[moves].ready().await;
         // From here on the cluster depends on it.
-        nodes.remove(&dies).ok_or("it runs")?.crash();
-        for node in nodes.values() {
-            node.wait_ready(READY).await?;
-            assert_eq!(node.get("moved").await?.ok_or("it was acknowledged")?.value, moves.to_string());
-        }
+        nodes.crash(dies);
+        all_read(&nodes, "moved", "yes").await;
     }
-    Ok(())
 }
 
-/// As [`start`], where only the first node's address is told to the others.
-async fn join(id: u64, dir: &Path, addresses: &Addresses) -> Result<Node, Box<dyn Error>> {
-    let config = NodeConfig::new(id, dir.join(id.to_string()), addresses[&id]);
-    let known = (id > 1).then(|| addresses[&1].into());
-    Ok(Node::start(NodeOptions::of(config).max_protocol(2).join(known)).await?)
-}
-
-/// Then that address is all that they have: those in the log are of nobody.
+/// Nodes 2 and 3 are told only the address of node 1. No node listens at the addresses in their logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_know_one_address_find_each_other_elsewhere() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    for time in 0..2_u32 {
-        let addresses = raftmap::free_addresses(3)?;
-        let mut nodes = BTreeMap::new();
-        for id in 1..=3 {
-            nodes.insert(id, join(id, dir.path(), &addresses).await?);
+async fn members_that_know_one_address_find_each_other_elsewhere() {
+    let mut nodes = Nodes::prepare(3);
+    for time in ["first", "second"] {
+        ALL.into_iter().for_each(|id| relocate(&mut nodes, id));
+        for id in ALL {
+            let known = (id > 1).then(|| nodes.address(1).into());
+            nodes.spawn_with(id, |options| options.max_protocol(2).join(known)).await;
         }
-        nodes[&1].wait_ready(READY).await?;
-        let began = Instant::now();
-        loop {
-            let members = nodes[&1].members().await?;
-            let is_there = |(id, address): (&u64, &SocketAddr)| {
-                members.get(*id).is_some_and(|member| member.address == Some((*address).into()))
-            };
-            if members.tolerates == Some(1) && members.waits_for.is_none() && addresses.iter().all(is_there) {
-                break;
-            }
-            assert!(began.elapsed() < READY, "{members:?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        nodes[&1].put("times", time.to_string()).await?;
+        eventually("three voters at their new addresses", async || {
+            let members = nodes[1].members().await.unwrap();
+            let is_there =
+                |id| members.get(id).is_some_and(|member| member.address == Some(nodes.address(id).into()));
+            let is_whole = members.tolerates == Some(1) && members.waits_for.is_none();
+            if is_whole && ALL.into_iter().all(is_there) { Ok(()) } else { Err(members) }
+        })
+        .await;
+        nodes[1].put("time", time).await.unwrap();
         // The others know each other by now.
-        nodes.remove(&1).ok_or("it runs")?.crash();
-        for node in nodes.values() {
-            node.wait_ready(READY).await?;
-            assert_eq!(node.get("times").await?.ok_or("it was acknowledged")?.value, time.to_string());
-        }
+        nodes.crash(1);
+        all_read(&nodes, "time", time).await;
+        [2, 3].into_iter().for_each(|id| nodes.crash(id));
     }
-    Ok(())
 }

@@ -5,16 +5,14 @@ use std::error::Error;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raftmap::{Clerk, ConnectOptions, Node, NodeConfig};
+use raftmap::{Clerk, ConnectOptions, NodeConfig, NodeOptions};
+use support::{DEADLINE, Ended, Member, TIMEOUT, eventually, free_addresses, node_config};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
-
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Members with the authority that signed their certificates, laid out as in the manual.
 struct Cluster {
@@ -24,7 +22,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(members: u64) -> Outcome<Self> {
-        let cluster = Self { dir: tempfile::tempdir()?, addresses: raftmap::free_addresses(members)? };
+        let cluster = Self { dir: tempfile::tempdir()?, addresses: free_addresses(members) };
         cluster.raftmap("cert new-cluster --out secrets/cluster", 0)?;
         for id in cluster.addresses.keys() {
             cluster.raftmap(&node(*id, &format!("secrets/node-{id}")), 0)?;
@@ -32,13 +30,17 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Runs the command beside `secrets`, and returns what it said.
+    /// Runs the command beside `secrets`.
+    fn run(&self, line: &str) -> Ended {
+        let mut command = support::raftmap(&Vec::from_iter(line.split(' ')));
+        Ended::of(command.current_dir(self.dir.path()).output().unwrap())
+    }
+
+    /// As `run`, with this exit code. Returns the command's output.
     fn raftmap(&self, line: &str, code: i32) -> Outcome<String> {
-        let mut command = Command::new(support::Program::current().path());
-        let ended = command.args(line.split(' ')).current_dir(self.dir.path()).output()?;
-        let said = String::from_utf8([ended.stdout, ended.stderr].concat())?;
-        assert_eq!(ended.status.code(), Some(code), "{line}: {said}");
-        Ok(said)
+        let ended = self.run(line);
+        assert_eq!(ended.code, Some(code), "{line}: {ended:?}");
+        Ok(String::from_utf8(ended.stdout)? + &ended.stderr)
     }
 
     fn secret(&self, name: &str) -> PathBuf {
@@ -62,19 +64,16 @@ impl Cluster {
     fn config(&self, id: u64) -> NodeConfig {
         let dir = self.dir.path().join(format!("data-{id}"));
         let (peers, identity) = (self.addresses.clone(), Some(self.secret(&format!("node-{id}"))));
-        NodeConfig { peers, identity, ..NodeConfig::new(id, dir, self.addresses[&id]) }
+        NodeConfig { peers, identity, ..node_config(id, dir, self.addresses[&id]) }
     }
 
-    async fn start(&self, id: u64) -> Outcome<Node> {
-        Ok(Node::start(self.config(id)).await?)
+    async fn start(&self, id: u64) -> Member {
+        Member::start(self.config(id)).await
     }
 
-    /// A member that leaves it to the other one to lead, so that its own clerk has to connect to that one.
-    async fn start_follower(&self, id: u64) -> Outcome<Node> {
-        let mut config = self.config(id);
-        config.timing.election_min = Duration::from_secs(2);
-        config.timing.election_max = Duration::from_secs(3);
-        Ok(Node::start(config).await?)
+    /// A member that leaves it to the others to lead, so that its own clerk has to connect to them.
+    async fn start_follower(&self, id: u64) -> Member {
+        Member::start(NodeOptions::of(self.config(id)).no_lead()).await
     }
 
     /// A client under a new identity.
@@ -85,7 +84,7 @@ impl Cluster {
         )?;
         let servers: Vec<SocketAddr> = self.addresses.values().copied().collect();
         let options = ConnectOptions { identity: Some(self.secret(name)) };
-        Ok(Clerk::connect(&servers, &options)?.with_deadline(PATIENCE))
+        Ok(Clerk::connect(&servers, &options)?.with_deadline(DEADLINE))
     }
 }
 
@@ -98,14 +97,23 @@ fn words(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).map(|error| format!("{error}: ")).collect()
 }
 
+/// Waits until a call fails with this reason. Before that it may only time out.
+async fn is_refused<T: std::fmt::Debug>(reason: &str, call: impl AsyncFn(Duration) -> raftmap::Result<T>) {
+    eventually(&format!("the refusal `{reason}`"), async || {
+        let error = words(&call(Duration::from_secs(2)).await.expect_err("it is refused"));
+        if error.contains(reason) { Ok(()) } else { Err(error) }
+    })
+    .await;
+}
+
 /// Writes until it is told to stop, and returns how often: each write is acknowledged.
 fn write_on(clerk: Clerk, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<raftmap::Result<usize>> {
     tokio::spawn(async move {
-        let clerk = clerk.with_deadline(PATIENCE);
         let mut writes = 0;
         while !stop.load(Ordering::Relaxed) {
             clerk.append("written", ".").await?;
             writes += 1;
+            support::pause(Duration::from_millis(10)).await;
         }
         Ok(writes)
     })
@@ -115,29 +123,29 @@ fn write_on(clerk: Clerk, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<raft
 /// the new authority alone.
 async fn renewed_under_writes(running: u64) -> Outcome {
     let (cluster, other) = (Cluster::new(2)?, 3 - running);
-    let (node, old) = (cluster.start_follower(running).await?, cluster.start(other).await?);
-    node.wait_ready(PATIENCE).await?;
+    let (member, old) = (cluster.start_follower(running).await, cluster.start(other).await);
+    member.ready().await;
     let stop = Arc::new(AtomicBool::new(false));
-    let writes = write_on(node.clerk(), stop.clone());
+    let writes = write_on(member.clone(), stop.clone());
 
-    assert!(!node.reload_identity().await?, "nothing is new");
+    assert!(!member.node.reload_identity().await?, "nothing is new");
     cluster.raftmap("cert new-authority --cluster secrets/cluster", 0)?;
     cluster.renew(running)?;
-    assert!(node.reload_identity().await?);
-    assert!(!node.reload_identity().await?, "it is in use already");
-    node.with_deadline(PATIENCE).put("connected", "still").await?;
+    assert!(member.node.reload_identity().await?);
+    assert!(!member.node.reload_identity().await?, "it is in use already");
+    member.put("connected", "still").await?;
 
-    old.crash();
+    old.node.crash();
     cluster.raftmap("cert drop-authority --cluster secrets/cluster", 0)?;
     cluster.renew(other)?;
-    let new = cluster.start(other).await?;
-    new.wait_ready(PATIENCE).await?;
-    for member in [&node, &new] {
-        member.with_deadline(PATIENCE).put("connected", "again").await?;
+    let new = cluster.start(other).await;
+    new.ready().await;
+    for member in [&member, &new] {
+        member.put("connected", "again").await?;
     }
     stop.store(true, Ordering::Relaxed);
     let writes = writes.await??;
-    let written = node.get("written").await?.expect("it was acknowledged");
+    let written = member.get("written").await?.expect("it was acknowledged");
     assert_eq!(written.value.len(), writes);
     Ok(())
 }
@@ -155,14 +163,14 @@ async fn a_member_accepts_with_its_renewed_certificate_while_writes_go_on() -> O
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_that_does_not_fit_changes_nothing() -> Outcome {
     let cluster = Cluster::new(2)?;
-    let (one, two) = (cluster.start(1).await?, cluster.start(2).await?);
-    one.wait_ready(PATIENCE).await?;
+    let (one, two) = (cluster.start(1).await, cluster.start(2).await);
+    one.ready().await;
     cluster.copy(&["cert.pem"], "node-2", "node-1")?;
-    let refused = one.reload_identity().await.expect_err("its key is another's");
+    let refused = one.node.reload_identity().await.expect_err("its key is another's");
     assert!(refused.to_string().contains("cert.pem"), "{refused}");
-    two.crash();
-    let two = cluster.start(2).await?;
-    two.wait_ready(PATIENCE).await?;
+    two.node.crash();
+    let two = cluster.start(2).await;
+    two.ready().await;
     one.put("connected", "again").await?;
     Ok(())
 }
@@ -171,47 +179,49 @@ async fn a_certificate_that_does_not_fit_changes_nothing() -> Outcome {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_authority_is_exchanged_under_writes() -> Outcome {
     let cluster = Cluster::new(3)?;
-    let nodes = [cluster.start(1).await?, cluster.start(2).await?, cluster.start(3).await?];
-    nodes[0].wait_ready(PATIENCE).await?;
+    let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start(3).await];
+    nodes[0].ready().await;
     let (stop, old_app) = (Arc::new(AtomicBool::new(false)), cluster.client("app")?);
     old_app.put("client", "old").await?;
-    let writes = write_on(nodes[0].clerk(), stop.clone());
+    let writes = write_on(nodes[0].clone(), stop.clone());
 
     cluster.raftmap("cert new-authority --cluster secrets/cluster", 0)?;
     for id in [1, 2] {
         cluster.renew(id)?;
-        assert!(nodes[id as usize - 1].reload_identity().await?);
+        assert!(nodes[id as usize - 1].node.reload_identity().await?);
     }
     old_app.put("client", "still").await?;
     let app = cluster.client("new-app")?;
     app.put("client", "new").await?;
 
     cluster.raftmap("cert drop-authority --cluster secrets/cluster", 0)?;
-    // Node 1 sees whom it would leave out when both are connected. Each time that it believes others, they connect anew.
-    let before = fs::read(cluster.secret("node-1").join("ca.pem"))?;
-    wait_until("member 3 is missed", async || {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        cluster.copy(&["ca.pem"], "cluster", "node-1").expect("it is there");
-        let refused = nodes[0].reload_identity().await.is_err_and(|why| words(&why).contains("node 3 is"));
-        fs::write(cluster.secret("node-1").join("ca.pem"), &before).expect("it can be written");
-        nodes[0].reload_identity().await.expect("it was in use");
-        refused
+    // Node 1 notices only a member that it is connected to.
+    eventually("node 1 to lead and hear node 3", async || {
+        let is_leader = nodes[0].transfer_leadership(Some(1)).await.is_ok();
+        is_leader
+            && nodes[0].members().await.is_ok_and(|members| members.node == 1 && members.tolerates == Some(1))
     })
     .await;
+    cluster.copy(&["ca.pem"], "cluster", "node-1")?;
+    let refused = words(&nodes[0].node.reload_identity().await.expect_err("node 3 would be left out"));
+    assert!(refused.contains("node 3 is"), "{refused}");
     cluster.renew(3)?;
-    assert!(nodes[2].reload_identity().await?);
+    assert!(nodes[2].node.reload_identity().await?);
     for id in [1, 2] {
         cluster.copy(&["ca.pem"], "cluster", &format!("node-{id}"))?;
         // They hear in a moment that member 3 has another certificate.
-        let node = &nodes[id as usize - 1];
-        wait_until("the new one alone is believed", async || node.reload_identity().await.is_ok()).await;
+        let member = &nodes[id as usize - 1];
+        eventually("the new CA alone to be trusted", async || member.node.reload_identity().await.is_ok())
+            .await;
     }
     app.put("client", "newer").await?;
-    let refused = old_app.with_deadline(Duration::from_secs(1)).get("client").await;
-    assert!(refused.is_err(), "the dropped authority is still believed: {refused:?}");
-    let said =
-        cluster.raftmap(&format!("status --identity secrets/app --servers {}", cluster.addresses[&1]), 4)?;
-    assert!(said.contains("was dropped there"), "{said}");
+    is_refused("was dropped there", async |time| old_app.with_deadline(time).get("client").await).await;
+    let status =
+        format!("status --timeout {TIMEOUT} --identity secrets/app --servers {}", cluster.addresses[&1]);
+    eventually("the reason in `status`", async || {
+        cluster.run(&status).code(4).stderr.contains("was dropped there")
+    })
+    .await;
 
     stop.store(true, Ordering::Relaxed);
     let writes = writes.await??;
@@ -224,43 +234,49 @@ async fn an_authority_is_exchanged_under_writes() -> Outcome {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcome {
     let cluster = Cluster::new(3)?;
-    let nodes = [cluster.start(1).await?, cluster.start(2).await?, cluster.start(3).await?];
+    let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start_follower(3).await];
     for node in &nodes {
-        node.wait_ready(PATIENCE).await?;
+        node.ready().await;
     }
-    let (app, operator) = (cluster.client("app")?, cluster.client("operator")?);
+    let (app, _operator) = (cluster.client("app")?, cluster.client("operator")?);
     app.put("connected", "app").await?;
     let servers: Vec<String> = cluster.addresses.values().map(SocketAddr::to_string).collect();
-    let revoke = |key: &str, code| {
-        let options = format!("--identity secrets/operator --timeout 60s --servers {}", servers.join(","));
-        cluster.raftmap(&format!("cert revoke {key} {options}"), code)
+    let options = format!("--identity secrets/operator --timeout {TIMEOUT} --servers {}", servers.join(","));
+    let revoke = |key: &str, code| cluster.raftmap(&format!("cert revoke {key} {options}"), code);
+    let is_needed = |said: &str| said.contains("the leader uses this key") || said.contains("no majority");
+    // The leader refuses while it uses the key, or is not connected to a majority with other keys.
+    let once_possible = async |key: &str| {
+        eventually("a leader that does not need the key", async || {
+            let ended = cluster.run(&format!("cert revoke {key} {options}"));
+            if is_needed(&ended.stderr) { Err(ended.code(1)) } else { Ok(ended.code(0).text().to_owned()) }
+        })
+        .await
     };
 
     let fingerprint = cluster.raftmap("cert show secrets/app --json", 0)?;
-    let said = revoke("secrets/app", 0)?;
+    let said = once_possible("secrets/app").await;
     let key = said.split(' ').nth(1).expect("key FINGERPRINT is revoked");
     assert!(fingerprint.contains(key), "{said}");
     revoke(key, 0)?;
-    let status =
-        format!("status --json --timeout 60s --identity secrets/operator --servers {}", servers.join(","));
-    assert!(cluster.raftmap(&status, 0)?.contains(&format!(r#""revoked":["{key}"]"#)));
-    let refused = app.with_deadline(Duration::from_secs(1)).put("connected", "still").await;
-    assert!(refused.is_err(), "{refused:?}");
+    let (status, listed) = (format!("status --json {options}"), format!(r#""revoked":["{key}"]"#));
+    eventually("the key in `status`", async || cluster.run(&status).text().contains(&listed)).await;
+    is_refused("revoked", async |time| app.with_deadline(time).put("connected", "still").await).await;
     cluster.client("new-app")?.put("connected", "by another key").await?;
 
     assert!(revoke("secrets/operator", 1)?.contains("this request was sent with"));
     assert!(revoke("secrets/nobody", 2)?.contains("no file"));
-    let leader = operator.members().await?.leader.expect("it has answered");
-    assert!(revoke(&format!("secrets/node-{leader}"), 1)?.contains("the leader uses this key"));
-    let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    revoke(&format!("secrets/node-{one}"), 0)?;
-    assert!(revoke(&format!("secrets/node-{other}"), 1)?.contains("no majority"));
-    let node = &nodes[one as usize - 1];
-    let refused = node.with_deadline(Duration::from_secs(1)).put("connected", "cut off").await;
+    once_possible("secrets/node-3").await;
+    // One of these two leads, and the other one completes its majority.
+    for key in ["secrets/node-1", "secrets/node-2"] {
+        let said = revoke(key, 1)?;
+        assert!(is_needed(&said), "{said}");
+    }
+    let member = &nodes[2];
+    let refused = member.with_deadline(Duration::from_secs(1)).put("connected", "cut off").await;
     assert!(refused.is_err(), "{refused:?}");
-    cluster.renew(one)?;
-    assert!(node.reload_identity().await?);
-    node.with_deadline(PATIENCE).put("connected", "again").await?;
+    cluster.renew(3)?;
+    assert!(member.node.reload_identity().await?);
+    member.put("connected", "again").await?;
     Ok(())
 }
 
@@ -268,50 +284,28 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoked_key_stays_out_after_a_restart() -> Outcome {
     let cluster = Cluster::new(2)?;
-    let nodes = [cluster.start(1).await?, cluster.start(2).await?];
+    let nodes = [cluster.start(1).await, cluster.start(2).await];
     cluster.client("app")?.put("connected", "app").await?;
     let leaked = raftmap::net::identity::show(&cluster.secret("app"))?;
-    nodes[0].with_deadline(PATIENCE).revoke_key(leaked.fingerprint.0).await?;
-    nodes.into_iter().for_each(Node::crash);
+    nodes[0].revoke_key(leaked.fingerprint.0).await?;
+    nodes.into_iter().for_each(|member| member.node.crash());
 
-    let _alone = cluster.start(1).await?;
-    let status = async |name| {
+    let _alone = cluster.start(1).await;
+    let status = async |name, time| {
         let options = ConnectOptions { identity: Some(cluster.secret(name)) };
-        raftmap::admin::status(cluster.addresses[&1], &options, Duration::from_secs(2)).await
+        raftmap::admin::status(cluster.addresses[&1], &options, time).await
     };
-    wait_until("others are let in", async || status("node-2").await.is_ok()).await;
-    let refused = status("app").await;
-    assert!(refused.is_err(), "{refused:?}");
+    eventually("an answer for another key", async || status("node-2", DEADLINE).await).await;
+    is_refused("revoked", async |time| status("app", time).await).await;
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_that_others_can_reach_serves_once_it_has_started() -> Outcome {
-    let (cluster, begun) = (Cluster::new(1)?, std::time::Instant::now());
-    let node = Node::start(
-        raftmap::NodeOptions::of(cluster.config(1))
-            .advertise(format!("localhost:{}", cluster.addresses[&1].port()).parse()?),
-    )
-    .await?;
-    assert!(begun.elapsed() > Duration::from_secs(2), "its first call would have to wait");
-    Ok(node.wait_ready(PATIENCE).await?)
-}
-
-async fn wait_until(what: &str, is_so: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !is_so().await {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(PATIENCE, waiting).await.expect(what);
 }
 
 #[test]
 fn steps_in_the_wrong_order_are_refused_with_what_to_do() -> Outcome {
     let cluster = Cluster::new(1)?;
-    let nobody = std::net::UdpSocket::bind("127.0.0.1:0")?;
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0")?;
     let revoke =
-        format!("cert revoke secrets/theirs --identity secrets/node-1 --servers {}", nobody.local_addr()?);
+        format!("cert revoke secrets/theirs --identity secrets/node-1 --servers {}", silent.local_addr()?);
     for (line, code, said) in [
         (
             "cert drop-authority --cluster secrets/cluster",

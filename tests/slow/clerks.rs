@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::path::Path;
 use std::time::Duration;
 
 use raftmap::net::relay::{Relay, Weather};
-use raftmap::{Clerk, ConnectOptions, Node, NodeConfig};
+use raftmap::{Clerk, ConnectOptions};
+use support::{DEADLINE, Member, finishes, free_address, node_config};
 
 const CLERKS: usize = 3;
 /// Of each clerk, before it has somebody beside it.
@@ -17,22 +17,20 @@ const WRITES: usize = 5;
 /// the old ones, and nobody may be answered with what another clerk did.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_new_cluster_acknowledges_to_clerks_of_the_old_one_is_done() -> Result<(), Box<dyn Error>> {
-    let (dir, address) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
-    let start = async |dir: &Path| {
-        let node = Node::start(NodeConfig::new(1, dir, address)).await?;
-        node.wait_ready(Duration::from_secs(10)).await?;
-        Ok::<_, Box<dyn Error>>(node)
-    };
-    let connect = || -> Result<Vec<Clerk>, _> {
-        (0..CLERKS).map(|_| Clerk::connect(&[address], &ConnectOptions::default())).collect()
+    let (dir, address) = (tempfile::tempdir()?, free_address());
+    let start = async |name: &str| Member::start(node_config(1, dir.path().join(name), address)).await;
+    let connect = || {
+        let clerk =
+            |_| Clerk::connect(&[address], &ConnectOptions::default()).unwrap().with_deadline(DEADLINE);
+        Vec::from_iter((0..CLERKS).map(clerk))
     };
 
-    let (mut clerks, old) = (connect()?, start(&dir.path().join("old")).await?);
+    let (mut clerks, old) = (connect(), start("old").await);
     write(&clerks, "old").await;
-    old.shutdown().await?;
+    old.node.shutdown().await?;
     // Others do in the new log what these did in the old one: their sessions have the same names and as many
     // writes.
-    let (others, new) = (connect()?, start(&dir.path().join("new")).await?);
+    let (others, new) = (connect(), start("new").await);
     let mut acknowledged = write(&others, "new").await;
     clerks.extend(others);
     acknowledged.extend(write(&clerks, "both").await);
@@ -55,14 +53,14 @@ async fn what_a_new_cluster_acknowledges_to_clerks_of_the_old_one_is_done() -> R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_authority_is_named_at_once() -> Result<(), Box<dyn Error>> {
-    let (dir, address) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
-    let _node = Node::start(NodeConfig::new(1, dir.path().join("data"), address)).await?;
+    let (dir, address) = (tempfile::tempdir()?, free_address());
+    let _node = Member::start(node_config(1, dir.path().join("data"), address)).await;
     let (authority, identity) = (dir.path().join("authority"), dir.path().join("client"));
     raftmap::net::new_cluster(&authority)?;
     raftmap::net::issue_client(&authority, "stranger", &identity)?;
     let options = ConnectOptions { identity: Some(identity) };
     let clerk = Clerk::connect(&[address], &options)?.with_deadline(Duration::from_secs(3_600));
-    let refused = tokio::time::timeout(Duration::from_secs(30), clerk.put("k", "v")).await?;
+    let refused = finishes(clerk.put("k", "v")).await;
     let error = refused.expect_err("the node is another cluster's");
     assert!(matches!(error, raftmap::Error::NotConnected { .. }), "{error}");
     assert!(error.to_string().contains("belongs to cluster"), "{error}");
@@ -73,37 +71,16 @@ async fn a_node_of_another_authority_is_named_at_once() -> Result<(), Box<dyn Er
 /// here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_is_slow_to_greet_is_reached() -> Result<(), Box<dyn Error>> {
-    let (dir, address) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
-    let node = Node::start(NodeConfig::new(1, dir.path(), address)).await?;
+    let (dir, address) = (tempfile::tempdir()?, free_address());
+    let node = Member::start(node_config(1, dir.path(), address)).await;
     node.put("k", "v").await?;
     let relay = Relay::bind(([127, 0, 0, 1], 0).into(), address, 1).await?;
     let slow = Weather { delay: Duration::from_millis(175), ..Weather::default() };
     relay.set_there(slow);
     relay.set_back(slow);
     let clerk = Clerk::connect(&[relay.address()], &ConnectOptions::default())?;
-    let found = clerk.with_deadline(Duration::from_secs(15)).get("k").await?.ok_or("it was written")?;
+    let found = clerk.with_deadline(DEADLINE).get("k").await?.ok_or("it was written")?;
     assert_eq!(found.value, "v");
-    Ok(())
-}
-
-/// The server gives a handshake half a second, and breaks off the first one.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_connects_again_after_a_handshake_that_took_too_long() -> Result<(), Box<dyn Error>> {
-    let (dir, address) = (tempfile::tempdir()?, raftmap::free_addresses(1)?[&1]);
-    let node = Node::start(NodeConfig::new(1, dir.path(), address)).await?;
-    let relay = Relay::bind(([127, 0, 0, 1], 0).into(), address, 1).await?;
-    relay.set_back(Weather { delay: Duration::from_millis(700), ..Weather::default() });
-    let heal = async {
-        while node.net_stats().is_some_and(|stats| stats.refused == 0) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        relay.set_back(Weather::default());
-    };
-    let (options, timeout) = (ConnectOptions::default(), Duration::from_secs(20));
-    let asked = raftmap::admin::status(relay.address(), &options, timeout);
-    let (status, healed) = tokio::join!(asked, tokio::time::timeout(timeout, heal));
-    healed.map_err(|_| "no handshake was broken off")?;
-    assert_eq!(status?.id.0, 1);
     Ok(())
 }
 

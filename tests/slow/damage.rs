@@ -3,10 +3,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use serde_json::Value;
+use tokio::task::spawn_blocking;
 
-use support::{Cluster, Ended, copy_dir, run};
+use support::{Cluster, Ended, copy_dir, eventually, finishes, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_named_and_keeps_a_node_from_starting() {
@@ -16,8 +18,9 @@ async fn damage_is_named_and_keeps_a_node_from_starting() {
     for number in 0..330 {
         clerk.put(format!("key-{}", number % 50), [b'v'; 1_024]).await.unwrap();
     }
-    cluster.wait_all_applied().await;
-    let victim = (1..=3).find(|id| *id != 1).unwrap();
+    cluster.wait_equal().await;
+    let victim = 2;
+    eventually("a snapshot", async || cluster.status(victim).await.snapshot.0 > 0).await;
     let status = cluster.terminate(victim).await;
     assert!(status.success());
     let dir = cluster.node_dir(victim);
@@ -27,7 +30,7 @@ async fn damage_is_named_and_keeps_a_node_from_starting() {
 
     for (what, place) in places(&dir) {
         flip(&place);
-        refused(&cluster, victim, what, &place.file);
+        refused(&cluster, victim, what, &place.file).await;
         clerk.put("still", what).await.unwrap();
         fs::remove_dir_all(&dir).unwrap();
         copy_dir(&sound, &dir);
@@ -36,7 +39,7 @@ async fn damage_is_named_and_keeps_a_node_from_starting() {
     let whole = fs::read(&file).unwrap();
     for length in [whole.len() - 1, offset, 0] {
         fs::write(&file, &whole[..length]).unwrap();
-        refused(&cluster, victim, "shortened", &file);
+        refused(&cluster, victim, "shortened", &file).await;
     }
     fs::write(&file, &whole).unwrap();
     // A sound copy, taken after the last stop, is good.
@@ -87,10 +90,14 @@ fn flip(place: &Place) {
     fs::write(&place.file, bytes).unwrap();
 }
 
-fn refused(cluster: &Cluster, id: u64, what: &str, file: &Path) {
+async fn refused(cluster: &Cluster, id: u64, what: &str, file: &Path) {
     let dir = cluster.node_dir(id).display().to_string();
     let found = run(&["log", "verify", "--dir", &dir]).code(1);
-    let serve = Ended::of(cluster.serve(id).arg("--no-repair").output().unwrap()).code(5);
+    let mut serve = cluster.serve(id).arg("--no-repair").stderr(Stdio::piped()).spawn().unwrap();
+    // The end of its standard input would stop the node, perhaps before it has found the damage.
+    let _input = serve.stdin.take();
+    let serve =
+        Ended::of(finishes(spawn_blocking(|| serve.wait_with_output())).await.unwrap().unwrap()).code(5);
     let name = file.file_name().unwrap().to_str().unwrap();
     for words in [name, "offset", "do not empty it"] {
         assert!(found.stderr.contains(words), "{what}: {words}: {found:?}");

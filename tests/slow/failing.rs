@@ -2,32 +2,24 @@
 //! exit code of the storage, while the others go on.
 
 use std::fs;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use support::{Cluster, DEADLINE, Ended, raftmap};
+use support::{Cluster, Ended, raftmap};
 
 /// Without privileges a disk fails in one way only: it is gone.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     let mut cluster = Cluster::start(&["--max-raft-state", "256KiB", "--limit-value", "8KiB"]).await;
     let clerk = cluster.clerk();
-    let status = cluster.terminate(3).await;
-    assert!(status.success());
-    let mut failing = cluster.serve(3).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    // It would end with its standard input, too.
-    let _parent = failing.stdin.take();
-    cluster.status(3).await;
-
     let (dir, gone) = (cluster.node_dir(3), cluster.dir.path().join("gone"));
     fs::rename(&dir, &gone).unwrap();
-    for number in 0..300 {
-        clerk.put(format!("key-{number}"), [b'v'; 2_048]).await.unwrap();
+    for number in 0..75 {
+        clerk.put(format!("key-{number}"), [b'v'; 8_192]).await.unwrap();
     }
-    let ended = tokio::task::spawn_blocking(move || failing.wait_with_output());
-    let ended = tokio::time::timeout(DEADLINE, ended).await.expect("it stops by itself");
-    let ended = Ended::of(ended.unwrap().unwrap()).code(5);
-    let path = dir.display().to_string();
-    assert!(ended.stderr.contains("the node stopped") && ended.stderr.contains(&path), "{ended:?}");
+    cluster.wait_exit(3).await;
+    let log = cluster.log(3);
+    let (_, reason) = log.split_once("the node stopped").expect("it says that it has stopped");
+    assert!(reason.contains(dir.to_str().unwrap()), "{reason}");
     clerk.put("still", "here").await.unwrap();
 
     // On a disk that works, it is one of them again.

@@ -44,6 +44,7 @@ mod rights;
 mod service;
 mod session_heap;
 mod slow_disks;
+mod slow_fs;
 mod told;
 mod torture;
 mod transactions;

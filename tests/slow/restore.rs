@@ -3,15 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use raftmap::MemberRole;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::{DumpLine, dump};
-
-use support::files;
-use support::{Cluster, DEADLINE, run};
+use raftmap::{Clerk, MemberRole};
+use support::{Cluster, eventually, files, run};
 
 /// A byte of one entry's payload turns over.
 fn damage(dir: &Path, index: u64) {
@@ -30,6 +27,12 @@ fn damage(dir: &Path, index: u64) {
     fs::write(&path, bytes).unwrap();
 }
 
+async fn until_node_2_votes(clerk: &Clerk) {
+    let votes =
+        async || clerk.members().await.unwrap().get(2).is_some_and(|member| member.role == MemberRole::Voter);
+    eventually("node 2 to vote", votes).await;
+}
+
 /// One disk of three is gone, and the two others are damaged, each in another place.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
@@ -40,7 +43,7 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
         let key = format!("key-{number}");
         versions.insert(key.clone(), clerk.put(&key, "value").await.unwrap());
     }
-    cluster.wait_all_applied().await;
+    cluster.wait_equal().await;
     for id in 1..=3 {
         cluster.terminate(id).await;
     }
@@ -109,15 +112,9 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
         assert_eq!(clerk.get(key).await.unwrap().unwrap().version, *version, "{key}");
     }
     // The others come back with empty directories, whatever limits they were told.
-    let mut other = cluster.serve(2).args(["--limit-value", "1KiB"]).stderr(Stdio::null()).spawn().unwrap();
-    let begun = Instant::now();
-    while clerk.members().await.unwrap().get(2).is_none_or(|member| member.role != MemberRole::Voter) {
-        assert!(begun.elapsed() < DEADLINE, "node 2 does not vote\n{}", cluster.logs());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    cluster.spawn_with(2, &["--limit-value", "1KiB"]);
+    until_node_2_votes(&clerk).await;
     assert!(clerk.put("new", vec![b'v'; 900_000]).await.unwrap() > 1 << 32, "both have to write it");
-    other.kill().unwrap();
-    other.wait().unwrap();
 }
 
 #[test]
@@ -142,49 +139,44 @@ fn what_cannot_be_restored_is_said() {
     assert!(other.stderr.contains("no source has a whole snapshot"), "{other:?}");
 }
 
-/// Node 1 is restored while the two others live on.
+/// Node 1 is restored, and the two others go on as the old cluster. The two clusters run in turn: beside its successor, an old
+/// member is fenced at the next election.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
     let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
     cluster.clerk().put("color", "green").await.unwrap();
-    cluster.wait_all_applied().await;
+    cluster.wait_equal().await;
     cluster.terminate(1).await;
     let (dir, left) = (cluster.node_dir(1), cluster.dir.path().join("left"));
     fs::rename(&dir, &left).unwrap();
-    let (from, dir, listen) =
-        (left.to_str().unwrap(), dir.to_str().unwrap(), cluster.addresses[&1].to_string());
-    run(&["restore", "--from", from, "--dir", dir, "--id", "1", "--listen", &listen, "--accept-lost-writes"])
-        .code(0);
+    cluster.restore(&left, &dir, cluster.addresses[&1]);
     cluster.clerk_of(&[2]).put("color", "brown").await.unwrap();
+    cluster.kill_all();
 
     cluster.founders = vec![1];
     cluster.spawn(1);
-    // The next clerk shares this one's line, so no slow handshake leads it to an old member first.
-    let first = cluster.clerk_of(&[1]);
-    first.put("color", "blue").await.unwrap();
     let clerk = cluster.clerk_of(&[1, 2, 3]);
-    assert_eq!(clerk.get("color").await.unwrap().unwrap().value, "blue");
+    clerk.put("color", "blue").await.unwrap();
     cluster.kill(1);
-    // It says so once it has noticed that node 1 is gone.
-    let (begun, hasty) = (Instant::now(), clerk.with_deadline(Duration::from_secs(1)));
-    while !hasty.get("color").await.unwrap_err().to_string().contains("seen a cluster with epoch 1") {
-        assert!(begun.elapsed() < DEADLINE, "the clerk does not say why");
-    }
+    cluster.spawn_each(&[2, 3]);
     assert_eq!(cluster.clerk_of(&[2]).get("color").await.unwrap().unwrap().value, "brown");
+    eventually("the clerk to say why it has no server", async || {
+        let error = clerk.with_deadline(Duration::from_secs(1)).get("color").await.unwrap_err();
+        if error.to_string().contains("seen a cluster with epoch 1") { Ok(()) } else { Err(error) }
+    })
+    .await;
 
     // An old member that is emptied and joins is asked again, though another clerk keeps a line from before it was filled.
     cluster.kill(3);
     cluster.kill(2);
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     cluster.spawn(2);
+    cluster.info(2).await;
     let early = cluster.clerk_of(&[2]);
     early.with_deadline(Duration::from_secs(2)).get("color").await.unwrap_err();
     cluster.spawn(1);
-    let begun = Instant::now();
-    while clerk.members().await.unwrap().get(2).is_none_or(|member| member.role != MemberRole::Voter) {
-        assert!(begun.elapsed() < DEADLINE, "node 2 does not vote\n{}", cluster.logs());
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    until_node_2_votes(&clerk).await;
+    cluster.wait_equal().await;
     cluster.kill(1);
     assert_eq!(clerk.get_stale("color").await.unwrap().unwrap().value, "blue");
 }

@@ -1,1 +1,82 @@
-//! Bounds on time: members.
+//! Bounds on time and on elections: members that bootstrap, join or are silent.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use raftmap::BootstrapState::Initializing;
+use support::{ALL, Cluster, Gate, Member, Nodes, SHORT_WAITS, free_address, pause};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_machine_under_one_id_causes_no_election() {
+    let nodes = Nodes::start(3).await;
+    nodes[3].add("at level 2", 1).await.unwrap();
+    let (mut config, elsewhere) = (nodes.configs[&3].clone(), free_address());
+    (config.dir, config.listen) = (nodes.dir.path().join("second"), elsewhere);
+    config.peers.insert(3, elsewhere);
+    let term = nodes[1].node.node_status().await.unwrap().term;
+    let (_second, began) = (Member::start(config).await, Instant::now());
+    while began.elapsed() < Duration::from_secs(5) {
+        nodes[3].put("writer", "the first").await.unwrap();
+        pause(Duration::from_millis(20)).await;
+    }
+    assert_eq!(nodes[1].node.node_status().await.unwrap().term, term);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_alone_that_others_can_reach_serves_once_it_has_started() {
+    let mut nodes = Nodes::prepare(1);
+    let (authority, identity) = (nodes.dir.path().join("authority"), nodes.dir.path().join("identity"));
+    raftmap::net::new_cluster(&authority).unwrap();
+    raftmap::net::issue_node(&authority, 1, &identity).unwrap();
+    nodes.configs.get_mut(&1).unwrap().identity = Some(identity);
+    let name = format!("localhost:{}", nodes.address(1).port()).parse().unwrap();
+    let began = Instant::now();
+    nodes.spawn_with(1, |options| options.advertise(name)).await;
+    assert!(began.elapsed() > Duration::from_secs(2), "its first call would have to wait");
+    nodes[1].ready().await;
+}
+
+/// Its command line names no other node, so the others have three seconds to reach it before it bootstraps.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_began_alone_is_filled_by_those_who_joined_it() {
+    let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
+    cluster.founders = vec![1];
+    let line = ["--advertise", &format!("localhost:{}", cluster.addresses[&1].port())];
+    cluster.spawn_with(1, &line);
+    cluster.spawn_each(&[2, 3]);
+    cluster.put(&[1], "before");
+    cluster.wait_whole(3).await;
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.node_dir(1)).unwrap();
+
+    cluster.spawn_with(1, &line);
+    cluster.put(&[1], "after");
+    assert_eq!(cluster.keys(&[2, 3]), ["after", "before"]);
+    cluster.wait_whole(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_says_at_its_timeout_what_it_waits_for() {
+    let mut cluster = Cluster::joining(3);
+    let _gate = Gate::before(&mut cluster, 3).await;
+    cluster.spawn_each(&[1, 2]);
+    let early = cluster.init(&ALL, "5s").code(4);
+    assert!(early.stderr.lines().last().unwrap().contains("node 3 does not answer"), "{early:?}");
+    cluster.spawn(3);
+    let _first = cluster.spawn_init(&ALL);
+    cluster.wait_state(1, Initializing).await;
+    let unfinished = cluster.init(&ALL, "3s").code(3);
+    assert!(unfinished.stderr.contains("does not serve yet"), "{unfinished:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_to_a_silent_voter_says_at_its_timeout_what_it_waits_for() {
+    let mut cluster = Cluster::by_peers().await;
+    cluster.kill(3);
+    cluster.addresses.remove(&3);
+    cluster.put(&[1, 2], "with a leader");
+    // The leader counts a member as silent after an election timeout.
+    pause(Duration::from_secs(2)).await;
+    let said = cluster.operate(&["member", "lead", "3", "--timeout", "4s"]).code(3).stderr;
+    assert!(said.contains("the outcome is unknown: waiting for node 3 to answer"), "{said}");
+}

@@ -1,1 +1,139 @@
-//! Bounds on time: nodes.
+//! Bounds on time and on elections: restarts, stops, slow disks and slow handshakes.
+
+#[path = "../slow/slow_fs.rs"]
+mod slow_fs;
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use raftmap::net::relay::{Relay, Weather};
+use raftmap::{ConnectOptions, Timing};
+use support::{Cluster, DEADLINE, Nodes, TIMING, eventually, stays_pending};
+
+use self::slow_fs::{Slow, nodes_on, put_all};
+
+const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+async fn term(nodes: &Nodes) -> u64 {
+    nodes[1].node.node_status().await.unwrap().term.0
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_restart_costs_clients_no_election_timeout() {
+    let mut nodes = Nodes::start(3).await;
+    let (clerk, is_done, first_term) = (nodes.clerk(), Cell::new(false), term(&nodes).await);
+    clerk.put("k", "v").await.unwrap();
+    let write = async {
+        let mut slowest = Duration::ZERO;
+        while !is_done.get() {
+            let began = Instant::now();
+            clerk.put("k", "v").await.unwrap();
+            slowest = slowest.max(began.elapsed());
+        }
+        slowest
+    };
+    let restart = async {
+        let mut stopped_leaders = 0;
+        for id in [1, 2, 3, 1, 2, 3] {
+            stopped_leaders += u64::from(nodes[id].node.leader() == Some(id));
+            nodes.shutdown(id).await;
+            nodes.spawn(id).await;
+            nodes[id].ready().await;
+        }
+        is_done.set(true);
+        stopped_leaders
+    };
+    let (slowest, stopped_leaders) = tokio::join!(write, restart);
+    assert_eq!(
+        term(&nodes).await - first_term,
+        stopped_leaders,
+        "elections beside those that a leader asked for"
+    );
+    assert!(
+        stopped_leaders > 0 && slowest < TIMING.election_min,
+        "{stopped_leaders} leaders stopped, {slowest:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_majority_calls_end_at_their_deadline_and_a_node_stops_promptly() {
+    let mut nodes = Nodes::start(2).await;
+    nodes[1].put("k", "v").await.unwrap();
+    nodes.crash(2);
+    let (hasty, patient, began) = (nodes[1].with_deadline(millis(700)), nodes[1].clone(), Instant::now());
+    let (put, get, stale) = tokio::join!(hasty.put("k", "w"), hasty.get("k"), hasty.get_stale("k"));
+    assert!(put.is_err() && get.is_err() && stale.is_ok(), "{put:?} {get:?} {stale:?}");
+    assert!(began.elapsed() < millis(2_000), "{:?}", began.elapsed());
+    let mut late = pin!(patient.put("k", "x"));
+    stays_pending(millis(100), &mut late).await;
+    let began = Instant::now();
+    nodes.shutdown(1).await;
+    assert!(began.elapsed() < millis(2_000), "stopped in {:?}", began.elapsed());
+}
+
+/// The course's test on real processes. A leader that commits only by heartbeats takes a second for each operation here.
+#[tokio::test(flavor = "multi_thread")]
+async fn speed_3a() {
+    let cluster =
+        Cluster::start(&["--heartbeat", "1s", "--election-min", "4s", "--election-max", "5s"]).await;
+    let clerk = cluster.clerk();
+    assert_eq!(clerk.get("key").await.unwrap(), None);
+    let began = Instant::now();
+    for at in 0..1_000 {
+        clerk.append("key", ".").await.unwrap();
+        assert!(began.elapsed() <= millis(33_300), "{at} operations took {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_alone_goes_on_where_each_sync_takes_longer_than_an_election_timeout() {
+    // In a cluster such a disk would be as bad as a stuck one: each sync takes ten election timeouts.
+    let timing = Timing { heartbeat: millis(10), election_min: millis(40), election_max: millis(80) };
+    let nodes = nodes_on(&Slow { log: millis(400), ..Slow::default() }, 1, 1 << 20, timing).await;
+    let before = term(&nodes).await;
+    for at in 0..3 {
+        nodes[1].put("key", vec![at]).await.unwrap();
+    }
+    assert_eq!(term(&nodes).await, before);
+}
+
+/// A segment of 16 MiB is filled in a few syncs, and made in 17, which take longer than an election timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_stays_one_while_its_log_waits_for_the_next_file() {
+    let fs = Slow { log: millis(5), temp: millis(300), ..Slow::default() };
+    let timing = Timing { election_min: millis(1_500), election_max: millis(3_000), ..TIMING };
+    let nodes = nodes_on(&fs, 2, 64 << 20, timing).await;
+    let before = term(&nodes).await;
+    assert_eq!(put_all(&nodes[nodes.leader().await], 56, 1 << 20).await, 56);
+    assert_eq!(term(&nodes).await, before, "a healthy leader made way");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_elects_a_leader_and_keeps_it_where_each_sync_takes_longer_than_an_election_timeout() {
+    let nodes = nodes_on(&Slow { log: millis(300), ..Slow::default() }, 3, 1 << 20, Timing::default()).await;
+    nodes[1].put("key", "0").await.unwrap();
+    let before = term(&nodes).await;
+    for _ in 0..5 {
+        nodes[1].put("key", "1").await.unwrap();
+    }
+    assert_eq!(term(&nodes).await, before);
+}
+
+/// The server gives a handshake half a second, and breaks off the first one. The client gives it one and a half.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_connects_again_after_a_handshake_that_took_too_long() {
+    let nodes = Nodes::start(1).await;
+    let relay = Relay::bind(([127, 0, 0, 1], 0).into(), nodes.address(1), 1).await.unwrap();
+    relay.set_back(Weather { delay: millis(700), ..Weather::default() });
+    let heal = async {
+        eventually("a handshake that is broken off", async || nodes[1].node.net_stats().unwrap().refused > 0)
+            .await;
+        relay.set_back(Weather::default());
+    };
+    let options = ConnectOptions::default();
+    let (status, ()) = tokio::join!(raftmap::admin::status(relay.address(), &options, DEADLINE), heal);
+    assert_eq!(status.unwrap().id.0, 1);
+}
