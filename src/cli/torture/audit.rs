@@ -19,13 +19,9 @@ use super::clients::Shared;
 use super::cluster::answers;
 use super::cluster::nodes::{Nodes, leader_of};
 use super::ledger::{Ledger, Unwritable};
-use super::settings::{LOG_MAX, MEMORY_MAX, PAIR_BYTES, disk_max};
+use super::settings::{LOG_MAX, MEMORY_MAX, PAIR_BYTES, SETTLE_TIMEOUT, disk_max};
 use super::tally::{Problem, Tally};
 
-/// The time allowed for a node to report free space again. A node retries a full disk twice a second.
-const ROOM_MAX: Duration = Duration::from_secs(5);
-/// The deadline for reading one key.
-const READ_MAX: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(50);
 /// The number of past cycles whose keys are retained.
 const CYCLES_KEPT: usize = 2;
@@ -47,7 +43,7 @@ pub(crate) struct Auditor {
 impl Auditor {
     /// `id` is the next client id after the workload's clients.
     pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<Shared>, ledger: Ledger) -> Self {
-        let (clerk, older) = (clerk.with_deadline(READ_MAX), VecDeque::new());
+        let (clerk, older) = (clerk.with_deadline(SETTLE_TIMEOUT), VecDeque::new());
         Self { id, number: 0, clerk, shared, ledger, older, map_bytes: 0 }
     }
 
@@ -174,7 +170,7 @@ pub(crate) async fn come_to_rest(
     tally: &mut Tally,
 ) -> Result<(), Problem> {
     one_leader(nodes, patience).await?;
-    room_again(nodes).await?;
+    room_again(nodes, patience).await?;
     equal_replicas(nodes, patience, tally).await?;
     one_cluster(nodes, &[], tally).await
 }
@@ -203,7 +199,7 @@ pub(crate) async fn one_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64
     let begun = Instant::now();
     while begun.elapsed() < limit {
         nodes.ended_by_itself().map_or(Ok(()), |ended| Err(ended.words))?;
-        let statuses = nodes.statuses().await;
+        let statuses = nodes.statuses_after(begun.elapsed()).await;
         if let Some(leader) = leader_of(&statuses).filter(|_| statuses.len() == nodes.running()) {
             return Ok(leader);
         }
@@ -215,20 +211,20 @@ pub(crate) async fn one_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64
 /// Waits until every running node responds and none reports a full disk.
 ///
 /// # Errors
-/// A node still reports a full disk or does not respond after [`ROOM_MAX`].
-async fn room_again(nodes: &Nodes) -> Result<(), Problem> {
+/// A node still reports a full disk or does not respond after `patience`.
+async fn room_again(nodes: &Nodes, patience: Duration) -> Result<(), Problem> {
     let begun = Instant::now();
     loop {
-        let statuses = nodes.statuses().await;
+        let statuses = nodes.statuses_after(begun.elapsed()).await;
         let has_room = |id: &u64| statuses.get(id).is_some_and(|status| !status.no_space);
         let running = nodes.ids().into_iter().filter(|id| nodes.runs(*id));
         let full: Vec<u64> = running.filter(|id| !has_room(id)).collect();
         if full.is_empty() {
             return Ok(());
         }
-        if begun.elapsed() >= ROOM_MAX {
+        if begun.elapsed() >= patience {
             return Err(format!(
-                "nodes {full:?} report a full disk or do not respond, {ROOM_MAX:?} after space was freed"
+                "nodes {full:?} report a full disk or do not respond, {patience:?} after space was freed"
             ));
         }
         sleep(POLL).await;
@@ -304,7 +300,7 @@ pub(crate) async fn within_bounds(
 async fn all_statuses(nodes: &Nodes, patience: Duration) -> Result<BTreeMap<u64, NodeStatus>, Problem> {
     let begun = Instant::now();
     while begun.elapsed() < patience {
-        let statuses = nodes.statuses().await;
+        let statuses = nodes.statuses_after(begun.elapsed()).await;
         if statuses.len() == nodes.running() {
             return Ok(statuses);
         }

@@ -41,8 +41,6 @@ use super::terminal::signals;
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
-/// After healing, the time allowed for nodes, replicas and pending calls to settle.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The fault kinds used without `--faults`.
 const USUAL: [Kind; 4] = [Kind::Kill, Kind::Stop, Kind::Partition, Kind::Disk];
 /// Without `--faults`, runs of at least this length also include slips. One slip may take longer than a shorter run.
@@ -206,7 +204,7 @@ async fn play(mut report: Report, load: Duration, dir: &Path, history: &Path) ->
         }
     };
     let (dir, history) = (dir.to_owned(), Some(history.to_owned()));
-    let course = Course { dir, load, kill_every: None, patience: SETTLE_TIMEOUT, ledger: history };
+    let course = Course { dir, load, kill_every: None, ledger: history };
     let (stop, stopped) = watch::channel(None);
     let signal = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
     let mut play = Play::new(report, course, ledger, stopped);

@@ -25,14 +25,14 @@ use super::ledger::{Ledger, LedgerThread};
 use super::network::Network;
 use super::plan::{Act, Plan};
 use super::report::{ACKNOWLEDGED_MIN, Report};
-use super::settings::SERVE;
+use super::settings::{SERVE, SETTLE_TIMEOUT};
 use super::slips::Stage;
 use super::tally::{Problem, Tally};
 use super::workloads::Recipes;
 use crate::cli::exit::chain;
 
-/// Caps `Course::patience` for the first leader election, and for resolving unknown outcomes after healing.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+/// How long the report waits for the killed nodes. A node that is blocked in disk I/O exits when that returns.
+const KILL_WAIT: Duration = Duration::from_secs(1);
 
 /// A ledger with more operations is checked cycle by cycle, because each operation takes a few hundred bytes of memory.
 const AT_ONCE_MAX: u64 = 5_000_000;
@@ -46,8 +46,6 @@ pub(crate) struct Course {
     /// If set, the only faults are kills at this interval, and time spent on checks counts towards `load`. Otherwise the
     /// requested fault kinds run, and checks do not reduce their number.
     pub(crate) kill_every: Option<Duration>,
-    /// After healing, the time allowed for each of nodes, replicas and pending calls to settle.
-    pub(crate) patience: Duration,
     /// The ledger's path, if the whole ledger is to be checked at the end.
     pub(crate) ledger: Option<PathBuf>,
 }
@@ -100,7 +98,7 @@ impl Play {
     pub(crate) async fn end(mut self) -> Report {
         self.shared.screen.clear();
         if let Some(nodes) = &mut self.nodes {
-            nodes.kill_all().await;
+            let _killed_on_drop = tokio::time::timeout(KILL_WAIT, nodes.kill_all()).await;
         }
         self.report.ran = self.begun.elapsed();
         if let Some(network) = &self.network {
@@ -120,7 +118,7 @@ impl Play {
             true => Network::between(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => Network::direct(),
         };
-        let leader = bootstrap(nodes, &mut self.report, self.course.patience.min(ANSWER_MAX)).await?;
+        let leader = bootstrap(nodes, &mut self.report, SETTLE_TIMEOUT).await?;
         screen.tell(&format!("node {leader} leads; seed {seed}, in {}", self.course.dir.display()));
         let plan = match self.course.kill_every {
             Some(every) => Plan::of_kills(seed, nodes.ids(), every),
@@ -177,9 +175,9 @@ impl Play {
         left: Duration,
     ) -> Result<(), Problem> {
         let (screen, shared, load) = (self.shared.screen, self.shared.clone(), self.course.load);
-        let working = workload.begin(cycle, self.course.patience.min(ANSWER_MAX));
+        let working = workload.begin(cycle, SETTLE_TIMEOUT);
         let (begun, ends) = (Instant::now(), self.course.kill_every.is_some());
-        let recipes = Recipes::new(&workload.builders, cycle, shared.clone(), self.course.patience);
+        let recipes = Recipes::new(&workload.builders, cycle, shared.clone(), SETTLE_TIMEOUT);
         let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
         let stopping = async {
             tokio::time::sleep(length).await;
@@ -219,12 +217,13 @@ impl Play {
         acts: Vec<Act>,
         length: Duration,
     ) -> Result<(), Problem> {
-        let (line, patience) = (self.report.line, self.course.patience);
+        let line = self.report.line;
         let (nodes, network, tally) = running(&mut self.nodes, &mut self.network, &mut self.report)?;
         for (slip, order) in slips.into_iter().take_while(|_| self.stop.borrow().is_none()) {
             // A machine may have been replaced since the command lines were written.
             nodes.ids().into_iter().for_each(|id| network.tell(nodes, id));
-            let played = Stage::new(nodes, &self.shared, tally, line, patience).play(slip, &order).await;
+            let played =
+                Stage::new(nodes, &self.shared, tally, line, SETTLE_TIMEOUT).play(slip, &order).await;
             played.map_err(|problem| format!("{}: {problem}", Sort::Slip(slip)))?;
         }
         let mut faults = Faults::new(nodes, network, &self.shared, tally);
@@ -262,16 +261,15 @@ impl Play {
         history: History,
         since: Instant,
     ) -> Result<(bool, Verdict), Problem> {
-        let patience = self.course.patience;
         let (nodes, _, tally) = running(&mut self.nodes, &mut self.network, &mut self.report)?;
-        let rested = audit::come_to_rest(nodes, patience, tally).await;
+        let rested = audit::come_to_rest(nodes, SETTLE_TIMEOUT, tally).await;
         let rested = tally.went_well(rested);
         if rested {
             tally.converged.push(since.elapsed());
         }
         let verdict = auditor.audit(history, tally).await?;
         tally.judge(&verdict);
-        audit::within_bounds(nodes, auditor.map_bytes(), patience, tally).await?;
+        audit::within_bounds(nodes, auditor.map_bytes(), SETTLE_TIMEOUT, tally).await?;
         tally.write_batches = tally.write_batches.max(nodes.write_batches().await);
         tally.cycles += 1;
         Ok((rested, verdict))

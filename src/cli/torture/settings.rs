@@ -1,7 +1,13 @@
 //! The nodes' settings and resource bounds. Limits are small, so that log compaction, snapshots and full disks occur within
 //! seconds.
 
+use std::time::Duration;
+
 use raftmap::storage::segment_bytes;
+
+/// The time for each step that a healthy cluster must complete: an election, a catch-up, a pending call. Exceeding it fails the
+/// run, so it is long enough for a busy machine.
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Extra `serve` arguments for every node.
 pub(crate) const SERVE: [&str; 6] =

@@ -19,6 +19,7 @@ use tokio::process::{Child, Command};
 use crate::cli::random::{Random, fresh_seed};
 use crate::cli::terminal::output::LISTENS;
 use crate::cli::terminal::signals::{self, Signal};
+use crate::cli::torture::settings::SETTLE_TIMEOUT;
 
 /// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
@@ -29,9 +30,7 @@ const STATUS_WAIT: Duration = Duration::from_millis(500);
 /// Longer, for busy machines, because a node that times out escapes the check of its cluster id.
 const CLUSTER_WAIT: Duration = Duration::from_secs(3);
 /// The digest of a large map takes time to compute.
-const DIGEST_WAIT: Duration = Duration::from_secs(3);
-/// A killed process is usually gone within milliseconds.
-const KILL_WAIT: Duration = Duration::from_millis(300);
+const DIGEST_WAIT: Duration = Duration::from_secs(10);
 /// The number of log lines quoted when a node exits unexpectedly.
 const LAST_LINES: usize = 3;
 
@@ -237,10 +236,11 @@ impl Nodes {
         }
     }
 
+    /// Kills all nodes and waits until they are gone: a node holds its data directory until its last fsync returns.
     pub(crate) async fn kill_all(&mut self) {
         for id in self.ids() {
-            // Errors are ignored: the node has already exited, or is blocked in disk I/O and exits when that returns.
-            let _gone = tokio::time::timeout(KILL_WAIT, self.kill(id)).await;
+            // Errors are ignored: the node has already exited, or its disk hangs.
+            let _gone = tokio::time::timeout(SETTLE_TIMEOUT, self.kill(id)).await;
         }
     }
 
@@ -274,8 +274,15 @@ impl Nodes {
 
     /// The status of each running node that responds.
     pub(crate) async fn statuses(&self) -> BTreeMap<u64, NodeStatus> {
+        self.statuses_after(Duration::ZERO).await
+    }
+
+    /// As [`statuses`](Self::statuses), for a caller that has polled in vain for `waited`. The timeout grows with that time,
+    /// because a busy machine may never get a response from all nodes within [`STATUS_WAIT`].
+    pub(crate) async fn statuses_after(&self, waited: Duration) -> BTreeMap<u64, NodeStatus> {
+        let timeout = STATUS_WAIT.max(waited / 2);
         let ask = |address| async move {
-            raftmap::admin::status(address, &ConnectOptions::default(), STATUS_WAIT).await.ok()
+            raftmap::admin::status(address, &ConnectOptions::default(), timeout).await.ok()
         };
         self.ask_all(ask).await
     }

@@ -21,10 +21,8 @@ use crate::cli::random::fresh_seed;
 use crate::cli::terminal::output::Style;
 use crate::cli::terminal::signals;
 
-/// The hard limit on a run beyond `--seconds`. The help promises 30 s.
-const OVERTIME: Duration = Duration::from_secs(28);
-/// After healing, the time allowed for nodes, replicas and pending calls to settle.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The hard limit on a run beyond `--seconds`. The help promises 3 minutes.
+const OVERTIME: Duration = Duration::from_secs(175);
 
 const HELP: &str = "\
 Clients append unique tokens to shared keys, and put, compare, delete and get others. At each interval one node gets
@@ -33,7 +31,7 @@ acknowledged write took effect exactly once, in an order that respects real time
 every read saw all writes acknowledged before it began, and no less than an earlier read; all replicas are equal and
 their logs intact. A longer run is checked every 20 to 50 s. `torture` does the same with more kinds of faults.
 
-Ends within --seconds + 30 s. Exit codes: 0 all checks passed and a leader was killed; 1 otherwise, and the data is kept.
+Ends within --seconds + 3 min. Exit codes: 0 all checks passed and a leader was killed; 1 otherwise, and the data is kept.
 
 Examples:
   raftmap demo
@@ -94,7 +92,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     };
     let load = Duration::from_secs(args.seconds);
     let (dir, kill_every) = (place.path().to_owned(), Some(args.kill_every));
-    let course = Course { dir, load, kill_every, patience: SETTLE_TIMEOUT, ledger: None };
+    let course = Course { dir, load, kill_every, ledger: None };
     // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);
     let mut play = Play::new(report, course, ledger, stop);

@@ -50,6 +50,7 @@ impl Summary {
         let Report { seed, nodes, clients, tally, kept, .. } = &self.0;
         json!({
             "passed": self.passed(),
+            "says_nothing": self.says_nothing(),
             "seed": seed,
             "nodes": nodes,
             "clients": clients,

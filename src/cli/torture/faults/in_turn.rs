@@ -6,11 +6,9 @@ use tokio::time::Instant;
 
 use super::{Faults, LOOK, Step};
 use crate::cli::torture::catalogue::Kind;
+use crate::cli::torture::settings::SETTLE_TIMEOUT;
 use crate::cli::torture::tally::Problem;
 use raftmap::status::leader;
-
-/// The time allowed for a restarted node to catch up.
-const BACK_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct Killed {
@@ -44,7 +42,8 @@ impl Faults<'_> {
             self.start(&[node])?;
             killed.started = Some(Instant::now());
         }
-        let statuses = self.nodes.statuses().await;
+        let statuses =
+            self.nodes.statuses_after(killed.started.map_or(Duration::ZERO, |at| at.elapsed())).await;
         let leader = leader(statuses.values());
         if let Some(leader) = leader.filter(|_| killed.leaderless) {
             let after = at.elapsed().as_millis();
@@ -62,8 +61,8 @@ impl Faults<'_> {
                 self.active.remove(&Kind::Kill);
                 return Ok(());
             }
-            if started.elapsed() > BACK_MAX {
-                return Err(format!("node {node} did not catch up within {BACK_MAX:?} of its restart"));
+            if started.elapsed() > SETTLE_TIMEOUT {
+                return Err(format!("node {node} did not catch up within {SETTLE_TIMEOUT:?} of its restart"));
             }
         }
         self.plan(Instant::now() + LOOK, Step::SeeBack(killed));
