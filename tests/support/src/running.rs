@@ -2,34 +2,88 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::{DEADLINE, Ended, TIMEOUT, free_address, raftmap, run};
+use crate::{DEADLINE, Ended, TIMEOUT, eventually_blocking, free_address, raftmap, run};
 
-/// A process whose lines are waited for. It ends with this.
-pub struct Running(Child, Receiver<String>);
+/// For a whole process, which may make many calls.
+const RUN_DEADLINE: Duration = DEADLINE.saturating_mul(5);
+
+/// A process whose output is recorded, and whose lines are waited for. Dropped, it is killed.
+pub struct Running {
+    child: Child,
+    lines: Receiver<String>,
+    /// Standard output and standard error so far.
+    outputs: [Arc<Mutex<Vec<u8>>>; 2],
+}
 
 impl Running {
     pub fn start(command: &mut Command) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let outputs: [Box<dyn Read + Send>; 2] =
+        let pipes: [Box<dyn Read + Send>; 2] =
             [Box::new(child.stdout.take().unwrap()), Box::new(child.stderr.take().unwrap())];
         let (sender, lines) = channel();
-        for (output, sender) in outputs.into_iter().zip([sender.clone(), sender]) {
+        let outputs = pipes.map(|pipe| {
+            let output = Arc::<Mutex<Vec<u8>>>::default();
+            let (recorded, sender) = (output.clone(), sender.clone());
             std::thread::spawn(move || {
-                BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+                let (mut pipe, mut line) = (BufReader::new(pipe), Vec::new());
+                while pipe.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
+                    let text = String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n']).to_owned();
+                    recorded.lock().unwrap().append(&mut line);
+                    let _dropped = sender.send(text);
+                }
             });
-        }
-        Self(child, lines)
+            output
+        });
+        Self { child, lines, outputs }
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends a signal by name.
+    pub fn signal(&self, name: &str) {
+        let status = Command::new("kill").args([format!("-{name}"), self.pid().to_string()]).status();
+        assert!(status.unwrap().success());
+    }
+
+    /// SIGKILL, and gone.
+    pub fn kill(&mut self) {
+        let _ended = self.child.kill().and_then(|()| self.child.wait());
+    }
+
+    pub fn has_ended(&mut self) -> bool {
+        self.child.try_wait().unwrap().is_some()
+    }
+
+    /// The lines of its standard error so far.
+    pub fn stderr(&self) -> String {
+        String::from_utf8_lossy(&self.outputs[1].lock().unwrap()).into_owned()
+    }
+
+    /// Waits until the process has ended, and all descendants that share its output.
+    #[track_caller]
+    pub fn ended(mut self) -> Ended {
+        let end = Instant::now() + RUN_DEADLINE;
+        let next = || self.lines.recv_timeout(end.saturating_duration_since(Instant::now()));
+        let last = std::iter::repeat_with(next).find_map(Result::err);
+        assert_eq!(last, Some(RecvTimeoutError::Disconnected), "no end: {}", self.stderr());
+        let status = eventually_blocking("its exit", || self.child.try_wait().unwrap());
+        let stdout = std::mem::take(&mut *self.outputs[0].lock().unwrap());
+        Ended { code: status.code(), stdout, stderr: self.stderr() }
     }
 
     /// What stands behind these words in the next line that has them.
     #[track_caller]
     pub fn says(&self, words: &str) -> String {
         let mut others = Vec::new();
-        while let Ok(line) = self.1.recv_timeout(DEADLINE) {
+        while let Ok(line) = self.lines.recv_timeout(DEADLINE) {
             match line.split_once(words) {
                 Some((_, rest)) => return rest.into(),
                 None => others.push(line),
@@ -41,7 +95,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ended = self.0.kill().and_then(|()| self.0.wait());
+        self.kill();
     }
 }
 
@@ -60,7 +114,12 @@ impl Alone {
         Self { node, address, dir }
     }
 
+    /// The arguments that reach it, with [`TIMEOUT`].
+    pub fn reach(&self) -> [&str; 4] {
+        ["--servers", &self.address, "--timeout", TIMEOUT]
+    }
+
     pub fn call(&self, args: &[&str]) -> Ended {
-        run(&[args, &["--servers", &self.address, "--timeout", TIMEOUT]].concat())
+        run(&[args, &self.reach()].concat())
     }
 }
