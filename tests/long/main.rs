@@ -10,3 +10,10 @@
 )]
 
 mod lab;
+#[path = "../slow/process.rs"]
+#[allow(dead_code, reason = "tests/slow uses the rest")]
+mod process;
+#[path = "../slow/runs.rs"]
+#[allow(dead_code, reason = "tests/slow uses the rest")]
+mod runs;
+mod torture;

@@ -2,9 +2,9 @@
 //! disk. What it acknowledged is there in any case.
 
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use support::{Cluster, DEADLINE};
+use super::process::after;
+use support::{Cluster, Running, eventually};
 
 const ENOUGH: u64 = 64;
 
@@ -17,35 +17,15 @@ enum End {
 }
 
 async fn with_files(cluster: &Cluster, files: u64) -> End {
-    let serve = cluster.serve(1);
-    let mut limited = Command::new("sh");
-    limited.args(["-c", &format!("ulimit -n {files}; exec \"$@\""), "sh"]).arg(serve.get_program());
-    limited.args(serve.get_args()).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut node = limited.spawn().unwrap();
-    let clerk = cluster.clerk().with_deadline(Duration::from_secs(1));
-    let begun = Instant::now();
-    for attempt in 1.. {
-        if node.try_wait().unwrap().is_some() {
-            break;
-        }
-        // One whose answer did not come in time may count as well: each attempt writes something else.
-        let token = format!("{files}.{attempt};");
-        let Err(error) = clerk.append("log", token.as_str()).await else {
-            node.kill().unwrap();
-            node.wait().unwrap();
-            return End::Served(token);
-        };
-        if begun.elapsed() > DEADLINE {
-            node.kill().unwrap();
-            let killed = node.wait_with_output().unwrap();
-            panic!(
-                "with {files} files it neither serves ({error}) nor ends: {}",
-                String::from_utf8_lossy(&killed.stderr)
-            );
-        }
+    let mut node =
+        Running::start(after(&format!("ulimit -n {files}"), &cluster.serve(1)).stdin(Stdio::piped()));
+    let (clerk, token) = (cluster.clerk(), format!("{files}."));
+    tokio::select! {
+        Ok(_) = clerk.append("log", token.as_str()) => return End::Served(token),
+        () = eventually("the node to serve or to end", async || node.has_ended()) => {}
     }
-    let ended = node.wait_with_output().unwrap();
-    End::Stopped(ended.status.code(), String::from_utf8_lossy(&ended.stderr).into_owned())
+    let ended = node.ended();
+    End::Stopped(ended.code, ended.stderr)
 }
 
 /// What the system says of the node's thread for chores: `S` while it waits for one, `R` or `D` while it
@@ -60,16 +40,13 @@ fn chores_thread(pid: u32) -> Option<char> {
 /// Waits until the segment after the first one is ready. A log that cannot make it when it wants it fails, as
 /// it does for any failure of its disk; once it is there, nothing needs to be opened until it is in use.
 async fn wait_for_the_next_segment(cluster: &Cluster) {
-    let begun = Instant::now();
     let segments = || {
         let names = std::fs::read_dir(cluster.node_dir(1)).unwrap().map(|entry| entry.unwrap().file_name());
         names.filter(|name| name.to_string_lossy().ends_with(".wal")).count()
     };
     // Having a name is not the last step: the directory is opened after it, for its sync.
-    while segments() < 2 || chores_thread(cluster.pid(1)) != Some('S') {
-        assert!(begun.elapsed() < DEADLINE, "{} segments, {:?}", segments(), chores_thread(cluster.pid(1)));
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    eventually("the next segment", async || segments() >= 2 && chores_thread(cluster.pid(1)) == Some('S'))
+        .await;
 }
 
 /// Case P13. The log's files are open by then: nothing more may be opened, and writes go on.

@@ -4,8 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use support::{Alone, Running};
-use support::{Ended, raftmap, run};
+use support::{Alone, Ended, Running, TIMEOUT, raftmap, run};
 
 fn file(node: &Alone, name: &str, content: impl AsRef<[u8]>) -> String {
     let path = node.dir.path().join(name);
@@ -85,7 +84,7 @@ fn escape_codes_of_a_user_do_not_reach_the_terminal() {
 fn a_list_may_end_with_a_comma_and_a_log_level_be_a_word() {
     let node = Alone::start(&[]);
     let get = |servers: &str, level: &str| {
-        let mut get = raftmap(&["get", "k", "--timeout", "30s", "--servers", servers]);
+        let mut get = raftmap(&["get", "k", "--timeout", TIMEOUT, "--servers", servers]);
         Ended::of(get.env("RAFTMAP_LOG", level).output().unwrap())
     };
     let named = node.address.replace("127.0.0.1", "localhost");

@@ -35,12 +35,15 @@ mod monitoring;
 mod no_lead;
 mod offline;
 mod pipes;
+mod process;
 mod quota;
 mod readers;
 mod redis;
 mod restarts;
 mod restore;
 mod rights;
+#[allow(dead_code, reason = "tests/timed uses the rest")]
+mod runs;
 mod service;
 mod session_heap;
 mod slow_disks;

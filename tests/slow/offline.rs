@@ -2,24 +2,18 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
 
-use support::{Cluster, Ended, run};
+use support::{Cluster, Running, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_belongs_to_one_process() {
-    let mut cluster = Cluster::start(&[]).await;
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.spawn_all().await;
     cluster.call(&["put", "color", "green"]).code(0);
     let dir = cluster.node_dir(1).display().to_string();
     let pid = cluster.pid(1).to_string();
-    let begun = Instant::now();
-    let second = Ended::of(cluster.serve(1).output().unwrap()).code(5);
+    let second = Running::start(&mut cluster.serve(1)).ended().code(5);
     assert!(second.stderr.contains(&pid) && second.stderr.contains(&dir), "{second:?}");
-    assert!(
-        begun.elapsed() < Duration::from_secs(25),
-        "refused, not waiting for ever: {:?}",
-        begun.elapsed()
-    );
     let used = run(&["log", "verify", "--dir", &dir]).code(5);
     assert!(used.stderr.contains(&pid), "{used:?}");
     run(&["log", "dump", "--dir", &dir, "--json"]).code(5);

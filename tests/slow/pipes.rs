@@ -3,13 +3,13 @@
 use std::io::{Read, Write};
 use std::process::Stdio;
 
-use support::{Cluster, DEADLINE, Ended, free_address, raftmap};
+use support::{Cluster, Ended, TIMEOUT, free_address, raftmap};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_passes_through_pipes_whole_or_is_an_error() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
-    cluster.clerk().with_deadline(DEADLINE).put("large", vec![b'x'; 500_000]).await.unwrap();
+    cluster.clerk().put("large", vec![b'x'; 500_000]).await.unwrap();
     let (dir, spool, server) =
         (cluster.dir.path(), tempfile::tempdir().unwrap(), cluster.addresses[&1].to_string());
     let command = |args: &[&str]| {
@@ -17,14 +17,14 @@ async fn a_backup_passes_through_pipes_whole_or_is_an_error() {
         command.current_dir(dir).env("TMPDIR", spool.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     };
-    let backup =
-        |identity| command(&["backup", "--out", "-", "--json", "--servers", &server, "--identity", identity]);
-    let whole = Ended::of(backup("identity-1").args(["--timeout", "30s"]).output().unwrap()).code(0);
+    let backup = ["backup", "--out", "-", "--json", "--servers", &server, "--timeout", TIMEOUT];
+    let backup = |identity| command(&[&backup[..], &["--identity", identity]].concat());
+    let whole = Ended::of(backup("identity-1").output().unwrap()).code(0);
     assert!(whole.stderr.contains(&format!("\"bytes\":{}", whole.stdout.len())), "{}", whole.stderr);
     let refused = Ended::of(backup("client").output().unwrap()).code(4);
     assert!(refused.stdout.is_empty(), "{refused:?}");
 
-    let mut cut = backup("identity-1").args(["--timeout", "30s"]).spawn().unwrap();
+    let mut cut = backup("identity-1").spawn().unwrap();
     cut.stdout.take().unwrap().read_exact(&mut [0; 100]).unwrap();
     assert!(Ended::of(cut.wait_with_output().unwrap()).code(5).stderr.contains("incomplete"));
 

@@ -4,12 +4,13 @@
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use support::{Cluster, DEADLINE, Ended, raftmap};
+use super::process::{after, like, signal};
+use support::{Cluster, Ended, Program, TIMEOUT, eventually_blocking, pause, raftmap};
 
 /// A pipe without any room: the end to write to, and the end that nobody reads yet.
 fn full_pipe() -> (OwnedFd, UnixStream) {
@@ -25,18 +26,9 @@ fn full_pipe() -> (OwnedFd, UnixStream) {
     (write.into(), read)
 }
 
-fn wait(mut child: Child, within: Duration) -> Option<i32> {
-    let begun = Instant::now();
-    loop {
-        if let Some(status) = child.try_wait().unwrap() {
-            return status.code();
-        }
-        if begun.elapsed() > within {
-            child.kill().unwrap();
-            panic!("it has not ended within {within:?}");
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
+#[track_caller]
+fn exit_code(mut child: Child) -> Option<i32> {
+    eventually_blocking("the process to end", || child.try_wait().unwrap()).code()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,30 +38,23 @@ async fn a_node_whose_log_nobody_reads_serves_and_stops() {
     let mut serve = cluster.serve(1);
     let node = serve.env("RAFTMAP_LOG", "trace").stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
     cluster.clerk().put("color", "green").await.unwrap();
-    kill(&node, "TERM");
-    assert_eq!(wait(node, DEADLINE), Some(0));
+    signal(node.id(), "TERM");
+    assert_eq!(exit_code(node), Some(0));
     drop(unread);
-}
-
-fn kill(child: &Child, signal: &str) {
-    let signal = format!("-{signal}");
-    assert!(Command::new("kill").args([&signal, &child.id().to_string()]).status().unwrap().success());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn signals_that_mean_something_to_others_end_no_node() {
     let cluster = Cluster::prepare(1, &[]);
-    let serve = cluster.serve(1);
-    let mut shell = Command::new("sh");
     // As `nohup` does it, for this test may have a terminal.
-    shell.args(["-c", "trap '' HUP; exec \"$@\"", "sh"]).arg(serve.get_program()).args(serve.get_args());
+    let mut shell = after("trap '' HUP", &cluster.serve(1));
     let node = shell.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let clerk = cluster.clerk();
     clerk.put("color", "green").await.unwrap();
-    ["HUP", "USR1", "USR2"].iter().for_each(|signal| kill(&node, signal));
+    ["HUP", "USR1", "USR2"].iter().for_each(|name| signal(node.id(), name));
     clerk.put("color", "red").await.unwrap();
-    kill(&node, "TERM");
-    assert_eq!(wait(node, DEADLINE), Some(0));
+    signal(node.id(), "TERM");
+    assert_eq!(exit_code(node), Some(0));
 }
 
 /// `script` gives it a terminal, which ends with `script`.
@@ -85,14 +70,8 @@ fn a_node_ends_in_good_order_with_its_terminal() {
     let log = cluster.dir.path().join("node-1.log");
     // This test may run under `nohup`, which a node would heed.
     let line = format!("exec env --default-signal=HUP {} 2> '{}'", words.join(" "), log.display());
-    let wait_for = |words: &str| {
-        let begun = Instant::now();
-        while !cluster.logs().contains(words) {
-            assert!(begun.elapsed() < DEADLINE, "{words}: {}", cluster.logs());
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    };
-    let mut terminal = Command::new("script");
+    let wait_for = |words: &str| eventually_blocking(words, || cluster.logs().contains(words));
+    let mut terminal = like("script", &serve);
     terminal.args(["-qc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::null());
     let mut terminal = terminal.spawn().unwrap();
     wait_for("is ready");
@@ -112,9 +91,9 @@ async fn everything_is_listed_whoever_reads_it() {
         puts.spawn(async move { clerk.put(format!("{number:04}"), [b'v'; 512]).await.unwrap() });
     }
     puts.join_all().await;
-    let scan = |args: &[&str]| {
-        let mut scan = raftmap(&["scan", ""]);
-        scan.args(args).args(cluster.reach()).stderr(Stdio::piped());
+    let scan = || {
+        let mut scan = raftmap(&["scan", "", "--timeout", TIMEOUT]);
+        scan.args(cluster.reach()).stderr(Stdio::piped());
         scan
     };
 
@@ -123,26 +102,26 @@ async fn everything_is_listed_whoever_reads_it() {
     let json = cluster.call(&["scan", "", "--json"]).code(0).json();
     assert_eq!((json["pairs"].as_array().unwrap().len(), &json["more"]), (1_200, &false.into()));
 
-    // Time that the reader takes is not the servers'; a pipe that does not wait for room is waited for.
+    // The command waits for room in a non-blocking pipe. The pause lets the pipe fill.
     let (write, mut read) = UnixStream::pair().unwrap();
     write.set_nonblocking(true).unwrap();
-    let slow = scan(&["--timeout", "2s"]).stdout(OwnedFd::from(write)).spawn().unwrap();
-    std::thread::sleep(Duration::from_millis(2_500));
+    let slow = scan().stdout(OwnedFd::from(write)).spawn().unwrap();
+    pause(Duration::from_secs(1)).await;
     let mut text = String::new();
     read.read_to_string(&mut text).unwrap();
     assert_eq!(Ended::of(slow.wait_with_output().unwrap()).code(0).stderr, "");
     assert!(text == all.text(), "{} bytes", text.len());
 
     // Somebody who has seen enough.
-    let mut child = scan(&[]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut child = scan().stdout(Stdio::piped()).spawn().unwrap();
     child.stdout.take().unwrap().read_exact(&mut [0; 4]).unwrap();
     let ended = Ended::of(child.wait_with_output().unwrap()).code(0);
     assert_eq!(ended.stderr, "", "silence");
     let (write, read) = UnixStream::pair().unwrap();
     drop(read);
-    let mut get = raftmap(&["get", "nothing", "--json"]);
+    let mut get = raftmap(&["get", "nothing", "--json", "--timeout", TIMEOUT]);
     let get = get.args(cluster.reach()).stdout(OwnedFd::from(write)).spawn().unwrap();
-    assert_eq!(wait(get, DEADLINE), Some(1), "as if it had been read");
+    assert_eq!(exit_code(get), Some(1), "as if it had been read");
 }
 
 /// Whatever a key and a value hold, a script can store them and get them back.
@@ -152,8 +131,8 @@ async fn any_value_can_be_passed_and_read_back() {
     cluster.spawn_all().await;
     let [_, servers, _, identity] = cluster.reach();
     let call = |args: &[&str]| {
-        let mut command = raftmap(args);
-        command.env("RAFTMAP_SERVERS", &servers).env("RAFTMAP_IDENTITY", &identity);
+        let mut command = raftmap(&[args[0], "--timeout", TIMEOUT]);
+        command.args(&args[1..]).env("RAFTMAP_SERVERS", &servers).env("RAFTMAP_IDENTITY", &identity);
         Ended::of(command.output().unwrap()).code(0)
     };
     let strange = ["-", "--", "--json", "-5", "a\\tb\\\\", "tab\tline\nreturn\r\u{1b}[1m", "\u{85}grün", " "];
@@ -172,10 +151,11 @@ async fn any_value_can_be_passed_and_read_back() {
     call(&["cas", "--value=-", "cas", "0"]);
     assert_eq!((call(&["get", "--", "--"]).text(), call(&["get", "cas"]).text()), ("---", "-"));
     // As the help of `scan` says.
-    let mut shell = Command::new("bash");
-    let script = "set -o pipefail; \"$0\" scan '' | while IFS=$'\\t' read -r key version value; do
-        printf %b \"$value\" | cmp - <(\"$0\" get -- \"$(printf %b \"$key\")\") || exit 1; done";
-    shell.args(["-c", script]).arg(support::Program::current().path());
+    let mut shell = like("bash", &raftmap(&[]));
+    let script =
+        "set -o pipefail; \"$0\" scan '' --timeout $1 | while IFS=$'\\t' read -r key version value; do
+        printf %b \"$value\" | cmp - <(\"$0\" get --timeout $1 -- \"$(printf %b \"$key\")\") || exit 1; done";
+    shell.args(["-c", script]).arg(Program::current().path()).arg(TIMEOUT);
     Ended::of(shell.env("RAFTMAP_SERVERS", servers).env("RAFTMAP_IDENTITY", identity).output().unwrap())
         .code(0);
 }

@@ -7,7 +7,7 @@ use raftmap::{
     Clerk, Condition, ConnectOptions, Error, Keys, MemberError, Reads, Scan, Transaction, admin, backup,
 };
 
-use support::{Cluster, DEADLINE, Ended, raftmap, run};
+use support::{Cluster, DEADLINE, Ended, TIMEOUT, finishes, raftmap, run};
 
 /// What a call needs. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
@@ -32,7 +32,7 @@ const IDENTITIES: [(&str, &[&str], Needs, Needs); 8] = [
     ("neighbour", &["--write", "app/x", "--write", "app0", "--read", "ap/"], Needs::Nothing, Needs::Nothing),
 ];
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_secs(3_600);
 
 /// A table of calls: the name, what it needs, and the call.
 macro_rules! calls {
@@ -143,7 +143,7 @@ async fn cluster() -> Cluster {
 async fn every_call_is_allowed_or_refused_as_the_identity_says() {
     let cluster = cluster().await;
     for (identity, _, under_app, beyond) in IDENTITIES {
-        cluster.clerk().with_deadline(DEADLINE).put("app/first", "v").await.unwrap();
+        cluster.clerk().put("app/first", "v").await.unwrap();
         let options = ConnectOptions { identity: Some(cluster.dir.path().join(identity)) };
         let clerk = Clerk::connect(&[cluster.addresses[&1]], &options).unwrap().with_deadline(10 * DEADLINE);
         for (may, calls) in
@@ -151,10 +151,7 @@ async fn every_call_is_allowed_or_refused_as_the_identity_says() {
         {
             for (call, needs, running) in calls {
                 // Far below the deadline: a refusal is not retried.
-                match tokio::time::timeout(DEADLINE, running)
-                    .await
-                    .unwrap_or_else(|_| panic!("{identity}: {call} hangs"))
-                {
+                match finishes(running).await {
                     Ok(()) if needs <= may => {}
                     Err(Error::NotAllowed) if needs > may && needs == Needs::Operator => {}
                     Err(Error::PermissionDenied { .. }) if needs > may => {}
@@ -183,7 +180,11 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
     let dir = cluster.dir.path();
     std::fs::write(dir.join("pairs.env"), "z=1\n").unwrap();
     let as_client = |identity: &str, line: &str| {
-        let mut command = raftmap(&line.split(' ').collect::<Vec<_>>());
+        let mut words = Vec::from_iter(line.split(' '));
+        if !["cert", "mapreduce"].contains(&words[0]) {
+            words.splice(1..1, ["--timeout", TIMEOUT]);
+        }
+        let mut command = raftmap(&words);
         command.current_dir(dir).env("RAFTMAP_SERVERS", cluster.addresses[&1].to_string());
         Ended::of(command.env("RAFTMAP_IDENTITY", identity).output().unwrap())
     };
@@ -202,9 +203,9 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
         let is_named = refused.stderr.contains("permission denied") && refused.stderr.contains(named);
         assert!(is_named && refused.code != Some(0), "{line}: {refused:?}");
     }
-    assert_eq!(cluster.clerk().with_deadline(DEADLINE).len().await.unwrap(), 0);
-    as_client("writes-app", "lock app/job --timeout 30s -- true").code(0);
-    as_client("reads-app", "export --prefix app/ --timeout 30s").code(0);
+    assert_eq!(cluster.clerk().len().await.unwrap(), 0);
+    as_client("writes-app", "lock app/job --ttl 1h -- true").code(0);
+    as_client("reads-app", "export --prefix app/").code(0);
     as_client("", "cert client --cluster authority --name jobs --write mapreduce/ --out jobs").code(0);
     as_client(
         "jobs",
@@ -212,8 +213,8 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
     )
     .code(0);
     as_client("", "cert client --cluster authority --name jobs?v=1 --out never").code(2);
-    as_client("reads-all", "export --timeout 30s").code(0);
-    as_client("reads-app", "status --timeout 30s").code(0);
+    as_client("reads-all", "export").code(0);
+    as_client("reads-app", "status").code(0);
     assert!(as_client("", "cert show writes-app").code(0).text().contains("read=other/&write=app/"));
     let out = dir.join("never").display().to_string();
     run(&["cert", "client", "--cluster", "authority", "--name", "operator-2", "--read", "a", "--out", &out])

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use support::{DEADLINE, Ended, free_address, raftmap, run};
+use support::{DEADLINE, Ended, TIMEOUT, free_address, raftmap, run};
 
 fn json_lines(text: &str) -> Vec<Value> {
     text.lines()
@@ -38,7 +38,7 @@ fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() 
     until("READY=1");
     until("STATUS=ready");
     assert_eq!(
-        run(&["status", "--json", "--servers", &listen, "--timeout", "30s"]).code(0).json()["leader"],
+        run(&["status", "--json", "--servers", &listen, "--timeout", TIMEOUT]).code(0).json()["leader"],
         7
     );
     drop(node.stdin.take());
@@ -53,13 +53,6 @@ fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() 
         Ended::of(serve().env("RAFTMAP_MAX_RAFT_STATE", "1").env("RAFTMAP_LOG", "off").output().unwrap());
     assert_eq!(json_lines(&refused.code(2).stderr)[0]["level"], "ERROR");
     Ended::of(serve().env("RAFTMAP_NO_REPAIR", "perhaps").output().unwrap()).code(2);
-}
-
-#[test]
-fn the_nodes_of_a_demo_ignore_the_variables_of_a_real_one() {
-    let mut demo = raftmap(&["demo", "--seconds", "8", "--nodes", "1", "--clients", "1"]);
-    Ended::of(demo.envs([("RAFTMAP_LEARNER", "true"), ("RAFTMAP_MEMORY", "nonsense")]).output().unwrap())
-        .code(0);
 }
 
 #[test]

@@ -2,21 +2,14 @@
 //! somebody else's.
 
 use std::fs;
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Stdio;
 
-use support::{Cluster, DEADLINE, raftmap, run};
+use support::{Cluster, Running, eventually_blocking, raftmap, run};
 
 /// The line of a node's log that has these words, once it is there.
+#[track_caller]
 fn line(cluster: &Cluster, words: &str) -> String {
-    let begun = Instant::now();
-    loop {
-        if let Some(line) = cluster.logs().lines().find(|line| line.contains(words)) {
-            return line.to_owned();
-        }
-        assert!(begun.elapsed() < DEADLINE, "nobody says {words:?}: {}", cluster.logs());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    eventually_blocking(words, || cluster.logs().lines().find(|line| line.contains(words)).map(str::to_owned))
 }
 
 /// A relative path leads elsewhere when a service is started from elsewhere: the whole one shows it.
@@ -24,24 +17,14 @@ fn line(cluster: &Cluster, words: &str) -> String {
 fn a_member_that_begins_a_log_says_where() {
     let cluster = Cluster::prepare(3, &[]);
     let (root, dir) = (cluster.dir.path(), cluster.node_dir(1));
-    let log = fs::File::create(root.join("node-1.log")).unwrap();
     let serve = cluster.serve(1);
     let words = serve.get_args().map(|word| if word == dir { "node-1".as_ref() } else { word });
-    let mut relative = raftmap(&[]);
-    relative.args(words).current_dir(root).stdin(Stdio::piped()).stderr(log);
-    let _node = Running(relative.spawn().unwrap());
-    let said = line(&cluster, "this directory is empty");
+    let node = Running::start(raftmap(&[]).args(words).current_dir(root).stdin(Stdio::piped()));
+    node.says("this directory is empty");
+    let log = node.stderr();
+    let said = log.lines().find(|line| line.contains("this directory is empty")).unwrap();
     assert!(said.contains(" WARN ") && said.contains("volume is not where it was"), "{said}");
     assert!(said.contains(&format!("dir={}", dir.canonicalize().unwrap().display())), "{said}");
-}
-
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
 }
 
 /// A node that runs takes another certificate by itself, and says what is wrong with one that it does not

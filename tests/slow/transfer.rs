@@ -5,21 +5,22 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use serde_json::json;
 
-use support::Alone;
-use support::{Cluster, Ended, raftmap, run};
+use super::process::suspend;
+use support::{Alone, Cluster, Ended, TIMEOUT, pause_blocking, raftmap, run};
 
-fn import(cluster: &Cluster, file: &Path, more: &[&str]) -> Ended {
+fn import(node: &Alone, file: &Path, more: &[&str]) -> Ended {
     let mut args = vec!["import", file.to_str().unwrap()];
     args.extend(more);
-    cluster.call(&args)
+    node.call(&args)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_map_goes_from_one_cluster_to_another() {
-    let (old, new) = (Cluster::start(&[]).await, Cluster::start(&["--limit-value", "1000"]).await);
+#[test]
+fn a_map_goes_from_one_cluster_to_another() {
+    let (old, new) = (Alone::start(&[]), Alone::start(&["--limit-value", "1000"]));
     let file = old.dir.path().join("map.jsonl");
     let lines: Vec<String> =
         (0..700).map(|n| json!({ "key": format!("k{n:03}"), "value": n.to_string() }).to_string()).collect();
@@ -68,10 +69,10 @@ async fn a_map_goes_from_one_cluster_to_another() {
     assert!(halfway.stderr.contains("256 pairs are in, go on with --from-line 257"), "{halfway:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_file_with_a_mistake_changes_nothing() {
-    let cluster = Cluster::start(&[]).await;
-    let file = cluster.dir.path().join("map.jsonl");
+#[test]
+fn a_file_with_a_mistake_changes_nothing() {
+    let node = Alone::start(&[]);
+    let file = node.dir.path().join("map.jsonl");
     let good = "{\"key\":\"a\",\"value\":\"x\"}";
     for (text, words) in [
         (format!("{good}\n{{\"key\":\"b\"}}\n{{\"pairs\":2}}\n"), "line 2: has no `value`"),
@@ -81,14 +82,14 @@ async fn a_file_with_a_mistake_changes_nothing() {
         (String::new(), "has no last line"),
     ] {
         fs::write(&file, text).unwrap();
-        let refused = import(&cluster, &file, &[]).code(2);
+        let refused = import(&node, &file, &[]).code(2);
         assert!(refused.stderr.contains(words), "{refused:?}");
     }
-    cluster.call(&["get", "a"]).code(1);
+    node.call(&["get", "a"]).code(1);
     // An export from which somebody has taken lines.
     fs::write(&file, format!("{good}\n{{\"pairs\":2}}\n")).unwrap();
-    import(&cluster, &file, &["--partial", "--from-line", "9"]).code(2);
-    assert_eq!(import(&cluster, &file, &["--partial"]).code(0).text(), "1 pairs put\n");
+    import(&node, &file, &["--partial", "--from-line", "9"]).code(2);
+    assert_eq!(import(&node, &file, &["--partial"]).code(0).text(), "1 pairs put\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,12 +99,10 @@ async fn a_backup_has_what_was_acknowledged_and_notices_damage() {
     let (file, authority, operator) = (path("map.backup"), path("authority"), path("operator"));
     run(&["cert", "client", "--cluster", &authority, "--name", "operator", "--out", &operator]).code(0);
     let servers: Vec<_> = cluster.addresses.values().map(ToString::to_string).collect();
-    let reach = ["--servers", &servers.join(","), "--identity", &operator];
+    let reach = ["--servers", &servers.join(","), "--identity", &operator, "--timeout", TIMEOUT];
 
     let large = "x".repeat(100_000);
-    for key in 0..15 {
-        cluster.call(&["put", &format!("k{key}"), &large]).code(0);
-    }
+    cluster.clerk().put_many((0..15).map(|key| (format!("k{key}"), &large))).await.unwrap();
     let refused = cluster.call(&["backup", "--out", &file]).code(4);
     assert!(refused.stderr.contains("named `operator`") && !Path::new(&file).exists(), "{refused:?}");
     for _ in 0..2 {
@@ -149,7 +148,7 @@ async fn what_takes_long_says_how_far_it_is() {
     cluster.spawn_all().await;
     let slowly = |args: &[&str]| {
         let mut command = raftmap(args);
-        command.args(["--timeout", "60s", "--identity", "identity-1", "--servers"]);
+        command.args(["--timeout", TIMEOUT, "--identity", "identity-1", "--servers"]);
         command.arg(cluster.addresses[&1].to_string()).current_dir(&cluster.dir);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
     };
@@ -162,6 +161,7 @@ async fn what_takes_long_says_how_far_it_is() {
             if writeln!(input, "{}", json!({ "key": number.to_string(), "value": "" })).is_err() {
                 break;
             }
+            pause_blocking(Duration::from_millis(1));
         }
     });
     let said = first_line(&mut import).unwrap().unwrap();
@@ -169,7 +169,7 @@ async fn what_takes_long_says_how_far_it_is() {
     import.kill().and_then(|()| import.wait()).unwrap();
     feeding.join().unwrap();
 
-    cluster.signal(1, "STOP");
+    suspend(cluster.pid(1));
     let mut backup = slowly(&["backup", "--out", "map.backup"]);
     let said = first_line(&mut backup).unwrap().unwrap();
     assert!(said.contains("waiting for a member"), "{said}");

@@ -1,12 +1,27 @@
 //! The commands of `docs/tutorial.md`, run as one script with loopback addresses in place of its machines.
 
-use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::Command;
-
-use support::{Ended, free_address, raftmap};
+use super::process::like;
+use support::{Program, Running, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap};
 
 const PAGE: &str = include_str!("../../docs/tutorial.md");
+
+/// The script's `raftmap`: the command `$0` with the timeouts of all tests. A status may show an election, so it is polled.
+fn prelude() -> String {
+    let (min, max, waits) =
+        (TIMING.election_min.as_millis(), TIMING.election_max.as_millis(), SHORT_WAITS.join(" "));
+    format!(
+        r#"trap 'kill -9 $(jobs -p) || true' EXIT
+        raftmap() {{
+            case $* in
+                serve*) exec "$0" "$@" --election-min {min}ms --election-max {max}ms {waits} ;;
+                cert*) "$0" "$@" ;;
+                status) until "$0" status --timeout {TIMEOUT} | grep -E ' leader +[0-9]'; do sleep 0.1; done ;;
+                *) "$0" "$@" --timeout {TIMEOUT} ;;
+            esac
+        }}
+        "#
+    )
+}
 
 /// Servers run in the background, `# Stop node N` kills one, and a command's output must have the text after `# prints …:`.
 fn script() -> String {
@@ -30,21 +45,15 @@ fn script() -> String {
             format!("{command}\n")
         }
     };
-    "trap 'kill -9 $(jobs -p) || true' EXIT\n".to_owned() + &text.lines().map(line).collect::<String>()
+    prelude() + &text.lines().map(line).collect::<String>()
 }
 
 #[test]
 fn the_commands_of_the_tutorial_do_what_it_says() {
-    let (dir, script, plain) = (tempfile::tempdir().unwrap(), script(), raftmap(&[]));
+    let (dir, script) = (tempfile::tempdir().unwrap(), script());
     assert!(script.contains("kill -9 $node") && script.matches("grep -qF").count() >= 2, "{script}");
-    let programs = Path::new(plain.get_program()).parent().unwrap().display().to_string();
-    let mut bash = Command::new("bash");
-    for (name, value) in plain.get_envs() {
-        match value {
-            Some(value) => bash.env(name, value),
-            None => bash.env_remove(name),
-        };
-    }
-    bash.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap())).process_group(0);
-    Ended::of(bash.args(["-exc", &script]).current_dir(&dir).output().unwrap()).code(0);
+    // On a hang, `timeout` ends the script together with its servers.
+    let mut bash = like("timeout", &raftmap(&[]));
+    bash.args(["240", "bash", "-exc", &script]).arg(Program::current().path()).current_dir(&dir);
+    Running::start(&mut bash).ended().code(0);
 }

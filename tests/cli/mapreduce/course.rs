@@ -1,7 +1,8 @@
 //! The cases of the course's `test-mr.sh`, by their names. There a coordinator and its workers are processes;
 //! here `run` and `work` are, and none is special.
 
-use super::place::{Job, Process, all_done, at_length, ended, shared, sleep};
+use super::place::{Job, all_done, at_length, nap, shared, until_true};
+use support::{Running, eventually_blocking};
 
 const WORDS: &str = r#"tr -cs A-Za-z "\n""#;
 
@@ -31,39 +32,23 @@ fn indexer() {
     assert!(job.results().concat().contains("the 8 pg-0.txt,pg-1.txt,pg-2.txt"));
 }
 
-/// Leaves a mark of its worker, waits until there are two or for so long, and prints how many there are.
-fn mark(seconds: f32) -> String {
-    let nap = sleep(seconds / 10.0);
-    format!(
-        "touch mark-$PPID; i=0; until [ $(ls mark-* | wc -l) -ge 2 ] || [ -e seen ] || [ $i = 1200 ]; do [ -e pg-0.txt ] || exit 1; {nap}; i=$((i+1)); done; \
-         n=$(ls mark-* | wc -l); [ $n -lt 2 ] || touch seen; {}; rm mark-$PPID",
-        sleep(seconds)
-    )
+/// Waits until two workers have begun this command, so a job that runs one task at a time never ends.
+fn meet() -> String {
+    format!("touch mark-$PPID; {}", until_true("[ $(ls mark-* | wc -l) -ge 2 ]"))
 }
 
 #[test]
 fn map_parallelism() {
-    let map = format!("{}; echo $PPID $n >> seen-by; {WORDS}", mark(1.0));
-    let mut job = Job::new("mtiming", map, "uniq -c");
+    let mut job = Job::new("mtiming", format!("{}; {WORDS}", meet()), "uniq -c");
     all_done(job.start(shared(), 2));
-    let lines = job.lines("seen-by");
-    let seen: Vec<(&str, &str)> = lines.iter().map(|line| line.split_once(' ').unwrap()).collect();
-    let mut workers: Vec<_> = seen.iter().map(|(worker, _)| worker).collect();
-    workers.sort_unstable();
-    workers.dedup();
-    assert_eq!((seen.len(), workers.len()), (8, 2), "{seen:?}");
-    assert!(seen.iter().any(|(_, parallel)| *parallel == "2"), "{seen:?}");
     job.map = WORDS.into();
     job.check();
 }
 
 #[test]
 fn reduce_parallelism() {
-    let reduce = format!("{}; echo $n >> seen-by; uniq -c", mark(1.0));
-    let mut job = Job::new("rtiming", "printf '%s\\n' a b c d e f g h i j", reduce);
+    let mut job = Job::new("rtiming", "printf '%s\\n' a b c d e f g h i j", format!("{}; uniq -c", meet()));
     all_done(job.start(shared(), 2));
-    let seen = job.lines("seen-by");
-    assert!(seen.iter().filter(|parallel| *parallel == "2").count() >= 2, "{seen:?}");
     job.reduce = "uniq -c".into();
     job.check();
 }
@@ -71,7 +56,7 @@ fn reduce_parallelism() {
 /// Nothing is done again without need.
 #[test]
 fn job_count() {
-    let map = format!("echo $RAFTMAP_FILE >> calls; {}; echo a", sleep(3.0));
+    let map = format!("echo $RAFTMAP_FILE >> calls; {}; echo a", nap(3.0));
     let mut job = Job::new("jobcount", map, "wc -l");
     all_done(job.start(shared(), 4));
     let mut calls = job.lines("calls");
@@ -86,19 +71,14 @@ fn job_count() {
 fn early_exit() {
     let reduce = format!(
         "uniq -c > part-$$; if grep -q -e Sherlock -e tom part-$$; then {}; fi; cat part-$$; rm part-$$",
-        sleep(3.0)
+        nap(3.0)
     );
     let mut job = Job::new("early_exit", WORDS, reduce);
     let mut processes = job.start(shared(), 3);
-    let first = loop {
-        let ended = processes.iter_mut().position(|process| process.try_wait().unwrap().is_some());
-        if let Some(at) = ended {
-            break processes.swap_remove(at);
-        }
-        std::thread::sleep(std::time::Duration::from_millis(1));
-    };
+    job.wait(shared(), |job| job["map"]["done"] == 8);
+    let first = eventually_blocking("a worker to end", || processes.iter_mut().position(Running::has_ended));
     let results = job.results();
-    assert_eq!(ended(first).code, Some(0));
+    processes.swap_remove(first).ended().code(0);
     all_done(processes);
     assert_eq!(job.results(), results);
     job.reduce = "uniq -c".into();
@@ -119,7 +99,7 @@ fn crash() {
     };
     let map = r#"printf 'a\t%s\nb\t%s\nc\t%s\nd\txyzzy\n' $RAFTMAP_FILE ${#RAFTMAP_FILE} $(wc -c)"#;
     let mut job = Job::new("crash", crash(map), crash("cat"));
-    job.patience = "500ms";
+    job.task_timeout = "500ms";
     job.wait_for_job_and_restart(shared());
     (job.map, job.reduce) = (map.into(), "cat".into());
     job.check();
@@ -138,9 +118,9 @@ impl Job {
     }
 }
 
-fn restart(start: impl Fn() -> Process) {
+fn restart(start: impl Fn() -> Running) {
     loop {
-        let ended = ended(start());
+        let ended = start().ended();
         match ended.code {
             Some(0) => return,
             // SIGKILL.

@@ -1,20 +1,15 @@
 //! A folder with files to map, a node that many jobs share, and processes that work on them.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
-use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, OnceLock};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::sequential;
-
-/// For anything that should happen soon, on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+use support::{Ended, Running, eventually_blocking, free_address};
 
 /// Whether there is time for the course's own numbers.
 pub(crate) fn at_length() -> bool {
@@ -22,140 +17,69 @@ pub(crate) fn at_length() -> bool {
 }
 
 /// A command that `sh` can sleep for: the course's time, or a tenth of it.
-pub(crate) fn sleep(seconds: f32) -> String {
+pub(crate) fn nap(seconds: f32) -> String {
     format!("sleep {}", if at_length() { seconds } else { seconds / 10.0 })
 }
 
-/// For `sh`: waits for a word of the test, which is a file, and no longer than there is a test and its
-/// folder.
+/// For `sh`: waits until the test has made this file.
 pub(crate) fn until(file: &str) -> String {
+    until_true(&format!("[ -e {file} ]"))
+}
+
+/// For `sh`: waits for a condition, and no longer than the test and its folder exist.
+pub(crate) fn until_true(condition: &str) -> String {
     let test = std::process::id();
-    format!(
-        "turns=0; until [ -e {file} ]; do [ $turns -lt 4000 ] && [ -e pg-0.txt ] && kill -0 {test} || exit 1; \
-         turns=$((turns+1)); sleep 0.03; done"
-    )
+    format!("until {condition}; do [ -e pg-0.txt ] && kill -0 {test} || exit 1; sleep 0.05; done")
 }
 
-/// A process that a test has started. It ends with the test, however that ends.
-pub(crate) struct Process(Child);
-
-impl Process {
-    pub(crate) fn start(mut command: Command) -> Self {
-        Self(command.spawn().unwrap())
-    }
-
-    /// It is not over yet; otherwise it says why.
-    #[track_caller]
-    pub(crate) fn check(&mut self) {
-        if let Some(status) = self.try_wait().unwrap() {
-            panic!("{status}: {}", text_in(self.stderr.take()));
-        }
-    }
-
-    /// SIGKILL.
-    pub(crate) fn end(&mut self) {
-        self.kill().unwrap();
-        self.wait().unwrap();
-    }
-}
-
-impl Deref for Process {
-    type Target = Child;
-
-    fn deref(&self) -> &Child {
-        &self.0
-    }
-}
-
-impl DerefMut for Process {
-    fn deref_mut(&mut self) -> &mut Child {
-        &mut self.0
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _over = self.0.kill();
-        let _reaped = self.0.wait();
-    }
-}
-
-/// All that comes out of a pipe.
-fn text_in(pipe: Option<impl Read>) -> String {
-    let mut text = String::new();
-    pipe.map(|mut pipe| pipe.read_to_string(&mut text).unwrap());
-    text
-}
-
-/// The command, on its own: no environment of the caller's in it.
-pub(crate) fn raftmap(dir: &Path) -> Command {
-    let mut command = Command::new(support::Program::current().path());
-    command.env_remove("RAFTMAP_SERVERS").env_remove("RAFTMAP_IDENTITY").env_remove("RAFTMAP_LOG");
-    command.env("RAFTMAP_DEV_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/development"));
-    command.current_dir(dir).stdin(Stdio::null());
+/// The command, in this folder.
+pub(crate) fn raftmap(dir: &Path, args: &[&str]) -> Command {
+    let mut command = support::raftmap(args);
+    command.current_dir(dir);
     command
 }
 
-/// How a command ended, and what it said.
-#[derive(Debug)]
-pub(crate) struct Ended {
-    pub(crate) code: Option<i32>,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
-}
-
+/// Runs a command to its end.
+#[track_caller]
 pub(crate) fn end(mut command: Command) -> Ended {
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    ended(Process::start(command))
+    Running::start(&mut command).ended()
 }
 
-pub(crate) fn ended(mut process: Process) -> Ended {
-    let (stdout, stderr) = (process.stdout.take(), process.stderr.take());
-    let stderr = std::thread::spawn(|| text_in(stderr));
-    let stdout = text_in(stdout);
-    Ended { code: process.wait().unwrap().code(), stdout, stderr: stderr.join().unwrap() }
-}
-
-/// A node of its own process. It ends with the test.
+/// A node of its own process. It ends with the test's process, even if it is never dropped.
 pub(crate) struct Server {
     pub(crate) address: String,
     dir: PathBuf,
-    process: Process,
+    process: Running,
 }
 
 impl Server {
     pub(crate) fn start(dir: &Path) -> Self {
-        Self::at(dir, raftmap::free_addresses(1).unwrap()[&1].to_string())
+        Self::at(dir, free_address().to_string())
     }
 
     fn at(dir: &Path, address: String) -> Self {
-        let mut serve = raftmap(dir);
-        serve.args(["serve", "--exit-with-stdin", "--id", "1", "--dir", "node", "--listen", &address]);
-        serve.stdin(Stdio::piped()).stderr(Stdio::piped());
-        let mut process = Process::start(serve);
-        let mut lines = BufReader::new(process.stderr.take().unwrap()).lines();
-        assert!(lines.any(|line| line.unwrap().contains("is ready")), "the node does not start");
-        // It must be able to say more.
-        std::thread::spawn(move || lines.for_each(drop));
+        let mut serve = raftmap(dir, &["serve", "--exit-with-stdin", "--id", "1", "--dir", "node"]);
+        let process = Running::start(serve.args(["--listen", &address]).stdin(Stdio::piped()));
+        process.says("is ready");
         Self { address, dir: dir.into(), process }
     }
 
     /// SIGKILL, and up again.
     pub(crate) fn restart(&mut self) {
-        self.process.end();
+        self.process.kill();
         *self = Self::at(&self.dir, self.address.clone());
     }
 }
 
-/// One node for all jobs that do nothing to it.
+/// The address of one node for all jobs that do nothing to it.
 pub(crate) fn shared() -> &'static str {
-    static SHARED: OnceLock<(TempDir, Server)> = OnceLock::new();
+    static SHARED: OnceLock<(String, Mutex<Server>, TempDir)> = OnceLock::new();
     let start = || {
         let dir = tempfile::tempdir().unwrap();
         let server = Server::start(dir.path());
-        (dir, server)
+        (server.address.clone(), server.into(), dir)
     };
-    &SHARED.get_or_init(start).1.address
+    &SHARED.get_or_init(start).0
 }
 
 /// A job in a cluster.
@@ -165,7 +89,8 @@ pub(crate) struct Job {
     pub(crate) map: String,
     pub(crate) reduce: String,
     pub(crate) reducers: u32,
-    pub(crate) patience: &'static str,
+    /// By default it never runs out.
+    pub(crate) task_timeout: &'static str,
     pub(crate) files: Vec<String>,
 }
 
@@ -178,7 +103,7 @@ impl Job {
             fs::write(dir.path().join(file), text(number)).unwrap();
         }
         let (map, reduce) = (map.into(), reduce.into());
-        Self { dir, name, map, reduce, reducers: 10, patience: "10s", files }
+        Self { dir, name, map, reduce, reducers: 10, task_timeout: "1h", files }
     }
 
     /// `mapreduce run`, without saying where.
@@ -188,30 +113,26 @@ impl Job {
 
     /// The same with its folder typed like this.
     pub(crate) fn command_to(&self, out: &str) -> Command {
-        let mut run = raftmap(self.dir.path());
-        run.args(["mapreduce", "run", "--json", "--out", out, "--task-timeout", self.patience]);
+        let mut run = raftmap(self.dir.path(), &["mapreduce", "run", "--json"]);
+        run.args(["--out", out, "--task-timeout", self.task_timeout]);
         run.args(["--map", &self.map, "--reduce", &self.reduce, "--reducers", &self.reducers.to_string()]);
-        run.args(&self.files).stdout(Stdio::piped()).stderr(Stdio::piped());
+        run.args(&self.files);
         run
     }
 
     /// `mapreduce run` with one worker, in the cluster of this server.
-    pub(crate) fn run(&self, server: &str) -> Process {
-        let mut run = self.command();
-        run.args(["--workers", "1", "--servers", server]);
-        Process::start(run)
+    pub(crate) fn run(&self, server: &str) -> Running {
+        Running::start(self.command().args(["--workers", "1", "--servers", server]))
     }
 
     /// `mapreduce work` with one worker.
-    pub(crate) fn work(&self, server: &str) -> Process {
-        let mut work = raftmap(self.dir.path());
-        work.args(["mapreduce", "work", "--json", "--job", self.name, "--workers", "1", "--servers", server]);
-        work.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Process::start(work)
+    pub(crate) fn work(&self, server: &str) -> Running {
+        let mut work = raftmap(self.dir.path(), &["mapreduce", "work", "--json", "--job", self.name]);
+        Running::start(work.args(["--workers", "1", "--servers", server]))
     }
 
     /// `run` and as many `work` as make so many workers.
-    pub(crate) fn start(&self, server: &str, workers: usize) -> Vec<Process> {
+    pub(crate) fn start(&self, server: &str, workers: usize) -> Vec<Running> {
         let mut all = vec![self.run(server)];
         self.wait(server, |_| true);
         all.extend((1..workers).map(|_| self.work(server)));
@@ -219,19 +140,23 @@ impl Job {
     }
 
     /// Waits until the job is in the map and `done` of its status.
+    #[track_caller]
     pub(crate) fn wait(&self, server: &str, done: impl Fn(&Value) -> bool) -> Value {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let mut status = raftmap(self.dir.path());
-            status.args(["mapreduce", "status", "--json", "--job", self.name, "--servers", server]);
-            let ended = self::end(status);
-            let said: Value = serde_json::from_str(&ended.stdout).unwrap_or_default();
-            if ended.code == Some(0) && done(&said["jobs"][0]) {
-                return said["jobs"][0].clone();
-            }
-            assert!(Instant::now() < end, "{ended:?}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        eventually_blocking("the job's status", || {
+            let ended =
+                support::run(&["mapreduce", "status", "--json", "--job", self.name, "--servers", server]);
+            let job = (ended.code == Some(0)).then(|| ended.json()["jobs"][0].take());
+            job.filter(&done).ok_or(ended)
+        })
+    }
+
+    /// Waits until commands have written so many lines to a file, and fails if one of `workers` ends before.
+    #[track_caller]
+    pub(crate) fn wait_lines(&self, file: &str, lines: usize, workers: &mut [Running]) {
+        eventually_blocking(&format!("{lines} lines in {file}"), || {
+            workers.iter_mut().for_each(|worker| assert!(!worker.has_ended(), "{}", worker.stderr()));
+            self.lines(file).len() >= lines
+        });
     }
 
     /// All results, in order.
@@ -290,21 +215,14 @@ pub(crate) fn text_of(bytes: &[u8]) -> String {
 
 /// All of them end well.
 #[track_caller]
-pub(crate) fn all_done(processes: Vec<Process>) {
+pub(crate) fn all_done(processes: Vec<Running>) {
     for process in processes {
-        let ended = ended(process);
-        assert_eq!(ended.code, Some(0), "{ended:?}");
-        let said: Value = serde_json::from_str(&ended.stdout).unwrap();
+        let said = process.ended().code(0).json();
         assert_eq!(said["state"], "done", "{said}");
         for kind in [&said["map"], &said["reduce"]] {
             assert!(kind["done"] == kind["all"] && kind["under_way"] == 0, "{said}");
         }
     }
-}
-
-pub(crate) fn signal(name: &str, process: u32) {
-    let status = Command::new("kill").args([&format!("-{name}"), &process.to_string()]).status().unwrap();
-    assert!(status.success());
 }
 
 /// Some thousand words, of which some are in every file and some in one.

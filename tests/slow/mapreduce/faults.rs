@@ -2,10 +2,10 @@
 //! goes on later.
 
 use std::fs;
-use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use super::place::{Ended, Job, Process, all_done, end, ended, shared, signal, until};
+use super::place::{Job, all_done, end, shared, until};
+use crate::process::{after, wrapped};
+use support::{Ended, Running};
 
 const WORDS: &str = r#"tr -cs A-Za-z "\n""#;
 
@@ -95,15 +95,13 @@ fn a_command_may_be_mended_until_it_has_done_some_of_the_work() {
 
 #[test]
 fn a_file_that_changes_stops_the_job_until_it_is_put_back() {
-    let mut job = Job::new("changing", format!("touch begun; {}; cat", until("go")), "uniq -c");
+    let mut job = Job::new("changing", format!("echo >> begun; {}; cat", until("go")), "uniq -c");
     job.files.truncate(3);
     let last = job.dir.path().join("pg-2.txt");
     let before = fs::read(&last).unwrap();
-    let mut run = job.run(shared());
-    while !job.dir.path().join("begun").exists() {
-        run.check();
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let mut run = [job.run(shared())];
+    job.wait_lines("begun", 1, &mut run);
+    let [run] = run;
     fs::write(&last, "shorter").unwrap();
     job.touch("go");
     let words = [
@@ -111,7 +109,7 @@ fn a_file_that_changes_stops_the_job_until_it_is_put_back() {
         "has changed since the job began",
         "raftmap delete mapreduce/job/changing",
     ];
-    refused(&ended(run), 1, &words);
+    refused(&run.ended(), 1, &words);
     fs::write(&last, before).unwrap();
     all_done(vec![job.run(shared())]);
     job.check();
@@ -128,11 +126,11 @@ fn a_finished_job_is_found_again_and_says_what_has_changed() {
     let home = job.dir.path().file_name().unwrap().to_str().unwrap();
     for typed in ["found/", "./found", &format!("../{home}/found")] {
         let ended = end(job.command_to(typed));
-        assert!(ended.code == Some(0) && ended.stdout.contains(r#""changed":false"#), "{typed}: {ended:?}");
+        assert!(ended.code == Some(0) && ended.text().contains(r#""changed":false"#), "{typed}: {ended:?}");
     }
     fs::write(job.dir.path().join("pg-4.txt"), "another one").unwrap();
     let ended = end(job.command());
-    assert!(ended.code == Some(0) && ended.stdout.contains(r#""changed":true"#), "{ended:?}");
+    assert!(ended.code == Some(0) && ended.text().contains(r#""changed":true"#), "{ended:?}");
 }
 
 /// The others have it, and come to what it could not do.
@@ -140,18 +138,13 @@ fn a_finished_job_is_found_again_and_says_what_has_changed() {
 fn a_machine_without_the_program_does_not_stop_the_others() {
     let map = format!("[ $HAS_IT ] || {{ echo >> tried; exit 127; }}; {}; cat", until("go"));
     let job = Job::new("lacking", map, "uniq -c");
-    let mut run = job.command();
-    run.args(["--workers", "1", "--servers", shared()]).env("HAS_IT", "yes");
-    let mut run = Process::start(run);
+    let run =
+        Running::start(job.command().args(["--workers", "1", "--servers", shared()]).env("HAS_IT", "yes"));
     job.wait(shared(), |job| job["map"]["under_way"] == 1);
-    let mut work = job.work(shared());
-    while job.lines("tried").len() < 7 {
-        run.check();
-        work.check();
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let mut workers = vec![run, job.work(shared())];
+    job.wait_lines("tried", 7, &mut workers);
     job.touch("go");
-    all_done(vec![run, work]);
+    all_done(workers);
 }
 
 #[test]
@@ -159,8 +152,8 @@ fn who_stops_gives_back_what_he_has() {
     let job = Job::new("stopping", format!("{}; cat", until("go")), "uniq -c");
     let run = job.run(shared());
     job.wait(shared(), |job| job["map"]["under_way"] == 1);
-    signal("INT", run.id());
-    refused(&ended(run), 4, &["stopped by SIGINT"]);
+    run.signal("INT");
+    refused(&run.ended(), 4, &["stopped by SIGINT"]);
     assert_eq!(job.wait(shared(), |_| true)["map"]["under_way"], 0);
     job.touch("go");
     all_done(vec![job.run(shared())]);
@@ -201,15 +194,7 @@ fn a_file_that_cannot_be_written_ends_the_worker_and_not_the_job() {
     job.reducers = 1;
     let mut run = job.command();
     run.args(["--servers", shared()]);
-    let mut limited = Command::new("sh");
-    limited
-        .args(["-c", "trap '' XFSZ; ulimit -f 8; exec \"$@\"", "sh"])
-        .arg(run.get_program())
-        .args(run.get_args());
-    limited.current_dir(job.dir.path()).stdin(Stdio::null()).stdout(Stdio::piped());
-    for (name, value) in run.get_envs().filter_map(|(name, value)| Some((name, value?))) {
-        limited.env(name, value);
-    }
+    let limited = after("trap '' XFSZ; ulimit -f 8", &run);
     refused(&end(limited), 4, &["cannot write", "mr-", "File too large"]);
     assert_eq!(parts(&job), 0, "nothing half written is left");
     assert_eq!(end(run).code, Some(0));
@@ -221,20 +206,11 @@ fn a_file_that_cannot_be_written_ends_the_worker_and_not_the_job() {
 fn a_full_disk_is_named_and_the_job_goes_on_when_there_is_room() {
     let mut job = Job::new("full/results", "cat; seq 1000000 1080000", "wc -l");
     job.files.truncate(4);
-    let run = job.command();
-    let mut machine = Command::new("unshare");
     let script = "mkdir full && mount -t tmpfs -o size=4m none full || exit 99
         \"$@\"; echo \"first $?\" >&2; find full -name 'mr-*.*' >&2
         mount -o remount,size=500m full; \"$@\"; echo \"then $?\" >&2; cat full/results/mr-out-* | wc -l";
-    machine
-        .args(["--map-root-user", "--mount", "sh", "-c", script, "sh"])
-        .arg(run.get_program())
-        .args(run.get_args());
-    machine.current_dir(job.dir.path()).stdin(Stdio::null());
-    for (name, value) in run.get_envs().filter_map(|(name, value)| Some((name, value?))) {
-        machine.env(name, value);
-    }
-    let ended = end(machine);
+    let ended =
+        end(wrapped(&["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"], &job.command()));
     assert_eq!(ended.code, Some(0), "this test needs `unshare --map-root-user --mount`: {ended:?}");
     let (first, then) = ended.stderr.split_once("first 4\n").unwrap_or_else(|| panic!("{ended:?}"));
     assert!(first.contains("No space left"), "{ended:?}");
@@ -277,14 +253,11 @@ fn any_lines_go_through_whole() {
 /// Two processes cannot have the same node. The second one says so.
 #[test]
 fn a_job_that_runs_is_not_run_beside_itself() {
-    let job = Job::new("twice", format!("touch begun; {}; cat", until("go")), "uniq -c");
-    let mut first = Process::start(job.command());
-    while !job.dir.path().join("begun").exists() {
-        first.check();
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+    let job = Job::new("twice", format!("echo >> begun; {}; cat", until("go")), "uniq -c");
+    let mut first = vec![Running::start(&mut job.command())];
+    job.wait_lines("begun", 1, &mut first);
     refused(&end(job.command()), 5, &["in use by process"]);
     job.touch("go");
-    all_done(vec![first]);
+    all_done(first);
     job.check_alone();
 }

@@ -4,11 +4,11 @@ import sys
 import redis
 
 for options in [{}] + [{"protocol": 2}, {"protocol": 3}] * (redis.VERSION[0] >= 5):
-    r = redis.Redis("127.0.0.1", int(sys.argv[1]), socket_timeout=30, **options)
+    r = redis.Redis("127.0.0.1", int(sys.argv[1]), socket_timeout=60, **options)
     assert r.flushdb() and r.info()["redis_version"]  # redis-py#1381
-    assert r.set("a", b"\0\xff", ex=100) and r.mget("a", "b") == [b"\0\xff", None] and 90 < r.ttl("a") <= 100
+    assert r.set("a", b"\0\xff", ex=9000) and r.mget("a", "b") == [b"\0\xff", None] and 8000 < r.ttl("a") <= 9000
     assert r.mset({f"k{n}": n for n in range(50)}) and len(set(r.scan_iter("k*"))) == 50
-    assert r.pipeline().incr("n").expire("n", 60).get("n").execute() == [1, True, b"1"]
+    assert r.pipeline().incr("n").expire("n", 6000).get("n").execute() == [1, True, b"1"]
     with r.pipeline() as watched:
         watched.watch("n")
         r.incr("n")
@@ -20,10 +20,10 @@ for options in [{}] + [{"protocol": 2}, {"protocol": 3}] * (redis.VERSION[0] >= 
 
     events = r.pubsub()
     events.psubscribe("__keyevent@0__:*")
-    assert events.get_message(timeout=30)["type"] == "psubscribe"
-    assert r.delete("a") and events.get_message(timeout=30)["channel"].endswith(b":del")
+    assert events.get_message(timeout=60)["type"] == "psubscribe"
+    assert r.delete("a") and events.get_message(timeout=60)["channel"].endswith(b":del")
 
     # `Lock` is extended and released by scripts.
-    with r.lock("job", timeout=60) as lock:
-        assert not r.lock("job").acquire(blocking=False) and lock.extend(60) and r.ttl("job") > 100
+    with r.lock("job", timeout=6000) as lock:
+        assert not r.lock("job").acquire(blocking=False) and lock.extend(6000) and r.ttl("job") > 10_000
     assert not r.exists("job")

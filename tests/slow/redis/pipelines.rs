@@ -1,6 +1,6 @@
 //! The writes of a pipeline share commits.
 
-use super::{connect, start, start_three};
+use super::client::{all_count, connect, start, start_three};
 
 #[test]
 fn every_kind_of_write_shares_a_log_entry() {
@@ -24,16 +24,6 @@ fn every_kind_of_write_shares_a_log_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_increments_of_one_key_on_every_member_all_count() {
-    let (cluster, ports) = start_three().await;
-    let count = |port: String| {
-        std::thread::spawn(move || {
-            let mut client = connect(&port);
-            [(); 10].map(|()| client.ask(&["INCR n"; 10].join("\n"))).join(" ")
-        })
-    };
-    let replies = ports.map(count).map(|thread| thread.join().unwrap()).join(" ");
-    let done = replies.split(' ').filter(|word| word.starts_with(':')).count();
-    let sum: usize = cluster.call(&["get", "n"]).text().parse().unwrap();
-    let unknown = replies.matches("unknown outcome").count();
-    assert!(done > 200 && (done..=done + unknown).contains(&sum), "{sum} of {replies}");
+    let (cluster, ports, _data) = start_three().await;
+    all_count(&cluster, &ports, &["INCR n"; 10].join("\n"), " :", 100);
 }

@@ -1,21 +1,12 @@
 //! Scripts: atomicity over members, and the limits of the sandbox. `tools` compares their replies with a real server's.
 
-use super::{connect, start, start_three};
+use super::client::{all_count, connect, start, start_three};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_script_that_reads_and_writes_loses_no_update_on_any_member() {
-    let (cluster, ports) = start_three().await;
-    let count = |port: &String| {
-        let mut client = connect(port);
-        let add = "return redis.call('set', KEYS[1], redis.call('get', KEYS[1]) + 1)";
-        std::thread::spawn(move || [(); 20].map(|()| client.call(&["EVAL", add, "1", "n"])))
-    };
-    let threads: Vec<_> = ports.iter().chain(&ports).map(count).collect();
-    let replies: Vec<String> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
-    let [done, unknown] =
-        ["+OK", "unknown outcome"].map(|words| replies.iter().filter(|reply| reply.contains(words)).count());
-    let sum: usize = cluster.call(&["get", "n"]).text().parse().unwrap();
-    assert!(done > 60 && (done..=done + unknown).contains(&sum), "{sum} of {replies:?}");
+    let (cluster, ports, _data) = start_three().await;
+    let add = r#"EVAL "return redis.call('set', KEYS[1], redis.call('get', KEYS[1]) + 1)" 1 n"#;
+    all_count(&cluster, &[ports.clone(), ports].concat(), add, "+OK", 10);
 }
 
 #[test]
@@ -26,8 +17,12 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
         let script = format!("redis.call('set', 'k', 1) redis.call('publish', 'c', 1) {script}");
         let reply = client.call(&["EVAL", &script, "0"]);
         // On a busy machine, the limit on time may come before any other.
-        let is_late = reply.contains("stopped after 500ms");
-        assert!(reply.starts_with("-ERR") && (reply.contains(says) || is_late), "{script}: {reply}");
+        let is_late =
+            reply.contains("stopped after 500ms") || reply.contains("no time was left for the script");
+        assert!(
+            reply.starts_with("-ERR") && reply.contains(says) || reply.starts_with('-') && is_late,
+            "{script}: {reply}"
+        );
         assert_eq!(client.ask("EXISTS k"), ":0", "{script}");
     };
     check("error('mine')", "mine");

@@ -8,8 +8,7 @@ use std::process::Command;
 use raftmap::storage::model::Random;
 
 use super::{Client, connect, start};
-use support::{Alone, Running};
-use support::{Ended, run};
+use support::{Alone, Ended, Running, run};
 
 #[track_caller]
 fn require(program: &str, args: &[&str]) {

@@ -1,0 +1,30 @@
+//! Runs of `raftmap torture` and `raftmap demo` that mostly wait.
+
+use std::time::Duration;
+
+use super::process::{signal, state, suspend};
+use super::runs::{command, demo_is_clean, nodes_in, torture_passes};
+use support::{Running, eventually_blocking, pause_blocking};
+
+#[test]
+fn every_slip_takes_hold_and_loses_nothing() {
+    let json = torture_passes(3, "--clients 1 --faults slip --seed 2");
+    let slips = json["slips"].as_object().unwrap();
+    assert!(slips.len() == 10 && slips.values().all(|count| *count == 1), "{json}");
+    assert!(json["bootstrap"] == "init" && json["cluster_id"].is_string(), "{json}");
+}
+
+#[test]
+fn a_stall_of_all_nodes_is_no_problem_to_the_demo() {
+    let temp = tempfile::tempdir().unwrap();
+    let demo = Running::start(&mut command(&temp, "demo --seconds 10 --kill-every 9s"));
+    demo.says(" leads; ");
+    let nodes = nodes_in(&temp);
+    nodes.iter().for_each(|node| suspend(*node));
+    // Without a leader it kills no node. It resumes them all before its checks.
+    eventually_blocking("the checks to begin", || nodes.iter().all(|node| state(*node) != Some('T')));
+    nodes.iter().for_each(|node| suspend(*node));
+    pause_blocking(Duration::from_secs(25));
+    nodes.iter().for_each(|node| signal(*node, "CONT"));
+    demo_is_clean(&demo.ended());
+}
