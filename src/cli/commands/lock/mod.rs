@@ -131,9 +131,11 @@ impl Args {
     /// Returns the command's exit status, or `None` if the lock was lost first. All its processes have exited on return.
     async fn run_under(&self, lock: &Lock, relay: &mut Relay) -> io::Result<Option<ExitStatus>> {
         let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
+        // Before the command starts: an uncaught SIGTSTP would stop this process alone, and the command would outlive the lease.
+        let suspends = Relay::of(signals::SUSPENDS.into_iter())?;
         let (mut job, grace) = (Job::start(&self.command, lock.token())?, GRACE.min(self.ttl / 10));
         let ended = tokio::select! {
-            ended = supervise(&mut job, lock, relay) => Some(ended?),
+            ended = supervise(&mut job, lock, relay, suspends) => Some(ended?),
             () = expires_within(lock, grace) => None,
         };
         let Some((status, was_stopped)) = ended else {
@@ -156,8 +158,12 @@ impl Args {
 }
 
 /// Forwards signals until the command and all its descendants have exited. Returns its status, and whether it was told to stop.
-async fn supervise(job: &mut Job, lock: &Lock, relay: &mut Relay) -> io::Result<(ExitStatus, bool)> {
-    let mut suspends = Relay::of(signals::SUSPENDS.into_iter())?;
+async fn supervise(
+    job: &mut Job,
+    lock: &Lock,
+    relay: &mut Relay,
+    mut suspends: Relay,
+) -> io::Result<(ExitStatus, bool)> {
     let (mut stop, mut last, mut has_ended, mut has_said) = (None, None::<Signal>, false, false);
     loop {
         let waiting = async { if has_ended { job.wait_for_all().await } else { job.wait().await } };
