@@ -189,7 +189,7 @@ impl World {
     }
 
     fn replay(&self) -> String {
-        format!("replay with RAFTMAP_SEED={} cargo test -p raftmap --lib clerk::world:", self.seed)
+        format!("replay with RAFTMAP_SEED={} cargo test --lib clerk::world:", self.seed)
     }
 
     fn pass_time(&mut self) {

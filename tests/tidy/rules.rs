@@ -333,7 +333,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
     (&["bincode"], &["src/codec.rs"]),
     (
         &["quinn", "quinn_proto", "rustls", "tokio_rustls", "rcgen", "x509_parser", "socket2", "webpki"],
-        &["net", "tests/hostile", "tests/fuzz"],
+        &["net", "tests/wire", "tests/hostile", "tests/timed", "tests/fuzz"],
     ),
     (&["memmap2"], &["storage/src/os/map.rs"]),
     (&["getrandom"], &["storage/src/os.rs", "src/clerk/connection/driver.rs", "src/clerk/mod.rs"]),

@@ -6,7 +6,7 @@ type File = (String, String);
 const DOC: &str = "--doc";
 
 /// Packages of tools whose libraries are tested from outside: no tier runs unit tests of theirs.
-const WITHOUT_UNIT_TESTS: &[&str] = &["tests/sim/src/", "tests/fuzz/src/"];
+const WITHOUT_UNIT_TESTS: &[&str] = &["tests/sim/src/", "tests/fuzz/src/", "tests/support/src/"];
 
 /// The tests that `cargo test` leaves out and no command of the two scripts names.
 pub(crate) fn left_out(files: &[File]) -> Vec<String> {

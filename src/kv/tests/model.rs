@@ -171,7 +171,7 @@ fn random_logs_agree_with_the_model() {
         let played = std::panic::catch_unwind(|| play(seed, 2_000));
         assert!(
             played.is_ok(),
-            "seed {seed}: RAFTMAP_SEED={seed} cargo test -p raftmap random_logs_agree_with_the_model"
+            "seed {seed}: RAFTMAP_SEED={seed} cargo test --lib random_logs_agree_with_the_model"
         );
     }
 }

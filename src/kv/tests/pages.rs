@@ -117,7 +117,7 @@ fn pages_hold_what_a_plain_map_holds() {
     for seed in seeds {
         assert!(
             std::panic::catch_unwind(|| play(seed)).is_ok(),
-            "seed {seed}: RAFTMAP_SEED={seed} cargo test -p raftmap pages_hold_what_a_plain_map_holds"
+            "seed {seed}: RAFTMAP_SEED={seed} cargo test --lib pages_hold_what_a_plain_map_holds"
         );
     }
 }

@@ -2,7 +2,7 @@
 //! disk, slow syncs, tiny windows, logs and heaps, snapshots, proposals and reads. The cluster's checks
 //! watch; when the storm is over, everything must come to rest, equal everywhere.
 //!
-//! `RAFTMAP_SEED=17 cargo test -p raftmap --lib raft::tests::random` runs one world again.
+//! `RAFTMAP_SEED=17 cargo test --lib raft::tests::random` runs one world again.
 
 use raftmap_storage::types::{Index, NodeId, frame_len};
 
@@ -27,7 +27,7 @@ impl Drop for Named {
         if std::thread::panicking() {
             let seed = self.0;
             eprintln!(
-                "world {seed} broke: RAFTMAP_SEED={seed} cargo test -p raftmap --lib raft::tests::random"
+                "world {seed} broke: RAFTMAP_SEED={seed} cargo test --lib raft::tests::random"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Golden scripts: commands, then the trace they give. `UPDATE=1 cargo test -p raftmap raft` rewrites the
+//! Golden scripts: commands, then the trace they give. `UPDATE=1 cargo test --lib raft` rewrites the
 //! traces; read the diff before you believe it.
 //!
 //! A script is blocks of commands, a line `----`, and the trace up to the next empty line. `#` begins a

@@ -69,6 +69,8 @@ fn a_limit_on_the_size_of_files_is_told_in_words() {
             .arg(std::env::current_exe().unwrap())
             .arg(name)
             .env(INSIDE, "1")
+            // Under .ci/coverage, the profile that is written at exit would exceed the limit.
+            .env("LLVM_PROFILE_FILE", "/dev/null")
             .output()
             .unwrap();
         assert!(limited.status.success(), "{limited:?}");

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 
 /// Above a node's default port, and below the ephemeral ports and those that `raftmap torture` and `local_cluster` take.
-const PORTS: Range<u16> = 7_296..16_384;
+const PORTS: Range<u16> = 7_296..11_968;
 /// A process reserves a block of so many ports by listening on the first.
 const BLOCK: usize = 64;
 
