@@ -179,6 +179,24 @@ fn a_refusal_after_a_doubtful_attempt_is_not_definite() {
     assert_eq!(ended(&mut machine, call), Ending::Unknown);
 }
 
+/// A slow server refuses a write after the client has sent it again.
+#[test]
+fn a_write_whose_every_attempt_was_refused_is_not_in_doubt() {
+    for refusal in [Refusal::NoSpace, Refusal::QuotaExceeded { used: 2, quota: 1 }] {
+        let mut machine = connected();
+        let call = machine.write(ms(10), ms(60_000), put("x"));
+        let first = sent(&mut machine, A);
+        machine.tick(ms(400));
+        assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+        machine.link_up(ms(401), B);
+        let second = sent(&mut machine, B);
+        respond(&mut machine, 402, B, second.id, Err(refusal.clone()));
+        assert!(machine.outputs().is_empty(), "the first attempt may still be executed");
+        respond(&mut machine, 403, A, first.id, Err(refusal.clone()));
+        assert_eq!(ended(&mut machine, call), Ending::NotDone(refusal));
+    }
+}
+
 #[test]
 fn no_space_is_told_at_once_where_nothing_is_in_doubt() {
     let mut machine = connected();

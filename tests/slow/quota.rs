@@ -1,9 +1,4 @@
 //! Three members that are told of little memory and have no quota set, written to until they refuse.
-//!
-//! A client sends a write again after a short silence. If the copy is refused, the first one may still be applied, so the write
-//! ends as unknown. On a slow machine a write beyond the quota may therefore be unknown, but it never succeeds.
-
-use std::time::Duration;
 
 use raftmap::{Error, Keys};
 use tokio::task::JoinSet;
@@ -28,16 +23,14 @@ async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
         writers.spawn(async move {
             for number in 0..MEMORY / 8 / 100_000 {
                 match map.put(format!("fill/{writer}/{number}"), vec![7; 100_000]).await {
-                    Err(Error::QuotaExceeded { .. }) => return (number, 0),
-                    Err(Error::Unknown(_)) => return (number, 1),
+                    Err(Error::QuotaExceeded { .. }) => return number,
                     written => written.unwrap(),
                 };
             }
             panic!("no write was refused")
         });
     }
-    let (written, unknown) =
-        writers.join_all().await.iter().fold((0, 0), |sums, one| (sums.0 + one.0, sums.1 + one.1));
+    let written: u64 = writers.join_all().await.iter().sum();
     assert!(written * 100_000 > MEMORY / 8, "{written}");
     eventually("a warning", async || cluster.logs().contains("of its quota")).await;
     map.put("fill/0/0", vec![8; 100_000]).await.unwrap();
@@ -62,24 +55,14 @@ async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
     operate(&["backup", "--out", &cluster.dir.path().join("map.backup").display().to_string()]).code(0);
     (1..=3).for_each(|id| check(&cluster, id));
 
-    let brief = map.with_deadline(Duration::from_secs(5));
-    eventually("a refusal", async || match brief.put("more", vec![0; 1_000_000]).await.unwrap_err() {
-        Error::QuotaExceeded { .. } => Ok(()),
-        other => Err(other),
-    })
-    .await;
-    let deleted = map.delete_all(Keys::prefix("fill/")).await.unwrap();
-    assert!((written..=written + unknown).contains(&deleted), "{deleted} of {written} and {unknown} unknown");
+    let refused = map.put("more", vec![0; 1_000_000]).await;
+    assert!(matches!(refused, Err(Error::QuotaExceeded { .. })), "{refused:?}");
+    assert_eq!(map.delete_all(Keys::prefix("fill/")).await.unwrap(), written);
     map.put("more", vec![0; 1_000_000]).await.unwrap();
 
     assert!(cluster.call(&["quota", "1KiB"]).code(4).stderr.contains("operator"));
     operate(&["quota", "1KiB"]).code(0);
-    let refused = eventually("a refusal", async || {
-        let put = cluster.call(&["put", "a", "b", "--timeout", "5s"]);
-        assert!(matches!(put.code, Some(3 | 4)), "{put:?}");
-        if put.stderr.contains("raftmap quota") { Ok(put) } else { Err(put) }
-    });
-    refused.await.code(4);
+    assert!(cluster.call(&["put", "a", "b"]).code(4).stderr.contains("raftmap quota"));
     assert_eq!(operate(&["quota", "auto", "--json"]).code(0).json()["set_bytes"], serde_json::Value::Null);
     cluster.call(&["put", "a", "b"]).code(0);
 }

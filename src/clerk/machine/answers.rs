@@ -121,9 +121,10 @@ impl Machine {
 
     fn refused(&mut self, server: ServerId, id: CallId, request: u64, refusal: Refusal) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        call.attempts.retain(|attempt| *attempt != request);
         if refusal == Refusal::Lost {
             call.doubtful = true;
+        } else {
+            call.attempts.retain(|attempt| *attempt != request);
         }
         call.set_back(Ending::NotDone(refusal.clone()));
         match refusal {
@@ -136,7 +137,9 @@ impl Machine {
             Refusal::Busy | Refusal::SessionTableFull => self.pause_longer(id),
             Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_new() => self.pause_longer(id),
             Refusal::AdminRequest(error) if call.is_new() => self.not_supported(id, error),
-            Refusal::NoSpace | Refusal::QuotaExceeded { .. } if call.doubtful => {
+            Refusal::NoSpace | Refusal::QuotaExceeded { .. }
+                if call.doubtful && !call.attempts.is_empty() =>
+            {
                 self.pause(id, BUSY_PAUSES.1)
             }
             Refusal::SessionExpired => self.session_expired(id),

@@ -84,7 +84,7 @@ pub(super) struct Call {
     state: State,
     /// An attempt may have been executed.
     pub(super) doubtful: bool,
-    /// The request ids of all attempts, because a late response still counts.
+    /// The request ids of the attempts that were not definitely refused. A late response still counts.
     pub(super) attempts: SmallVec<[u64; 2]>,
     /// The number of backoff pauses so far.
     pub(super) pauses: u32,

@@ -26,9 +26,7 @@ impl Drop for Named {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let seed = self.0;
-            eprintln!(
-                "world {seed} broke: RAFTMAP_SEED={seed} cargo test --lib raft::tests::random"
-            );
+            eprintln!("world {seed} broke: RAFTMAP_SEED={seed} cargo test --lib raft::tests::random");
         }
     }
 }
