@@ -116,6 +116,9 @@ pub struct Options {
     /// Whether clients may run Lua scripts. True by default.
     #[cfg(feature = "redis-scripts")]
     pub scripts: bool,
+    /// For tests on busy machines: the time for a command. Its scripts get a third of that.
+    #[doc(hidden)]
+    pub deadline: Duration,
 }
 
 /// Why the listener could not start.
@@ -193,6 +196,7 @@ impl Options {
             advertise: None,
             #[cfg(feature = "redis-scripts")]
             scripts: true,
+            deadline: store::DEADLINE,
         }
     }
 
@@ -237,7 +241,9 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
     let databases = Database::all(&options.prefixes)?.into_iter();
     let server = Server {
         access: options.access()?,
-        stores: databases.map(|database| Store::new(clerk, database, scripts.clone())).collect(),
+        stores: databases
+            .map(|database| Store::new(clerk, database, scripts.clone(), options.deadline))
+            .collect(),
         cursors: Cursors::new(),
         health: Health::new(clerk),
         advertised: options.advertise.as_ref().and_then(Endpoint::of),

@@ -44,10 +44,6 @@ struct Effort {
     wait: Duration,
 }
 
-impl Effort {
-    const UNTIL_DEADLINE: Self = Self { commits: usize::MAX, wait: DEADLINE };
-}
-
 /// The keys of one database.
 pub(super) struct Store {
     /// Within the database's prefix.
@@ -55,16 +51,34 @@ pub(super) struct Store {
     /// Without that prefix, because a transaction may also publish.
     pub(super) root: Clerk,
     pub(super) database: Arc<Database>,
+    /// The time for a command: [`DEADLINE`], outside tests.
+    pub(super) deadline: Duration,
     scripts: Option<Arc<Scripts>>,
     /// Striped locks that serialize this node's read-modify-write commands on one key. Otherwise all but one would have to retry.
     turns: Vec<Mutex<()>>,
 }
 
 impl Store {
-    pub(super) fn new(clerk: &Clerk, database: Database, scripts: Option<Arc<Scripts>>) -> Self {
-        let root = clerk.with_reads(Reads::Newest).with_deadline(DEADLINE);
+    pub(super) fn new(
+        clerk: &Clerk,
+        database: Database,
+        scripts: Option<Arc<Scripts>>,
+        deadline: Duration,
+    ) -> Self {
+        let root = clerk.with_reads(Reads::Newest).with_deadline(deadline);
         let turns = (0..TURNS).map(|_| Mutex::new(())).collect();
-        Self { clerk: root.within(&database.prefix), root, database: database.into(), scripts, turns }
+        Self {
+            clerk: root.within(&database.prefix),
+            root,
+            database: database.into(),
+            deadline,
+            scripts,
+            turns,
+        }
+    }
+
+    fn until_deadline(&self) -> Effort {
+        Effort { commits: usize::MAX, wait: self.deadline }
     }
 
     pub(super) fn runs_scripts(&self) -> bool {
@@ -90,7 +104,7 @@ impl Store {
 
     async fn alone(&self, bound: &Clerk, command: &Command, end: Instant) -> crate::Result<Reply> {
         let commands = std::slice::from_ref(command);
-        let replies = self.together(bound, commands, &BTreeMap::new(), end, Effort::UNTIL_DEADLINE).await?;
+        let replies = self.together(bound, commands, &BTreeMap::new(), end, self.until_deadline()).await?;
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
@@ -100,7 +114,7 @@ impl Store {
         let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(PIECE_KEYS).rev()), 0);
         while let Some(keys) = pieces.pop() {
             match self.alone(&bound, &command.with_args(keys), end).await {
-                Ok(Reply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + DEADLINE),
+                Ok(Reply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
                 Ok(other) => return Ok(other),
                 Err(Error::TooLarge(_)) if keys.len() > 1 => {
                     pieces.extend(keys.chunks(keys.len().div_ceil(2)).rev())
@@ -131,7 +145,7 @@ impl Store {
         end: Instant,
     ) -> crate::Result<Option<Vec<Reply>>> {
         let bound = watched.clerk.clone().unwrap_or_else(|| self.root.with_one_cluster());
-        match self.together(&bound, commands, &watched.versions, end, Effort::UNTIL_DEADLINE).await {
+        match self.together(&bound, commands, &watched.versions, end, self.until_deadline()).await {
             Err(Error::ClusterChanged) if watched.clerk.is_some() => Ok(None),
             replies => replies,
         }
@@ -242,7 +256,7 @@ mod tests {
         // The turn comes before the first read, so the server need not answer.
         let server = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let clerk = Clerk::connect(&[server.local_addr().unwrap()], &Default::default()).unwrap();
-        let store = Store::new(&clerk, Database::all(&[]).unwrap().remove(0), None);
+        let store = Store::new(&clerk, Database::all(&[]).unwrap().remove(0), None, DEADLINE);
         let increments = [(); 2].map(|()| Command::of(vec!["INCR".into(), "n".into()]).unwrap());
         let _taken = store.turns[crc32fast::hash(b"n") as usize % TURNS].lock().await;
         let end = Instant::now() + DEADLINE;

@@ -56,7 +56,8 @@ async fn a_second_restore_from_one_source_is_a_gap_a_reload_and_a_lost_lock() {
     let mut watch = map.watch(Keys::prefix("k/"), None).await.unwrap();
     let mut strict = batch.watch(Keys::prefix("k/"), None).await.unwrap();
     let mut follower = map.mirror(Keys::prefix("k/")).await.unwrap();
-    let anywhere = raftmap::redis::Options::new(([127, 0, 0, 1], 0).into());
+    let mut anywhere = raftmap::redis::Options::new(([127, 0, 0, 1], 0).into());
+    anywhere.deadline = DEADLINE;
     let listener = raftmap::redis::listen(&map, &anywhere).await.unwrap();
     let mut client = BufReader::new(TcpStream::connect(listener.address()).unwrap());
     assert_eq!(redis(&mut client, &["WATCH", "k/both"]), "+OK");

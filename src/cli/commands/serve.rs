@@ -172,6 +172,9 @@ pub(crate) struct Args {
     /// For tests: count the waits for bootstrap and replacement in this unit, not in maximum election timeouts
     #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive)]
     wait_unit: Option<Duration>,
+    /// For tests: the time for a Redis command
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration::parse_positive)]
+    redis_deadline: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -228,6 +231,7 @@ impl Args {
         (options.tls, options.password_file) = (self.redis_tls.clone(), self.redis_password_file.clone());
         (options.prefixes, options.advertise) = (self.redis_prefix.clone(), self.redis_advertise.clone());
         options.scripts = !self.redis_no_scripts;
+        options.deadline = self.redis_deadline.unwrap_or(options.deadline);
         options.validate().map_err(|error| Failure::usage(chain(&error)))?;
         Ok(Some(options))
     }

@@ -33,8 +33,6 @@ use crate::Error;
 
 /// The most scripts that run at once, each on a thread of Tokio's blocking pool. Others wait until their deadline.
 const RUNNING_MAX: usize = 4;
-/// The time for one evaluation of all scripts of a transaction.
-const TIME_MAX: Duration = Duration::from_millis(500);
 /// The longest script. Compilation cannot be interrupted, and its time can grow with the square of the length.
 const SOURCE_BYTES_MAX: usize = 64 << 10;
 
@@ -42,12 +40,18 @@ const SOURCE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct Scripts {
     cache: Cache,
     running: Arc<Semaphore>,
+    /// The time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's.
+    time_max: Duration,
 }
 
 impl Scripts {
     /// `None` if scripts are turned off.
     pub(super) fn new(options: &Options) -> Option<Self> {
-        options.scripts.then(|| Self { cache: Cache::default(), running: Semaphore::new(RUNNING_MAX).into() })
+        options.scripts.then(|| Self {
+            cache: Cache::default(),
+            running: Semaphore::new(RUNNING_MAX).into(),
+            time_max: options.deadline / 3,
+        })
     }
 
     /// Evaluates commands of which some are scripts, off the runtime's worker threads.
@@ -60,7 +64,7 @@ impl Scripts {
         let evaluated = async {
             let permit = self.running.clone().acquire_owned().await;
             let thread = tokio::task::spawn_blocking(move || {
-                let (_permit, end) = (permit, std::time::Instant::now() + TIME_MAX);
+                let (_permit, end) = (permit, std::time::Instant::now() + self.time_max);
                 let replies = commands.iter().map(|command| self.run(&mut draft, command, end));
                 replies.collect::<crate::Result<_>>().map(|replies| (draft, replies))
             });
@@ -78,7 +82,8 @@ impl Scripts {
         };
         if std::time::Instant::now() > end {
             return Err(Error::TooLarge(format!(
-                "a script was stopped after {TIME_MAX:?}, and changed nothing"
+                "a script was stopped after {:?}, and changed nothing",
+                self.time_max
             )));
         }
         draft.charge(0).map(|()| outcome.into())

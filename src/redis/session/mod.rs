@@ -15,7 +15,7 @@ use super::commands::{Command, Kind};
 use super::events::Subscriptions;
 use super::resp::{OK, Outcome, Refusal, Reply, Version, number, refusal};
 use super::sentinel::{Endpoint, sentinel};
-use super::store::{DEADLINE, Store, Watched};
+use super::store::{Store, Watched};
 use super::{Server, keyspace, server_info};
 
 /// The size limit of one command, and of all commands queued by `MULTI`.
@@ -66,7 +66,7 @@ impl Session {
             watched: Watched::default(),
             multi: None,
             singly: VecDeque::new(),
-            end: Instant::now() + DEADLINE,
+            end: Instant::now() + server.stores[0].deadline,
             late_until: None,
             subscriptions: Subscriptions::new(server.stores[0].database.audience.clone()),
             output: BytesMut::new(),
@@ -101,7 +101,7 @@ impl Session {
                 self.reply(Reply::Error(refusal));
             }
         }
-        self.end = Instant::now() + DEADLINE;
+        self.end = Instant::now() + self.store().deadline;
     }
 
     /// Returns the command if it is to run now, or `None` if `MULTI` queued it.

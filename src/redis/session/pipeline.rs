@@ -27,7 +27,7 @@ impl Session {
     pub(in crate::redis) async fn take(&mut self, parser: &mut Parser, input: &mut BytesMut) -> bool {
         let (mut gathered, replied) = (Vec::new(), self.output.len());
         let begun = Instant::now();
-        self.end = begun + DEADLINE;
+        self.end = begun + self.store().deadline;
         while self.is_open() {
             if begun.elapsed() > TURN && gathered.is_empty() || self.output.len() > replied + TURN_BYTES {
                 return true;
@@ -93,7 +93,7 @@ impl Session {
         };
         let Some(replies) = replies else { return self.singly.extend(commands.into_iter().map(Ok)) };
         self.reply_all(replies);
-        self.end = Instant::now() + DEADLINE;
+        self.end = Instant::now() + self.store().deadline;
     }
 
     fn is_nearly_over(&self) -> bool {

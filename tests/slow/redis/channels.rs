@@ -1,10 +1,10 @@
 //! `PUBLISH`.
 
-use super::{connect, start, start_three};
+use super::{PATIENT, connect, start, start_three};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_reach_the_subscribers_of_every_member_in_order() {
-    let (_cluster, ports, _data) = start_three().await;
+    let (_cluster, ports) = start_three(&PATIENT).await;
     let [mut near, mut far, mut by_pattern] = ports.each_ref().map(|port| connect(port));
     near.check("SUBSCRIBE news", "*3 $9 subscribe $4 news :1");
     far.check("SUBSCRIBE news", "*3 $9 subscribe $4 news :1");

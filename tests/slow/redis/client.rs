@@ -3,39 +3,33 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
-use tempfile::TempDir;
-
-use support::{Alone, Cluster, DEADLINE, Running, eventually_blocking, free_address, raftmap};
+use support::{Alone, Cluster, DEADLINE, TIMEOUT, eventually_blocking};
 
 pub(crate) const SPEAKS: &str = "speaks the Redis protocol on 127.0.0.1:";
 
-/// A directory whose syncs take no time, where the system has one.
-pub(crate) fn in_memory() -> TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
+const LISTEN: [&str; 2] = ["--redis", "127.0.0.1:0"];
+/// Without these flags a command has 1.5 s, and its scripts 500 ms.
+pub(crate) const PATIENT: [&str; 2] = ["--redis-deadline", TIMEOUT];
+
+/// A patient node, and its port.
+pub(crate) fn start(more: &[&str]) -> (Alone, String) {
+    start_with(&[&PATIENT, more].concat())
 }
 
-/// Small log segments, because a container has little shared memory.
-const FLAGS: [&str; 4] = ["--redis", "127.0.0.1:0", "--max-raft-state", "8MiB"];
-
-/// A node, and its port.
-pub(crate) fn start(more: &[&str]) -> (Alone, String) {
-    let (dir, address) = (in_memory(), free_address().to_string());
-    let mut serve = raftmap(&["serve", "--id", "1", "--listen", &address, "--dir", "data"]);
-    let node = Running::start(serve.args(FLAGS).args(more).current_dir(&dir));
-    let (port, alone) = (node.says(SPEAKS), Alone { node, address, dir });
+pub(crate) fn start_with(flags: &[&str]) -> (Alone, String) {
+    let alone = Alone::start(&[&LISTEN, flags].concat());
+    let port = alone.node.says(SPEAKS);
     alone.call(&["touch", "ready", "--for", "1s"]).code(1);
     (alone, port)
 }
 
-/// Three nodes whose key `n` is 0, their ports, and their data.
-pub(crate) async fn start_three() -> (Cluster, [String; 3], [TempDir; 3]) {
-    let (mut cluster, data) = (Cluster::prepare(3, &FLAGS), [(); 3].map(|()| in_memory()));
-    (1..).zip(&data).for_each(|(id, dir)| std::os::unix::fs::symlink(dir, cluster.node_dir(id)).unwrap());
-    cluster.spawn_all().await;
+/// Three nodes whose key `n` is 0, and their ports.
+pub(crate) async fn start_three(flags: &[&str]) -> (Cluster, [String; 3]) {
+    let cluster = Cluster::start(&[&LISTEN, flags].concat()).await;
     cluster.call(&["add", "n", "0"]).code(0);
     let port = |id| Some(cluster.log(id).split_once(SPEAKS)?.1.split_once('\n')?.0.to_owned());
     let ports = [1, 2, 3].map(|id| eventually_blocking("the port", || port(id)));
-    (cluster, ports, data)
+    (cluster, ports)
 }
 
 /// A client for each port sends `lines`, which increment `n`, until `times` of its replies contain `success`. No

@@ -1,7 +1,4 @@
 //! `serve --redis`: bare bytes here, and a real Redis server and real clients in `tools`.
-//!
-//! The listener gives each command 1.5 s, which a few syncs on a busy disk exceed. These nodes therefore keep their data in
-//! memory. `tests/timed` has the tests that need a quick machine.
 
 mod channels;
 mod client;
@@ -12,7 +9,7 @@ mod tools;
 
 use std::io::{Read, Write};
 
-use self::client::{Client, SPEAKS, connect, in_memory, start, start_three};
+use self::client::{Client, PATIENT, SPEAKS, connect, start, start_three};
 use super::process::after;
 use support::{Ended, Running, TIMEOUT, raftmap};
 
@@ -60,7 +57,7 @@ fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
 /// jedis#3187, go-redis#1121: clients send again what is not answered in time.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_serves_one_map_and_answers_without_a_majority() {
-    let (mut cluster, ports, _data) = start_three().await;
+    let (mut cluster, ports) = start_three(&[]).await;
     client::all_count(&cluster, &ports, "MULTI\nINCR n\nEXPIRE n 9000\nEXEC", "*2 :", 10);
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
     let mut client = connect(&ports[0]);
@@ -139,11 +136,11 @@ fn a_client_that_reads_gets_more_replies_to_one_pipeline_than_may_wait() {
 
 #[test]
 fn connections_without_the_password_keep_neither_the_log_nor_a_client_out() {
-    let dir = in_memory();
+    let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("password"), "sesame \n").unwrap();
     let address = support::free_address().to_string();
     let mut serve = raftmap(&["serve", "--listen", &address, "--dir", "data", "--max-raft-state", "256KiB"]);
-    serve.args(["--redis", "127.0.0.1:0", "--redis-password-file", "password"]);
+    serve.args(["--redis", "127.0.0.1:0", "--redis-password-file", "password"]).args(PATIENT);
     let node = Running::start(after("ulimit -n 128", &serve).current_dir(&dir));
     let port = node.says(SPEAKS);
     let mut early = connect(&port);

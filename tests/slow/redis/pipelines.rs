@@ -1,6 +1,6 @@
 //! The writes of a pipeline share commits.
 
-use super::client::{all_count, connect, start, start_three};
+use super::client::{PATIENT, all_count, connect, start, start_three};
 
 #[test]
 fn every_kind_of_write_shares_a_log_entry() {
@@ -24,6 +24,6 @@ fn every_kind_of_write_shares_a_log_entry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_increments_of_one_key_on_every_member_all_count() {
-    let (cluster, ports, _data) = start_three().await;
+    let (cluster, ports) = start_three(&PATIENT).await;
     all_count(&cluster, &ports, &["INCR n"; 10].join("\n"), " :", 100);
 }

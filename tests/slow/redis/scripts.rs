@@ -1,10 +1,12 @@
 //! Scripts: atomicity over members, and the limits of the sandbox. `tools` compares their replies with a real server's.
 
-use super::client::{all_count, connect, start, start_three};
+use support::eventually_blocking;
+
+use super::client::{PATIENT, all_count, connect, start, start_three, start_with};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_script_that_reads_and_writes_loses_no_update_on_any_member() {
-    let (cluster, ports, _data) = start_three().await;
+    let (cluster, ports) = start_three(&PATIENT).await;
     let add = r#"EVAL "return redis.call('set', KEYS[1], redis.call('get', KEYS[1]) + 1)" 1 n"#;
     all_count(&cluster, &[ports.clone(), ports].concat(), add, "+OK", 10);
 }
@@ -16,32 +18,13 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
     let mut check = |script: &str, says: &str| {
         let script = format!("redis.call('set', 'k', 1) redis.call('publish', 'c', 1) {script}");
         let reply = client.call(&["EVAL", &script, "0"]);
-        // On a busy machine, the limit on time may come before any other.
-        let is_late =
-            reply.contains("stopped after 500ms") || reply.contains("no time was left for the script");
-        assert!(
-            reply.starts_with("-ERR") && reply.contains(says) || reply.starts_with('-') && is_late,
-            "{script}: {reply}"
-        );
+        assert!(reply.starts_with("-ERR") && reply.contains(says), "{script}: {reply}");
         assert_eq!(client.ask("EXISTS k"), ":0", "{script}");
     };
     check("error('mine')", "mine");
     check("redis.call('lpush', 'l', 1)", "raftmap holds strings");
     check("redis.call('flushall')", "inside a script");
     check("redis.call('eval', 'return 1', 0)", "inside a script");
-    for endless in [
-        "while true do end",
-        "while true do pcall(function() while true do end end) end",
-        "while true do xpcall(function() while true do end end, function() while true do end end) end",
-        "('a'):rep(50):find(('a*'):rep(50) .. 'b')",
-        "local s = ('a'):rep(2^20) s:find(('a'):rep(2^19) .. 'b', 1, true)",
-        "while true do (''):rep(2^29) end",
-        "table.insert({}, -2^29, 1)",
-        "local s, t = ('a'):rep(2^18), {} for n = 1, 1e5 do t[n] = s end table.sort(t)",
-        "local s = ('a'):rep(2^16) while true do s:upper() end",
-    ] {
-        check(&format!("do {endless} end"), "was stopped after");
-    }
     check("local s = 'x' while true do s = s .. s end", "32 MiB of memory");
     check("local t = {} for n = 1, 1e6 do t[n] = ('x'):rep(999) .. n end", "32 MiB of memory");
     check("local function f() return 1 + f() end f()", "stack overflow");
@@ -56,6 +39,31 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
     check("local s = ('x'):rep(1e6) for n = 1, 99 do redis.call('set', s, '') end", "16 MiB");
     check("for n = 1, 2000 do redis.call('set', n, '') end", "over the limit of 1024");
     check(&" ".repeat(70_000), "64 KiB");
+}
+
+#[test]
+fn an_endless_script_is_stopped_and_changes_nothing() {
+    let (alone, port) = start_with(&[]);
+    let mut client = connect(&port);
+    for endless in [
+        "while true do end",
+        "while true do pcall(function() while true do end end) end",
+        "while true do xpcall(function() while true do end end, function() while true do end end) end",
+        "('a'):rep(50):find(('a*'):rep(50) .. 'b')",
+        "local s = ('a'):rep(2^20) s:find(('a'):rep(2^19) .. 'b', 1, true)",
+        "while true do (''):rep(2^29) end",
+        "table.insert({}, -2^29, 1)",
+        "local s, t = ('a'):rep(2^18), {} for n = 1, 1e5 do t[n] = s end table.sort(t)",
+        "local s = ('a'):rep(2^16) while true do s:upper() end",
+    ] {
+        // A stalled machine may reach the command's deadline first. A script that went on would always reach it.
+        eventually_blocking(endless, || {
+            let reply = client.call(&["EVAL", &format!("redis.call('set', 'k', 1) {endless}"), "0"]);
+            assert!(reply.starts_with('-'), "{endless}: {reply}");
+            if reply.contains("stopped after 500ms") { Ok(()) } else { Err(reply) }
+        });
+    }
+    alone.call(&["get", "k"]).code(1);
 }
 
 #[test]

@@ -15,7 +15,7 @@ async fn most_commands_on_a_hot_key_succeed() {
         (&["INCR n"; 10].join("\n"), " :", 100),
         (script, "+OK", 20),
     ] {
-        let (cluster, ports, _data) = start_three().await;
+        let (cluster, ports) = start_three(&[]).await;
         let ports = [ports.clone(), ports].concat();
         let refused = all_count(&cluster, &ports, lines, success, times);
         assert!(2 * refused < ports.len() * times, "{refused} refusals of {lines}");
@@ -25,7 +25,7 @@ async fn most_commands_on_a_hot_key_succeed() {
 /// The pipeline is more than one read's worth of commands.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_only_the_first_command_of_a_pipeline_waits() {
-    let (mut cluster, ports, _data) = start_three().await;
+    let (mut cluster, ports) = start_three(&[]).await;
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
     let pipeline = "GET n\nDBSIZE\nMULTI\nINCR n\nEXEC\nECHO x\n".repeat(500);
     let replies = within(3, || connect(&ports[0]).ask(pipeline.trim_end()));
