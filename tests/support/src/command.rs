@@ -16,7 +16,7 @@ pub fn raftmap(args: &[&str]) -> Command {
 
 /// Runs it to its end.
 pub fn run(args: &[&str]) -> Ended {
-    Ended::of(raftmap(args).output().unwrap())
+    Program::current().run(args)
 }
 
 /// A command's end.

@@ -28,7 +28,7 @@ pub use self::load::Load;
 pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
 pub use self::operator::{ALL, Gate, Init, PAST_BOOTSTRAP, files};
 pub use self::ports::{free_address, free_addresses};
-pub use self::processes::{Cluster, SHORT_WAITS, copy_dir};
+pub use self::processes::{Cluster, Identities, Layout, SHORT_WAITS, copy_dir};
 pub use self::program::Program;
 pub use self::running::{Alone, Running};
 pub use self::wait::{

@@ -11,7 +11,7 @@ use raftmap::{Clerk, ConnectOptions, NodeStatus};
 use tempfile::TempDir;
 
 use crate::nodes::at_one_index;
-use crate::{DEADLINE, Ended, TIMEOUT, TIMING, eventually, free_addresses, raftmap, run};
+use crate::{DEADLINE, Ended, Program, TIMEOUT, TIMING, eventually, free_addresses, raftmap, run};
 
 /// Flags of `serve` for [`WAIT_UNIT`](crate::WAIT_UNIT).
 pub const SHORT_WAITS: [&str; 2] = ["--wait-unit", "200ms"];
@@ -19,11 +19,32 @@ pub const SHORT_WAITS: [&str; 2] = ["--wait-unit", "200ms"];
 /// One attempt to reach a node that may not be listening yet.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(1);
 
+/// Where a cluster's data directories and identities are.
+pub struct Layout {
+    /// Holds `node-ID` for each node.
+    pub data: PathBuf,
+    pub nodes: Identities,
+    pub client: PathBuf,
+}
+
+pub enum Identities {
+    /// Certificates from `raftmap cert`. A node's directory is this path, followed by its id.
+    Issued(PathBuf),
+    /// The development identity in this directory.
+    Development(PathBuf),
+}
+
 pub struct Cluster {
+    /// Holds the logs. After [`prepare`](Self::prepare), it also holds the data directories and identities.
     pub dir: TempDir,
+    layout: Layout,
     pub addresses: BTreeMap<u64, SocketAddr>,
     /// Who begins the cluster; the others join it. With nobody, each has `--join` with the addresses of all.
     pub founders: Vec<u64>,
+    /// The nodes that join with `--learner`.
+    pub learners: Vec<u64>,
+    /// The program of a node, where that may be a release's.
+    pub programs: BTreeMap<u64, Program>,
     /// Where a node is to look for another one, where that is not its address.
     pub roads: BTreeMap<(u64, u64), SocketAddr>,
     /// Passed to each `serve`.
@@ -50,15 +71,30 @@ impl Cluster {
         }
         run(&["cert", "client", "--cluster", &path("authority"), "--name", "test", "--out", &path("client")])
             .code(0);
-        let addresses = free_addresses(nodes);
-        let founders = (1..=nodes).collect();
+        let identities = Identities::Issued(path("identity-").into());
+        let layout = Layout { data: dir.path().into(), nodes: identities, client: path("client").into() };
+        Self::new(dir, layout, free_addresses(nodes), more)
+    }
+
+    /// Nodes that do not run yet, on files that the caller owns.
+    pub fn with_layout(layout: Layout, addresses: BTreeMap<u64, SocketAddr>, more: &[&str]) -> Self {
+        Self::new(tempfile::tempdir().unwrap(), layout, addresses, more)
+    }
+
+    fn new(dir: TempDir, layout: Layout, addresses: BTreeMap<u64, SocketAddr>, more: &[&str]) -> Self {
+        let founders = addresses.keys().copied().collect();
         let more = more.iter().map(|argument| (*argument).to_owned()).collect();
-        Self { dir, addresses, founders, roads: BTreeMap::new(), more, children: BTreeMap::new() }
+        let (learners, programs, roads, children) = Default::default();
+        Self { dir, layout, addresses, founders, learners, programs, roads, more, children }
+    }
+
+    pub fn ids(&self) -> Vec<u64> {
+        self.addresses.keys().copied().collect()
     }
 
     /// Starts all of them and waits until they serve.
     pub async fn spawn_all(&mut self) {
-        for id in self.addresses.keys().copied().collect::<Vec<_>>() {
+        for id in self.ids() {
             self.spawn(id);
         }
         self.wait_all_applied().await;
@@ -66,11 +102,7 @@ impl Cluster {
 
     /// The nodes that command lines and clients name.
     fn named(&self) -> Vec<u64> {
-        if self.founders.is_empty() {
-            self.addresses.keys().copied().collect()
-        } else {
-            self.founders.clone()
-        }
+        if self.founders.is_empty() { self.ids() } else { self.founders.clone() }
     }
 
     pub fn road(&self, from: u64, to: u64) -> SocketAddr {
@@ -78,7 +110,7 @@ impl Cluster {
     }
 
     pub fn node_dir(&self, id: u64) -> PathBuf {
-        self.dir.path().join(format!("node-{id}"))
+        self.layout.data.join(format!("node-{id}"))
     }
 
     /// `serve` for a node, not yet running.
@@ -90,21 +122,32 @@ impl Cluster {
     pub fn serve_from(&self, id: u64, dir: &Path, listen: SocketAddr) -> Command {
         let peers: Vec<String> =
             self.founders.iter().map(|other| format!("{other}={}", self.road(id, *other))).collect();
-        let mut command = raftmap(&["serve", "--exit-with-stdin", "--id", &id.to_string()]);
+        let program = self.programs.get(&id).cloned().unwrap_or_else(Program::current);
+        let mut command = program.command();
+        command.args(["serve", "--exit-with-stdin", "--id", &id.to_string()]);
         command.arg("--dir").arg(dir).args(["--listen", &listen.to_string()]);
         if self.founders.contains(&id) {
             command.args(["--peers", &peers.join(",")]);
         } else {
             let join: Vec<String> =
                 self.named().iter().map(|other| self.road(id, *other).to_string()).collect();
-            command.args(["--join", &join.join(",")]);
+            command
+                .args(["--join", &join.join(",")])
+                .args(self.learners.contains(&id).then_some("--learner"));
         }
-        // Variables, so that a test's own flags take precedence.
-        command.env("RAFTMAP_ELECTION_MIN", format!("{}ms", TIMING.election_min.as_millis()));
-        command.env("RAFTMAP_ELECTION_MAX", format!("{}ms", TIMING.election_max.as_millis()));
-        command.args(&self.more);
-        command.arg("--identity").arg(self.dir.path().join(format!("identity-{id}")));
-        command.stdin(Stdio::piped());
+        let [min, max] =
+            [TIMING.election_min, TIMING.election_max].map(|time| format!("{}ms", time.as_millis()));
+        if program == Program::current() {
+            // Variables, so that a test's own flags take precedence. Releases before 0.3.0 ignore them.
+            command.env("RAFTMAP_ELECTION_MIN", min).env("RAFTMAP_ELECTION_MAX", max);
+        } else {
+            command.args(["--election-min", &min, "--election-max", &max]);
+        }
+        command.args(&self.more).stdin(Stdio::piped());
+        match &self.layout.nodes {
+            Identities::Issued(prefix) => command.arg("--identity").arg(format!("{}{id}", prefix.display())),
+            Identities::Development(dir) => command.env("RAFTMAP_DEV_DIR", dir),
+        };
         command
     }
 
@@ -114,9 +157,20 @@ impl Cluster {
 
     /// With arguments of its own.
     pub fn spawn_with(&mut self, id: u64, more: &[&str]) {
+        self.spawn_command(id, self.serve(id).args(more));
+    }
+
+    /// The node runs `program`, also after later restarts.
+    pub fn spawn_as(&mut self, id: u64, program: &Program, more: &[&str]) {
+        self.programs.insert(id, program.clone());
+        self.spawn_with(id, more);
+    }
+
+    /// Starts a command that [`serve`](Self::serve) returned, after the caller has changed it.
+    pub fn spawn_command(&mut self, id: u64, serve: &mut Command) {
         let log = self.dir.path().join(format!("node-{id}.log"));
         let log = OpenOptions::new().create(true).append(true).open(log).unwrap();
-        let child = self.serve(id).args(more).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        let child = serve.stdout(Stdio::null()).stderr(log).spawn().unwrap();
         assert!(self.children.insert(id, child).is_none(), "node {id} runs already");
     }
 
@@ -162,7 +216,7 @@ impl Cluster {
     }
 
     pub fn options(&self) -> ConnectOptions {
-        ConnectOptions { identity: Some(self.dir.path().join("client")) }
+        ConnectOptions { identity: Some(self.layout.client.clone()) }
     }
 
     pub fn clerk(&self) -> Clerk {
@@ -177,9 +231,23 @@ impl Cluster {
 
     /// The arguments that reach it.
     pub fn reach(&self) -> [String; 4] {
-        let servers: Vec<String> = self.addresses.values().map(ToString::to_string).collect();
-        let identity = self.dir.path().join("client").display().to_string();
-        ["--servers".into(), servers.join(","), "--identity".into(), identity]
+        ["--servers".into(), self.servers(), "--identity".into(), self.layout.client.display().to_string()]
+    }
+
+    /// The value of `--servers`.
+    pub fn servers(&self) -> String {
+        Vec::from_iter(self.addresses.values().map(ToString::to_string)).join(",")
+    }
+
+    /// A command of `program` that reaches this cluster as an operator, with node 1's identity. It has no arguments yet.
+    pub fn operator_command(&self, program: &Program) -> Command {
+        let mut command = program.command();
+        command.env("RAFTMAP_SERVERS", self.servers());
+        match &self.layout.nodes {
+            Identities::Issued(prefix) => command.env("RAFTMAP_IDENTITY", format!("{}1", prefix.display())),
+            Identities::Development(dir) => command.env("RAFTMAP_DEV_DIR", dir),
+        };
+        command
     }
 
     /// A client's command on this cluster, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
@@ -243,7 +311,8 @@ impl Cluster {
     }
 
     pub fn logs(&self) -> String {
-        (1..=self.addresses.len())
+        self.addresses
+            .keys()
             .map(|id| fs::read_to_string(self.dir.path().join(format!("node-{id}.log"))).unwrap_or_default())
             .collect::<Vec<_>>()
             .join("\n")

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-#[derive(Clone, Debug)]
+use crate::Ended;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program(PathBuf);
 
 impl Program {
@@ -42,6 +44,11 @@ impl Program {
             .env("XDG_STATE_HOME", scratch.join("state"));
         command.env("RAFTMAP_ADDRESS", "127.0.0.1:0").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
         command
+    }
+
+    /// Runs the program to its end.
+    pub fn run(&self, args: &[&str]) -> Ended {
+        Ended::of(self.command().args(args).output().unwrap())
     }
 
     /// Cargo's build directory.
