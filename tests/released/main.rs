@@ -1,12 +1,13 @@
-//! Compatibility with the releases 0.1.0 (commit 095f30b) and 0.2.0 (commit f761a9e): what they stored opens whole, and
-//! programs written against them keep compiling and working. The rolling upgrades are a test target of their own, `upgrades.rs`.
+//! Compatibility with the releases 0.1.0 (commit 095f30b), 0.2.0 (f761a9e) and 0.3.0 (c817ea6e): what they stored opens whole,
+//! and programs written against them keep compiling and working. The rolling upgrades are a test target of their own,
+//! `upgrades.rs`.
 //!
 //! | file       | its job                                                   |
 //! |------------|-----------------------------------------------------------|
 //! | `stored`   | what each release stored, opened by this build            |
 //! | `face`     | programs that use everything that each release had public |
 //! | `fixtures` | the files that the releases wrote                         |
-//! | `cluster`  | nodes of any build, as processes                          |
+//! | `operate`  | steps on a cluster of any build                           |
 
 #![allow(
     clippy::unwrap_used,
@@ -15,7 +16,8 @@
     reason = "a test that cannot go on has failed"
 )]
 
-mod cluster;
 mod face;
+#[allow(dead_code, reason = "the suite `upgrades` uses the rest")]
 mod fixtures;
+mod operate;
 mod stored;

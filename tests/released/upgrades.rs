@@ -9,7 +9,8 @@
 //! | `rolling`  | members and clients of two builds in one cluster |
 //! | `client`   | the workloads of those clients                   |
 //! | `fixtures` | the data directories that the clusters start on  |
-//! | `cluster`  | nodes of any build, as processes                 |
+//! | `operate`  | steps on a cluster of any build                  |
+//! | `release`  | finds the releases' programs                     |
 
 #![allow(
     clippy::unwrap_used,
@@ -19,28 +20,35 @@
 )]
 
 mod client;
-mod cluster;
 #[allow(dead_code, reason = "the suite `released` uses the rest")]
 mod fixtures;
+mod operate;
+mod release;
 mod rolling;
 
-/// The making of 0.2.0's fixture, which is too slow for the suite `released`.
+/// The making of the fixtures, which is too slow for the suite `released`.
 mod stored {
     mod asker;
     mod steps;
+    mod v0_1 {
+        mod make;
+    }
     mod v0_2 {
         mod make;
     }
+    mod v0_3 {
+        mod make;
+    }
 
-    use super::{cluster, fixtures};
+    use super::{fixtures, operate, release};
 }
 
-/// The part of 0.2.0's program that is too slow for the suite `released`.
+/// The part of the releases' programs that is too slow for the suite `released`.
 mod face {
+    mod json;
     mod v0_2 {
-        mod json;
         mod torture;
 
-        use super::super::cluster;
+        use super::json;
     }
 }

@@ -1,6 +1,9 @@
 //! The clients that load a cluster during an upgrade. Each release's workload runs twice: in the test's process with this
 //! build's library, and in `program.rs` with the library of that release.
+//!
+//! The files of this folder are compiled against the releases, without the support crate.
 
 pub(crate) mod v0_1;
 pub(crate) mod v0_2;
+pub(crate) mod v0_3;
 mod writes;

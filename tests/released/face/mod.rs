@@ -1,6 +1,13 @@
 //! One program for each release, written against its public API. A release's program holds what the earlier ones do not.
 
+#[macro_use]
+mod signatures;
+
+mod commands;
+mod json;
+mod resp;
 mod v0_1;
 mod v0_2;
+mod v0_3;
 
-use super::{cluster, fixtures};
+use super::{fixtures, operate};

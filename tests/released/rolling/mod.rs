@@ -1,8 +1,8 @@
 //! Rolling upgrades from each release.
 
-mod release;
 mod upgrade;
 mod v0_1;
 mod v0_2;
+mod v0_3;
 
-use super::{client, cluster, fixtures};
+use super::{client, fixtures, operate, release};

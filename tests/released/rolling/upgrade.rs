@@ -1,26 +1,24 @@
 //! A cluster whose members change builds one at a time, while clients of both builds write. Every acknowledged write must be
 //! there exactly once, each build must lead the other, and all replicas must end up equal.
 
-use std::collections::BTreeMap;
 use std::io::Read;
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
 
 use raftmap::{Clerk, Error, Scan};
+use support::{Cluster, Ended, Program, SHORT_WAITS, TIMEOUT, TIMING, eventually, finishes, pause};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::cluster::{Cluster, PATIENCE, Program};
+use super::operate::{members, settle, start_all, stop, stop_all, wipe};
 use super::release::Release;
-
-/// A node with these settings starts an election well before nodes with the default ones.
-const EAGER: &[&str] = &["--heartbeat", "40ms", "--election-min", "160ms", "--election-max", "170ms"];
 
 pub(super) struct Upgrade {
     pub(super) cluster: Cluster,
+    release: Release,
     old: Program,
-    /// What each member runs.
-    programs: BTreeMap<u64, Program>,
+    /// The member that runs this build with the release's `--max-protocol`. Without one, a downgrade is possible only within a
+    /// minute after the last member was upgraded.
+    pub(super) limited: Option<u64>,
     old_clients: Vec<Child>,
     new_clients: Vec<(oneshot::Sender<()>, Appending)>,
 }
@@ -39,60 +37,82 @@ impl Upgrade {
         workload: fn(Clerk, String, oneshot::Receiver<()>) -> F,
     ) -> Self {
         let old = release.server();
-        cluster.start_all(&old);
-        cluster.settle().await;
+        start_all(&mut cluster, &old, &[]).await;
         let old_clients = (0..CLIENTS).map(|number| {
-            let mut command = release.client().command();
-            command.arg(cluster.identity()).arg(format!("old-{number}"));
-            command.args(cluster.addresses().iter().map(ToString::to_string));
+            let mut command = release.program("client").command();
+            command.arg(cluster.options().identity.unwrap()).arg(format!("old-{number}"));
+            command.args(cluster.addresses.values().map(ToString::to_string));
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()
         });
         let old_clients = old_clients.collect();
         let new_clients = (0..CLIENTS).map(|number| {
             let (end, ended) = oneshot::channel();
-            let clerk = Clerk::connect(&cluster.addresses(), &cluster.options()).unwrap();
+            let clerk = cluster.clerk();
             (end, tokio::spawn(workload(clerk, format!("new-{number}"), ended)))
         });
         let new_clients = new_clients.collect();
-        let programs = cluster.ids().map(|id| (id, old.clone())).collect();
-        Self { cluster, old, programs, old_clients, new_clients }
+        Self { cluster, release, old, limited: None, old_clients, new_clients }
     }
 
-    /// Lets a member run `program` from now on, and lead. It is away for so long that it needs a snapshot of another one.
+    /// Starts a member with `program`.
+    pub(super) fn start(&mut self, id: u64, program: &Program) {
+        let (mut flags, protocol) = (Vec::new(), self.release.protocol.to_string());
+        if *program != self.old {
+            flags.extend(SHORT_WAITS);
+            if self.limited == Some(id) {
+                flags.extend(["--max-protocol", &protocol]);
+            }
+        }
+        self.cluster.spawn_as(id, program, &flags);
+    }
+
+    /// Lets a member run `program` from now on, and a voter lead. The member is away for so long that it needs a snapshot.
     pub(super) async fn change(&mut self, id: u64, program: &Program) {
         // In good order or not.
         if id == 2 {
-            self.cluster.kill(id)
+            self.cluster.kill(id);
         } else {
-            self.cluster.stop(id)
+            stop(&mut self.cluster, id).await;
         }
         let clerk = self.cluster.clerk();
         for round in 0..30 {
             clerk.put(format!("large/{}", round % 5), vec![0; 3 << 10]).await.unwrap();
         }
-        self.programs.insert(id, program.clone());
-        self.cluster.start_with(id, program, EAGER);
-        let begun = Instant::now();
-        loop {
-            let leader = self.cluster.settle().await;
-            if leader == id {
-                break;
-            }
-            assert!(begun.elapsed() < PATIENCE, "node {id} does not lead\n{}", self.cluster.logs());
-            self.cluster.kill(leader);
-            // Until another one leads.
-            tokio::time::sleep(Duration::from_millis(500)).await;
-            self.cluster.start(leader, &self.programs[&leader]);
+        self.start(id, program);
+        settle(&self.cluster).await;
+        if !self.cluster.learners.contains(&id) {
+            self.elect(id).await;
         }
         self.all_go_on().await;
     }
 
-    /// Replaces a member by an empty data directory under `program`, and waits until that votes.
+    /// Kills the leader at a moment when only `id` can succeed it, because the third voter lacks a committed entry. That needs
+    /// no leadership transfer, which 0.1.0 lacks, and no race of election timeouts.
+    async fn elect(&mut self, id: u64) {
+        let leader = self.cluster.leader().await;
+        if leader == id {
+            return;
+        }
+        let is_third = |other: &u64| ![id, leader].contains(other) && !self.cluster.learners.contains(other);
+        let third = self.cluster.ids().into_iter().find(is_third).unwrap();
+        stop(&mut self.cluster, third).await;
+        self.cluster.clerk().put("elected", id.to_string()).await.unwrap();
+        self.cluster.kill(leader);
+        for restarted in [third, leader] {
+            self.start(restarted, &self.cluster.programs[&restarted].clone());
+            settle(&self.cluster).await;
+        }
+    }
+
+    /// Replaces a member by an empty data directory under `program`, and waits until that has the member's role.
     pub(super) async fn replace(&mut self, id: u64, program: &Program) {
-        self.cluster.wipe(id);
-        self.programs.insert(id, program.clone());
-        self.cluster.start(id, program);
-        self.cluster.voters().await;
+        wipe(&mut self.cluster, id);
+        self.start(id, program);
+        if self.cluster.programs[&self.cluster.leader().await] == self.old {
+            // A release has no setting that shortens its wait for the old data directory.
+            pause(20 * TIMING.election_max).await;
+        }
+        members(&self.cluster).await;
         self.all_go_on().await;
     }
 
@@ -100,39 +120,33 @@ impl Upgrade {
     pub(super) async fn all_go_on(&self) {
         let clerk = self.cluster.clerk();
         for key in keys() {
-            let (before, begun) = (appended(&clerk, &key).await, Instant::now());
-            while appended(&clerk, &key).await == before {
-                assert!(begun.elapsed() < PATIENCE, "{key} stands still\n{}", self.cluster.logs());
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
+            let before = appended(&clerk, &key).await;
+            eventually(&format!("an append of {key}"), async || appended(&clerk, &key).await != before).await;
         }
         self.concurrent_writes_count_once(&clerk).await;
-        let (servers, identity) = (self.cluster.servers(), self.cluster.identity().display().to_string());
-        for (program, is_released) in [(&self.old, true), (&Program::new(), false)] {
-            for call in [["put", "color", "red"].as_slice(), &["get", "color"], &["status"], &["scan", "lar"]]
-            {
-                let args = ["--servers", &servers, "--identity", &identity, "--timeout", "20s"];
-                let run = || program.command().args(call).args(args).output().unwrap();
-                // The `status` of 0.1.0 and 0.2.0 does not connect again when a handshake times out on a busy machine.
-                let tries = if is_released && call == ["status"] { 5 } else { 1 };
-                let failed: Vec<_> =
-                    (0..tries).map(|_| run()).take_while(|ended| !ended.status.success()).collect();
-                assert!(failed.len() < tries, "{call:?}: {failed:?}");
+        for program in [&self.old, &Program::current()] {
+            let run = |args: &[&str]| -> Ended {
+                let reach = self.cluster.reach();
+                program.run(&[args, &reach.each_ref().map(String::as_str), &["--timeout", TIMEOUT]].concat())
+            };
+            for args in [["put", "color", "red"].as_slice(), &["get", "color"], &["scan", "lar"]] {
+                run(args).code(0);
+            }
+            if *program == self.old && self.release.protocol < 3 {
+                // A defect of 0.1.0 and 0.2.0: their `status` gives up when a busy server aborts a slow handshake.
+                eventually("the release's status", async || run(&["status"]).code == Some(0)).await;
+            } else {
+                run(&["status"]).code(0);
             }
         }
     }
 
-    /// A leader of this build gets such writes as write batches, and a released one must get them singly.
+    /// A leader of this build gets such writes as write batches, and one before 0.3.0 must get them singly.
     async fn concurrent_writes_count_once(&self, clerk: &Clerk) {
         clerk.delete("concurrent").await.unwrap();
         let append = |clerk: Clerk| async move { clerk.append("concurrent", "x").await.unwrap() };
         std::iter::repeat_n(clerk.clone(), 50).map(append).collect::<JoinSet<_>>().join_all().await;
-        assert_eq!(
-            clerk.get("concurrent").await.unwrap().unwrap().value.len(),
-            50,
-            "{}",
-            self.cluster.logs()
-        );
+        assert_eq!(clerk.get("concurrent").await.unwrap().unwrap().value.len(), 50);
     }
 
     pub(super) async fn end(mut self) {
@@ -141,20 +155,20 @@ impl Upgrade {
             drop(client.stdin.take());
             let mut count = String::new();
             client.stdout.take().unwrap().read_to_string(&mut count).unwrap();
-            assert!(client.wait().unwrap().success(), "{}", self.cluster.logs());
+            assert!(client.wait().unwrap().success());
             counts.push(count.trim().parse().unwrap());
         }
         for (end, client) in std::mem::take(&mut self.new_clients) {
             end.send(()).unwrap();
-            counts.push(client.await.unwrap().unwrap());
+            counts.push(finishes(client).await.unwrap().unwrap());
         }
-        self.cluster.settle().await;
+        settle(&self.cluster).await;
         for (key, count) in keys().zip(counts) {
             let all: String = (0..count).map(|number: u64| format!("{number};")).collect();
             assert_eq!(appended(&self.cluster.clerk(), &key).await, all, "{key}: each once and in order");
         }
         self.cluster.wait_equal().await;
-        self.cluster.stop_all();
+        stop_all(&mut self.cluster).await;
         let logs = self.cluster.logs();
         // A member that is stopping or away is no reason; a message that is not understood is.
         let bad =

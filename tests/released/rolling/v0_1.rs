@@ -1,20 +1,19 @@
 //! Rolling upgrades from 0.1.0, and back while the cluster version allows it.
 
-use std::time::{Duration, Instant};
+use support::{Program, SHORT_WAITS, eventually};
 
 use super::client;
-use super::cluster::{Cluster, PATIENCE, Program};
 use super::fixtures::v0_1::{KINDS, unpack};
-use super::release::Release;
+use super::operate::{pairs, settle, start_all, stop, wipe};
+use super::release::V0_1;
 use super::upgrade::Upgrade;
-
-const RELEASE: Release = Release { version: "0.1", has_member_command: false };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_upgraded_and_taken_back_under_load() {
-    let (old, new) = (RELEASE.server(), Program::new());
+    let (old, new) = (V0_1.server(), Program::current());
     let folder = unpack();
-    let mut upgrade = Upgrade::begin(Cluster::new(folder.path(), KINDS[2]), RELEASE, client::v0_1::run).await;
+    let mut upgrade = Upgrade::begin(KINDS[2].cluster(folder.path()), V0_1, client::v0_1::run).await;
+    upgrade.limited = Some(3);
     for program in [&new, &old] {
         for id in 1..=3 {
             upgrade.change(id, program).await;
@@ -28,54 +27,46 @@ async fn members_are_upgraded_and_taken_back_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
-    let (old, new) = (RELEASE.server(), Program::new());
+    let (old, new) = (V0_1.server(), Program::current());
     let folder = unpack();
-    let mut upgrade = Upgrade::begin(Cluster::new(folder.path(), KINDS[2]), RELEASE, client::v0_1::run).await;
-    let cluster = &mut upgrade.cluster;
+    let mut upgrade = Upgrade::begin(KINDS[2].cluster(folder.path()), V0_1, client::v0_1::run).await;
     for id in 1..=3 {
-        cluster.stop(id);
-        cluster.start(id, &new);
-        cluster.settle().await;
+        stop(&mut upgrade.cluster, id).await;
+        upgrade.start(id, &new);
+        settle(&upgrade.cluster).await;
     }
-    cluster.wipe(3);
-    cluster.start(3, &new);
-    cluster.settle().await;
-    assert_eq!(cluster.clerk().members().await.unwrap().level, 2);
+    wipe(&mut upgrade.cluster, 3);
+    upgrade.start(3, &new);
+    settle(&upgrade.cluster).await;
+    assert_eq!(upgrade.cluster.clerk().members().await.unwrap().level, 2);
     upgrade.all_go_on().await;
-    let filled = upgrade.cluster.directory(3).display().to_string();
+    let filled = upgrade.cluster.node_dir(3).display().to_string();
     upgrade.end().await;
-    let refused = old.command().args(["log", "verify", "--dir", &filled]).output().unwrap();
-    assert!(
-        !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("version"),
-        "{refused:?}"
-    );
+    let refused = old.run(&["log", "verify", "--dir", &filled]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("version"), "{refused:?}");
 }
 
 /// Nobody there remembers its disk: neither 0.1.0, nor this one beside a log of that.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_is_emptied_during_an_upgrade_has_no_vote_before_it_is_filled() {
-    let (old, new) = (RELEASE.server(), Program::new());
+    let (old, new) = (V0_1.server(), Program::current());
     let folder = unpack();
-    let mut cluster = Cluster::new(folder.path(), KINDS[2]);
-    cluster.start_all(&old);
-    cluster.settle().await;
-    let pairs = cluster.pairs().await;
-    cluster.wipe(3);
+    let mut cluster = KINDS[2].cluster(folder.path());
+    start_all(&mut cluster, &old, &[]).await;
+    let written = pairs(&cluster.clerk()).await;
+    wipe(&mut cluster, 3);
     for upgraded in 1..=2 {
-        let told = |cluster: &Cluster| cluster.logs().matches("this node catches up once node").count();
-        let (before, begun) = (told(&cluster), Instant::now());
-        cluster.start(3, &new);
-        while told(&cluster) == before {
-            assert!(begun.elapsed() < PATIENCE, "{}", cluster.logs());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let logged = cluster.log(3).len();
+        cluster.spawn_as(3, &new, &SHORT_WAITS);
+        let is_told = async || cluster.log(3)[logged..].contains("this node catches up once node");
+        eventually("node 3 to wait for the upgrade", is_told).await;
         cluster.kill(3);
-        cluster.stop(upgraded);
-        cluster.start(upgraded, &new);
-        cluster.settle().await;
+        stop(&mut cluster, upgraded).await;
+        cluster.spawn_as(upgraded, &new, &SHORT_WAITS);
+        settle(&cluster).await;
     }
-    cluster.start(3, &new);
-    cluster.settle().await;
+    cluster.spawn_as(3, &new, &SHORT_WAITS);
+    settle(&cluster).await;
     assert_eq!(cluster.clerk().members().await.unwrap().level, 2, "it has voted as a founder");
-    assert_eq!(cluster.pairs().await, pairs);
+    assert_eq!(pairs(&cluster.clerk()).await, written);
 }

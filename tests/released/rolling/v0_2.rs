@@ -1,18 +1,21 @@
 //! Rolling upgrades from 0.2.0 and back, under clients that use transactions, TTLs and watches.
 
-use super::client;
-use super::cluster::{Cluster, Kind, PATIENCE, Program};
-use super::fixtures::v0_2::{IDS, cluster, unpack};
-use super::release::Release;
-use super::upgrade::Upgrade;
+use std::time::Duration;
 
-const RELEASE: Release = Release { version: "0.2", has_member_command: true };
+use support::{Cluster, DEADLINE, Program, TIMEOUT, eventually, pause, run};
+
+use super::client;
+use super::fixtures::v0_2::{IDS, MEMBERS, unpack};
+use super::operate::{call, start_all, stop_all};
+use super::release::{V0_1, V0_2, V0_3};
+use super::upgrade::Upgrade;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_upgraded_and_downgraded_under_load() {
-    let (old, new) = (RELEASE.server(), Program::new());
+    let (old, new) = (V0_2.server(), Program::current());
     let folder = unpack();
-    let mut upgrade = Upgrade::begin(cluster(folder.path()), RELEASE, client::v0_2::run).await;
+    let mut upgrade = Upgrade::begin(MEMBERS.cluster(folder.path()), V0_2, client::v0_2::run).await;
+    upgrade.limited = Some(4);
     for program in [&new, &old] {
         for id in IDS {
             upgrade.change(id, program).await;
@@ -25,9 +28,9 @@ async fn members_are_upgraded_and_downgraded_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_replaced_in_a_mixed_cluster_under_load() {
-    let (old, new) = (RELEASE.server(), Program::new());
+    let (old, new) = (V0_2.server(), Program::current());
     let folder = unpack();
-    let mut upgrade = Upgrade::begin(cluster(folder.path()), RELEASE, client::v0_2::run).await;
+    let mut upgrade = Upgrade::begin(MEMBERS.cluster(folder.path()), V0_2, client::v0_2::run).await;
     // A leader of 0.2.0 takes in a member of this build, and then the other way round.
     upgrade.change(1, &old).await;
     upgrade.replace(2, &new).await;
@@ -39,45 +42,39 @@ async fn members_are_replaced_in_a_mixed_cluster_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
-    let (old, new) = (RELEASE.server(), Program::new());
+    let (old, new) = (V0_2.server(), Program::current());
     let folder = unpack();
-    let mut upgrade = Upgrade::begin(cluster(folder.path()), RELEASE, client::v0_2::run).await;
+    let mut upgrade = Upgrade::begin(MEMBERS.cluster(folder.path()), V0_2, client::v0_2::run).await;
     for id in IDS {
         upgrade.change(id, &new).await;
     }
-    let begun = std::time::Instant::now();
-    while !String::from_utf8_lossy(&upgrade.cluster.call(&new, &["status"])).contains("cluster version 3") {
-        assert!(
-            begun.elapsed() < std::time::Duration::from_secs(60) + PATIENCE,
-            "{}",
-            upgrade.cluster.logs()
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-    }
+    // The cluster version rises once all members have supported it for a minute.
+    pause(Duration::from_secs(60)).await;
+    let is_final = async || call(&upgrade.cluster, &new, &["status"]).text().contains("cluster version 3");
+    eventually("cluster version 3", is_final).await;
     upgrade.all_go_on().await;
     upgrade.change(2, &new).await;
     upgrade.replace(4, &new).await;
     let backup = folder.path().join("by-the-release").display().to_string();
-    upgrade.cluster.call(&old, &["backup", "--out", &backup]);
-    upgrade.cluster.call(&old, &["member", "list"]);
-    let upgraded = upgrade.cluster.directory(1).display().to_string();
+    call(&upgrade.cluster, &old, &["backup", "--out", &backup]);
+    call(&upgrade.cluster, &old, &["member", "list"]);
+    let upgraded = upgrade.cluster.node_dir(1).display().to_string();
     upgrade.end().await;
-    let refused = old.command().args(["log", "verify", "--dir", &upgraded]).output().unwrap();
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("version 3"), "{refused:?}");
+    let refused = old.run(&["log", "verify", "--dir", &upgraded]);
+    assert!(refused.stderr.contains("version 3"), "{refused:?}");
 }
 
 /// Behind the end of such a log lie intact frames of the segment's earlier use.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
     let folder = unpack();
-    let mut cluster = cluster(folder.path());
-    cluster.start_all(&Program::new());
-    cluster.settle().await;
+    let mut cluster = MEMBERS.cluster(folder.path());
+    start_all(&mut cluster, &Program::current(), &["--max-protocol", "2"]).await;
     let (clerk, mut round) = (cluster.clerk(), 0_u64);
     let value = |round: u64| round.to_le_bytes().repeat(400);
-    for address in cluster.addresses() {
+    for address in cluster.addresses.values().copied() {
         let recycled = async || {
-            let metrics = raftmap::admin::metrics(address, &cluster.options(), PATIENCE).await.unwrap();
+            let metrics = raftmap::admin::metrics(address, &cluster.options(), DEADLINE).await.unwrap();
             metrics.counters["log_segments_recycled"]
         };
         while recycled().await < 5 {
@@ -86,49 +83,29 @@ async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
             clerk.put_many((0..100).map(|key| (format!("recycled/{key}"), value(round)))).await.unwrap();
         }
     }
-    IDS.into_iter().for_each(|id| cluster.kill(id));
-    cluster.start_all(&RELEASE.server());
-    cluster.settle().await;
+    cluster.kill_all();
+    start_all(&mut cluster, &V0_2.server(), &[]).await;
     let pairs = cluster.clerk().scan(raftmap::Scan::prefix("recycled/")).await.unwrap().pairs;
-    assert!(pairs.len() == 100 && pairs.iter().all(|pair| pair.value == value(round)), "{}", cluster.logs());
+    assert!(pairs.len() == 100 && pairs.iter().all(|pair| pair.value == value(round)));
     cluster.wait_equal().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restricted_certificate_gets_nothing_from_either_release() {
-    let (folder, new) = (tempfile::tempdir().unwrap(), Program::new());
-    let path = |name: &str| folder.path().join(name).display().to_string();
-    new.run(["cert", "new-cluster", "--out", &path("ca")], 0);
-    new.run(["cert", "node", "--cluster", &path("ca"), "--id", "1", "--out", &path("secrets/node-1")], 0);
-    new.run(
-        ["cert", "client", "--cluster", &path("ca"), "--name", "app", "--out", &path("secrets/client")],
-        0,
-    );
-    new.run(
-        [
-            "cert",
-            "client",
-            "--cluster",
-            &path("ca"),
-            "--name",
-            "app",
-            "--write",
-            "",
-            "--out",
-            &path("restricted"),
-        ],
-        0,
-    );
-    let mut cluster =
-        Cluster::new(folder.path(), Kind { name: "data", nodes: 1, development: false, settings: &[] });
-    for (program, code) in [
-        (Release { version: "0.1", has_member_command: false }.server(), 4),
-        (RELEASE.server(), 4),
-        (new.clone(), 0),
+async fn a_restricted_certificate_gets_nothing_from_releases_before_0_3() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    let path = |name: &str| cluster.dir.path().join(name).display().to_string();
+    let (authority, restricted) = (path("authority"), path("restricted"));
+    run(&["cert", "client", "--cluster", &authority, "--name", "app", "--write", "", "--out", &restricted])
+        .code(0);
+    for (program, timeout, code) in [
+        (V0_1.server(), "5s", 4),
+        (V0_2.server(), "5s", 4),
+        (V0_3.server(), TIMEOUT, 0),
+        (Program::current(), TIMEOUT, 0),
     ] {
-        cluster.start_all(&program);
-        cluster.settle().await;
-        new.run(["put", "k", "v", "--servers", &cluster.servers(), "--identity", &path("restricted")], code);
-        cluster.stop_all();
+        start_all(&mut cluster, &program, &[]).await;
+        let reach = ["--servers", &cluster.servers(), "--identity", &restricted, "--timeout", timeout];
+        run(&[&["put", "k", "v"], &reach[..]].concat()).code(code);
+        stop_all(&mut cluster).await;
     }
 }

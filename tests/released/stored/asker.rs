@@ -1,17 +1,16 @@
 //! A client that speaks for itself, message by message: a clerk never asks again for what it was answered.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftmap::kv::{RequestId, SessionId, Transact, Write};
 use raftmap::net::{ClientConnection, ClientEndpoint, Identity, Limits, ReplyHandler};
 use raftmap::wire::client::{Answer, Ask, ClientHello, Refusal, Request, decode_response, encode_request};
 use raftmap::{Aborted, Command, Condition, Transacted, Transaction};
+use support::{Cluster, DEADLINE, eventually, finishes};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::cluster::{Cluster, PATIENCE};
 use super::fixtures::contents::{Append, Commit};
 
 struct Replies(mpsc::UnboundedSender<Bytes>);
@@ -78,38 +77,35 @@ impl<'a> Asker<'a> {
 
     /// Asks the leader, until there is an answer that stands.
     async fn ask(&mut self, body: Ask) -> Result<Answer, Refusal> {
-        let begun = Instant::now();
-        loop {
-            match self.ask_once(body.clone()).await {
-                None | Some(Err(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Busy)) => {
-                    assert!(begun.elapsed() < PATIENCE, "no answer to {body:?}\n{}", self.cluster.logs());
-                }
-                Some(answer) => return answer,
+        let answer = async || match self.ask_once(body.clone()).await {
+            refused @ (None | Some(Err(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Busy))) => {
+                self.link = None;
+                Err(refused)
             }
-            self.link = None;
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            Some(answer) => Ok(answer),
+        };
+        eventually(&format!("an answer to {body:?}"), answer).await
     }
 
     /// `None`: the connection did not stand, or not for long enough.
     async fn ask_once(&mut self, body: Ask) -> Option<Result<Answer, Refusal>> {
         if self.link.is_none() {
-            self.link = self.connect(self.cluster.address(self.cluster.settle().await)).await;
+            self.link = self.connect(self.cluster.addresses[&self.cluster.leader().await]).await;
         }
         let link = self.link.as_mut()?;
         link.connection.send(&[encode_request(&Request { id: 7, body }).unwrap()]).ok()?;
-        let response = decode_response(&link.replies.recv().await?).unwrap();
+        let response = decode_response(&finishes(link.replies.recv()).await?).unwrap();
         assert_eq!(response.id, 7);
         Some(response.body)
     }
 
     async fn connect(&self, server: SocketAddr) -> Option<Link> {
-        let identity = Identity::load(&self.cluster.identity()).unwrap();
+        let identity = Identity::load(&self.cluster.options().identity.unwrap()).unwrap();
         let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
         let (sender, replies) = mpsc::unbounded_channel();
         // As a client of 0.2.0, which gets responses and no notices.
         let hello = ClientHello { protocol_min: 1, protocol_max: 2 }.encode().unwrap();
-        let connection = endpoint.connect(server, hello, Replies(sender), PATIENCE).await.ok()?;
+        let connection = endpoint.connect(server, hello, Replies(sender), DEADLINE).await.ok()?;
         Some(Link { connection, replies, _endpoint: endpoint })
     }
 }

@@ -1,31 +1,54 @@
 //! The checks that the data directories of every release must pass.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use raftmap::wire::client::Answer;
-use raftmap::{Compared, Reply};
+use raftmap::{Clerk, Compared, Reply};
+use serde_json::{Map, Value as Json};
+use support::{Cluster, Ended, Program, eventually, raftmap, run};
 
 use super::asker::Asker;
-use super::cluster::{Cluster, PATIENCE, Program};
-use super::fixtures::contents::{Append, Contents};
+use super::fixtures::contents::{Append, Contents, Value};
+use super::operate::{call, pairs, ttls};
+
+/// Log time that a test may use up, in milliseconds.
+const TTL_SLACK_MS: u64 = 600_000;
 
 /// `log verify` and `log dump` are content with every directory.
 #[track_caller]
 pub(super) fn verify(cluster: &Cluster) {
-    for id in cluster.ids() {
-        let dir = cluster.directory(id).display().to_string();
-        Program::new().run(["log", "verify", "--dir", &dir], 0);
-        Program::new().run(["log", "dump", "--dir", &dir], 0);
+    cluster.ids().into_iter().for_each(|id| verify_directory(&cluster.node_dir(id)));
+}
+
+#[track_caller]
+pub(super) fn verify_directory(dir: &Path) {
+    for verb in ["verify", "dump"] {
+        run(&["log", verb, "--dir", dir.to_str().unwrap()]).code(0);
     }
+}
+
+/// The map has these pairs, versions and TTLs.
+pub(super) async fn has_pairs(clerk: &Clerk, wanted: &Contents) {
+    assert_eq!(pairs(clerk).await, wanted.pairs);
+    let found = ttls(clerk).await;
+    let is_near = |(key, left): (&String, &u64)| left.abs_diff(wanted.ttls[key]) < TTL_SLACK_MS;
+    assert!(found.keys().eq(wanted.ttls.keys()) && found.iter().all(is_near), "{found:?}, {:?}", wanted.ttls);
+}
+
+/// The cluster has these pairs, versions, TTLs and kept replies.
+pub(super) async fn holds(cluster: &Cluster, wanted: &Contents) {
+    let clerk = cluster.clerk();
+    has_pairs(&clerk, wanted).await;
+    sessions_are_known(cluster, wanted).await;
+    assert_eq!(pairs(&clerk).await, wanted.pairs, "nothing was done twice");
 }
 
 /// Every session is open, and every write whose reply is kept is answered as it was, and not done again.
 pub(super) async fn sessions_are_known(cluster: &Cluster, written: &Contents) {
-    let leader = cluster.settle().await;
-    let status = cluster
-        .answer(async |options| raftmap::admin::status(cluster.address(leader), options, PATIENCE).await)
-        .await;
-    assert!(status.sessions >= written.sessions.len() as u64, "{status:?}");
+    let has_all = async || cluster.status(1).await.sessions >= written.sessions.len() as u64;
+    eventually("node 1 to have all sessions", has_all).await;
     let mut asker = Asker::new(cluster);
     for append in &written.appends {
         let Append { version, length, .. } = *append;
@@ -46,8 +69,7 @@ pub(super) async fn sessions_are_known(cluster: &Cluster, written: &Contents) {
     }
 }
 
-pub(super) async fn write_on(cluster: &Cluster, now: &mut Contents, zeros: usize) {
-    let clerk = cluster.clerk().with_deadline(Duration::from_secs(20));
+pub(super) async fn write_on(clerk: &Clerk, now: &mut Contents, zeros: usize) {
     let latest = now.pairs.values().map(|value| value.version).max().unwrap();
     let old = &now.pairs["color"];
     let Compared::Swapped { version } = clerk.compare_and_put("color", old.version, "blue").await.unwrap()
@@ -62,9 +84,57 @@ pub(super) async fn write_on(cluster: &Cluster, now: &mut Contents, zeros: usize
         let value = [vec![0; zeros], format!("new {round}").into_bytes()].concat();
         clerk.put(format!("large/{}", round % 5), value).await.unwrap();
     }
-    let pairs = cluster.pairs().await;
+    let pairs = pairs(clerk).await;
     assert_eq!(pairs["color"].text, "blue");
     assert_eq!(pairs["journal"].text, "after a restart, and after an upgrade");
-    assert_eq!(pairs.len(), now.pairs.len() - 1);
+    let is_untouched = |(key, _): &(&String, &Value)| {
+        !key.starts_with("large/") && !["color", "journal", "empty"].contains(&key.as_str())
+    };
+    assert!(pairs.iter().filter(is_untouched).eq(now.pairs.iter().filter(is_untouched)), "{pairs:?}");
+    assert_eq!(pairs.len(), pairs.iter().filter(is_untouched).count() + 7, "{pairs:?}");
     now.pairs = pairs;
+}
+
+/// Runs `restore` for node 1 of `cluster`, and returns its JSON.
+pub(super) fn restore(cluster: &Cluster, sources: impl IntoIterator<Item = PathBuf>) -> Json {
+    let mut restore = raftmap(&["restore", "--json", "--accept-lost-writes", "--id", "1"]);
+    restore
+        .args(["--listen", &cluster.servers(), "--dir"])
+        .arg(cluster.node_dir(1))
+        .arg("--from")
+        .args(sources);
+    let restored = Ended::of(restore.output().unwrap()).code(0).json();
+    assert_eq!((&restored["era"], &restored["missing"]), (&1.into(), &Json::Null), "{restored}");
+    restored
+}
+
+/// The backup is sound, and this build exports from it what the release exported from its cluster.
+pub(super) fn exports_alike(backup: &Path, export: &Path, written: &Contents) {
+    let backup = backup.to_str().unwrap();
+    run(&["backup", "--check", backup]).code(0);
+    let lines = |bytes: &[u8]| -> Vec<Map<String, Json>> {
+        serde_json::Deserializer::from_slice(bytes).into_iter().map(Result::unwrap).collect()
+    };
+    let old = lines(&fs::read(export).unwrap());
+    let new = lines(&run(&["export", "--from", backup]).code(0).stdout);
+    assert_eq!([old.len(), new.len()], [written.pairs.len() + 1; 2]);
+    for (old, new) in old.iter().zip(&new) {
+        // The export was taken after the backup, at a later index and log time. A line may gain fields.
+        let is_kept = |(name, value): (&String, &Json)| match (name.as_str(), new.get(name)) {
+            ("index", _) => true,
+            ("for_ms", Some(ttl)) => ttl.as_u64().unwrap().abs_diff(value.as_u64().unwrap()) < TTL_SLACK_MS,
+            (_, found) => found == Some(value),
+        };
+        assert!(old.iter().all(is_kept), "{old:?} became {new:?}");
+    }
+}
+
+/// Imports the export into an empty cluster, which then has the values of `written`.
+pub(super) async fn imports(cluster: &Cluster, export: &Path, written: &Contents) {
+    call(cluster, &Program::current(), &["import", export.to_str().unwrap()]);
+    // Versions belong to the cluster that gave them.
+    let values = |pairs: BTreeMap<String, Value>| {
+        Vec::from_iter(pairs.into_iter().map(|(key, value)| (key, value.zeros, value.text)))
+    };
+    assert_eq!(values(pairs(&cluster.clerk()).await), values(written.pairs.clone()));
 }

@@ -1,9 +1,10 @@
 //! What each release stored, opened by this build.
 
+#[allow(dead_code, reason = "the suite `upgrades` uses the rest")]
 mod asker;
 mod checks;
-mod steps;
 mod v0_1;
 mod v0_2;
+mod v0_3;
 
-use super::{cluster, fixtures};
+use super::{fixtures, operate};

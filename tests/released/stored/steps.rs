@@ -5,25 +5,26 @@ use std::path::Path;
 
 use raftmap::wire::client::Answer;
 use raftmap::{Clerk, Compared, Reply};
+use support::{Cluster, Program};
 
 use super::asker::Asker;
-use super::cluster::Program;
-use super::fixtures::contents::Append;
+use super::fixtures::contents::{Append, Commit, Contents};
 
 /// Makes an authority, the identities of nodes 1 to `nodes` and a client's, in `secrets`.
 pub(super) fn issue_identities(folder: &Path, program: &Program, nodes: u64) {
     let path = |name: &str| folder.join(name).display().to_string();
     fs::create_dir(folder.join("secrets")).unwrap();
     let authority = path("secrets/cluster");
-    program.run(["cert", "new-cluster", "--out", &authority], 0);
+    program.run(&["cert", "new-cluster", "--out", &authority]).code(0);
     for id in 1..=nodes {
         let out = path(&format!("secrets/node-{id}"));
-        program.run(["cert", "node", "--cluster", &authority, "--id", &id.to_string(), "--out", &out], 0);
+        program
+            .run(&["cert", "node", "--cluster", &authority, "--id", &id.to_string(), "--out", &out])
+            .code(0);
     }
-    program.run(
-        ["cert", "client", "--cluster", &authority, "--name", "test", "--out", &path("secrets/client")],
-        0,
-    );
+    program
+        .run(&["cert", "client", "--cluster", &authority, "--name", "test", "--out", &path("secrets/client")])
+        .code(0);
 }
 
 /// Puts, deletes and compare-and-puts.
@@ -54,4 +55,18 @@ pub(super) async fn session(asker: &mut Asker<'_>, appends: &mut Vec<Append>) ->
         }
     }
     session
+}
+
+/// A session that keeps the replies of appends and of three transactions: one done, one unmet, one aborted.
+pub(super) async fn session_with_commits(cluster: &Cluster, contents: &mut Contents) {
+    let mut asker = Asker::new(cluster);
+    let session = session(&mut asker, &mut contents.appends).await;
+    contents.sessions.push(session);
+    for (sequence, present, counter) in
+        [(4, "color", "counter"), (5, "gone", "counter"), (6, "color", "color")]
+    {
+        let (present, counter) = (present.into(), counter.into());
+        let commit = Commit { session, sequence, present, counter, index: 0, reply: String::new() };
+        contents.commits.push(asker.commit(&commit, 2).await);
+    }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use raftmap::storage::types::{Index, NodeId, Term};
@@ -10,8 +11,17 @@ use raftmap::{
     Clerk, Command, Compared, ConnectOptions, Error, Fault, Keys, Node, NodeConfig, NodeStatus, Page, Pair,
     Pending, Reply, Scan, StartError, Versioned, Written,
 };
+use support::{DEADLINE, Nodes, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Only compiled: these nodes have the default election timeouts, which a busy machine exceeds.
+#[allow(dead_code, reason = "it is only compiled")]
+async fn starts(dir: &Path) -> Result<Vec<Node>, StartError> {
+    let addresses: BTreeMap<u64, SocketAddr> = raftmap::free_addresses(3).unwrap();
+    let mut config = NodeConfig::new(1, dir, addresses[&1]);
+    config.peers = addresses;
+    Node::start(config).await?;
+    raftmap::local_cluster(3, dir).await
+}
 
 /// A task of its own may make each call.
 fn sent<F: Future + Send>(future: F) -> F {
@@ -22,10 +32,11 @@ fn shared<T: Clone + Send + Sync + std::fmt::Debug + 'static>(_: &T) {}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_call_on_a_node_and_from_outside() {
-    let dir = tempfile::tempdir().unwrap();
-    let started: Result<Vec<Node>, StartError> = raftmap::local_cluster(3, dir.path()).await;
-    let mut nodes = started.unwrap();
-    changes(&nodes[0]).await;
+    let started = Nodes::start(3).await;
+    let mut nodes: Vec<Node> = started.running.into_values().map(|member| member.node).collect();
+    // A node dereferences to its client.
+    let own: &Clerk = &nodes[0];
+    changes(&own.with_deadline(DEADLINE)).await;
     reads(&nodes[1]).await;
     looks(&nodes[2]).await;
 
@@ -33,14 +44,14 @@ async fn every_call_on_a_node_and_from_outside() {
     shared(&clerk);
     let crashed = nodes.remove(0);
     crashed.crash();
-    assert_eq!(clerk.with_deadline(PATIENCE).get("color").await.unwrap().unwrap().value, "blue");
+    assert_eq!(clerk.with_deadline(DEADLINE).get("color").await.unwrap().unwrap().value, "blue");
     for node in nodes {
         let ended: Result<(), Fault> = sent(node.shutdown()).await;
         ended.unwrap();
     }
 }
 
-async fn changes(node: &Node) {
+async fn changes(node: &Clerk) {
     // Keys and values are whatever is bytes.
     let version: u64 = sent(node.put("color", b"green")).await.unwrap();
     let appended: u64 = sent(node.append(String::from("color"), vec![b'i', b's', b'h'])).await.unwrap();
@@ -92,12 +103,13 @@ async fn changes(node: &Node) {
     sent(node.close_session()).await.unwrap();
 }
 
-async fn reads(node: &Node) {
+async fn reads(member: &Node) {
+    let node = member.with_deadline(DEADLINE);
     let Versioned { value, version } = sent(node.get("color")).await.unwrap().unwrap();
     assert_eq!(Versioned { value: "blue".into(), version }, Versioned { value, version });
     let (index, found): (u64, Option<Versioned>) = sent(node.get_with_index("color")).await.unwrap();
     assert!(index >= found.unwrap().version);
-    node.wait_ready(PATIENCE).await.unwrap();
+    member.wait_ready(DEADLINE).await.unwrap();
     let found: Option<Versioned> = sent(node.get_stale("color")).await.unwrap();
     assert_eq!(found.unwrap().version, version);
     for letter in "abcde".chars() {
@@ -127,11 +139,13 @@ async fn reads(node: &Node) {
 }
 
 async fn looks(node: &Node) {
-    let leader: Option<u64> = node.leader();
-    assert!(leader.is_some_and(|leader| (1..=3).contains(&leader)));
+    let leader: u64 = eventually("a leader", async || node.leader()).await;
+    assert!((1..=3).contains(&leader));
     // A follower may not have applied the last write yet.
-    node.wait_ready(PATIENCE).await.unwrap();
-    let status: NodeStatus = sent(node.node_status()).await.unwrap();
+    node.wait_ready(DEADLINE).await.unwrap();
+    let with_leader =
+        async || Some(sent(node.node_status()).await.unwrap()).filter(|status| status.leader.is_some());
+    let status: NodeStatus = eventually("a status with a leader", with_leader).await;
     let NodeStatus {
         id: NodeId(3),
         role,
@@ -160,24 +174,18 @@ async fn looks(node: &Node) {
     assert!(applied > 0 && digest != [0; 32]);
 }
 
-/// From outside, with a member that is not there yet, so that a write is left without an answer.
+/// From outside, with one member down, so that a write is left without an answer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_without_an_answer_is_resolved() {
-    let dir = tempfile::tempdir().unwrap();
-    let addresses: BTreeMap<u64, SocketAddr> = raftmap::free_addresses(3).unwrap();
-    let start = async |id: u64| {
-        let mut config = NodeConfig::new(id, dir.path().join(id.to_string()), addresses[&id]);
-        config.peers = addresses.clone();
-        Node::start(config).await.unwrap()
-    };
-    let (one, two) = (start(1).await, start(2).await);
-    one.wait_ready(PATIENCE).await.unwrap();
+    let mut nodes = Nodes::start(3).await;
+    nodes.shutdown(3).await;
+    let addresses = nodes.configs[&1].peers.clone();
     let servers: Vec<SocketAddr> = addresses.values().copied().collect();
-    let clerk = Clerk::connect(&servers, &ConnectOptions::default()).unwrap().with_deadline(PATIENCE);
+    let clerk = Clerk::connect(&servers, &ConnectOptions::default()).unwrap().with_deadline(DEADLINE);
     clerk.append("journal", "1").await.unwrap();
-    let status = raftmap::admin::status(addresses[&1], &ConnectOptions::default(), PATIENCE).await.unwrap();
+    let status = raftmap::admin::status(addresses[&1], &ConnectOptions::default(), DEADLINE).await.unwrap();
     assert_eq!(status.id, NodeId(1));
-    let digest = raftmap::admin::digest(addresses[&1], &ConnectOptions::default(), PATIENCE).await.unwrap();
+    let digest = raftmap::admin::digest(addresses[&1], &ConnectOptions::default(), DEADLINE).await.unwrap();
     assert!(digest.0 > 0);
 
     // The majority is gone in the middle of many writes: one of them was sent and hears nothing.
@@ -186,7 +194,7 @@ async fn a_write_without_an_answer_is_resolved() {
         .map(|_| clerk.clone())
         .map(|clerk| tokio::spawn(async move { clerk.append("journal", "2").await }))
         .collect();
-    two.crash();
+    nodes.crash(2);
     let mut stored = 1;
     let mut pending: Vec<Pending> = Vec::new();
     for write in writes {
@@ -198,12 +206,11 @@ async fn a_write_without_an_answer_is_resolved() {
             Err(_) => {}
         }
     }
-    let _two = start(2).await;
+    nodes.spawn(2).await;
     for one in pending {
-        let written: Written = sent(one.resolve(PATIENCE)).await.unwrap();
+        let written: Written = sent(one.resolve(DEADLINE)).await.unwrap();
         assert!(written.version().is_some());
         stored += 1;
     }
-    assert_eq!(one.get("journal").await.unwrap().unwrap().value.len(), stored, "each once");
-    drop(one.clerk());
+    assert_eq!(nodes[1].get("journal").await.unwrap().unwrap().value.len(), stored, "each once");
 }

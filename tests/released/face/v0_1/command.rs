@@ -3,9 +3,11 @@
 use std::process::Output;
 
 use serde_json::Value;
+use support::{Program, TIMEOUT, raftmap};
 
-use super::super::cluster::{Cluster, Kind, Program};
+use super::super::fixtures::Kind;
 use super::super::fixtures::v0_1 as directories;
+use super::super::operate::{start_all, stop};
 
 /// Every command with its flags.
 const FLAGS: &[(&str, &str)] = &[
@@ -35,7 +37,7 @@ const FLAGS: &[(&str, &str)] = &[
 #[test]
 fn every_flag_is_there() {
     for (command, flags) in FLAGS {
-        let help = Program::new().command().args(command.split(' ')).arg("--help").output().unwrap();
+        let help = raftmap(&[]).args(command.split(' ')).arg("--help").output().unwrap();
         let help = String::from_utf8(help.stdout).unwrap();
         for flag in flags.split(' ') {
             assert!(
@@ -49,7 +51,7 @@ fn every_flag_is_there() {
 /// One node, alone, with limits of its own.
 const ALONE: Kind = Kind {
     name: "command",
-    nodes: 1,
+    ids: &[1],
     development: false,
     settings: &[
         "--max-raft-state",
@@ -59,9 +61,9 @@ const ALONE: Kind = Kind {
         "--heartbeat",
         "50ms",
         "--election-min",
-        "250ms",
+        "1s",
         "--election-max",
-        "500ms",
+        "1500ms",
         "--limit-key",
         "16",
         "--limit-value",
@@ -130,36 +132,35 @@ const OFFLINE: &[(&str, i32, &str)] = &[
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_ends_and_answers_as_before() {
     let folder = directories::unpack();
-    let mut cluster = Cluster::new(folder.path(), ALONE);
-    cluster.start(1, &Program::new());
-    cluster.settle().await;
-    let identity = cluster.identity().display().to_string();
-    let server = cluster.addresses()[0].to_string();
+    let mut cluster = ALONE.cluster(folder.path());
+    start_all(&mut cluster, &Program::current(), &[]).await;
+    let identity = cluster.options().identity.unwrap().display().to_string();
+    let server = cluster.servers();
     for (words, code, fields) in CALLS {
         let args = words.split(' ').chain([
             "--json",
             "--timeout",
-            "20s",
+            TIMEOUT,
             "--servers",
             &server,
             "--identity",
             &identity,
         ]);
-        check(words, &Program::new().command().args(args).output().unwrap(), *code, fields);
-        let mut by_environment = Program::new().command();
+        check(words, &raftmap(&[]).args(args).output().unwrap(), *code, fields);
+        let mut by_environment = raftmap(&[]);
         by_environment.env("RAFTMAP_SERVERS", &server).env("RAFTMAP_IDENTITY", &identity);
-        let told = by_environment.args(["get", "fresh"]).output().unwrap();
+        let told = by_environment.args(["get", "fresh", "--timeout", TIMEOUT]).output().unwrap();
         assert!([Some(0), Some(1)].contains(&told.status.code()), "{told:?}");
     }
-    let log = cluster.directory(1).display().to_string();
-    let in_use = Program::new().run(["log", "verify", "--json", "--dir", &log], 5);
+    let log = cluster.node_dir(1).display().to_string();
+    let in_use = raftmap(&["log", "verify", "--json", "--dir", &log]).output().unwrap();
     check("in use", &in_use, 5, "error exit_code");
-    cluster.stop(1);
+    stop(&mut cluster, 1).await;
 
     let dir = folder.path().display().to_string();
     for (words, code, fields) in OFFLINE {
         let words = words.replace("DIR", &dir).replace("LOG", &log);
-        let mut command = Program::new().command();
+        let mut command = raftmap(&[]);
         command.env("RAFTMAP_DEV_DIR", folder.path().join("development"));
         check(&words, &command.args(words.split(' ')).arg("--json").output().unwrap(), *code, fields);
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap::net::IdentityError;
 use raftmap::storage::{OpenError, StoreError};
-use raftmap::{Clerk, ConfigError, ConnectError, ConnectOptions, Error, Fault, Node, NodeConfig, StartError};
+use raftmap::{Clerk, ConfigError, ConnectError, ConnectOptions, Error, Fault, Node, StartError};
 
 fn an_error<E: AnyError + Send + Sync + 'static>(error: E) -> Box<dyn AnyError + Send + Sync> {
     error.into()
@@ -85,7 +85,7 @@ async fn a_clerk_that_cannot_be_made_says_why() {
 #[tokio::test]
 async fn a_node_that_does_not_start_says_why() {
     let dir = tempfile::tempdir().unwrap();
-    let config = |dir: &std::path::Path| NodeConfig::new(1, dir, raftmap::free_addresses(1).unwrap()[&1]);
+    let config = |dir: &std::path::Path| support::node_config(1, dir, support::free_address());
     let mut wrong = config(dir.path());
     wrong.id = 0;
     let refused = Node::start(wrong).await.unwrap_err();

@@ -15,10 +15,16 @@ use raftmap::net::{
     PeerConfig, PeerHandler, Peers, Refusal, ReplyHandler, ReplySender, Role, SendError, SnapshotAccept,
     SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError, Stats, TlsError,
 };
+use support::{DEADLINE, eventually, finishes, free_addresses};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TEN_SECONDS: Duration = Duration::from_secs(10);
+
+/// Timeouts that a busy machine does not reach.
+fn long_timeouts() -> Limits {
+    Limits { handshake: DEADLINE, idle: 2 * DEADLINE, snapshot_stall: DEADLINE, ..Limits::default() }
+}
 
 fn words(error: &IdentityError) -> String {
     match error {
@@ -84,8 +90,9 @@ async fn a_relay_makes_weather() {
     source.send_to(b"hello", relay.address()).await.unwrap();
     let mut heard = [0; 16];
     for _ in 0..2 {
-        assert_eq!(tokio::time::timeout(PATIENCE, target.recv_from(&mut heard)).await.unwrap().unwrap().0, 5);
+        assert_eq!(finishes(target.recv_from(&mut heard)).await.unwrap().0, 5);
     }
+    eventually("both datagrams to be counted", async || relay.counts().0.went == 2).await;
     let (there, back): (Counts, Counts) = relay.counts();
     let Counts { came, went, cut, lost, doubled, delayed: _, held, overflowed } = there;
     assert_eq!((came, went, cut, lost, doubled, held, overflowed), (1, 2, 0, 0, 1, 0, 0));
@@ -206,7 +213,7 @@ struct Pair {
 
 impl Pair {
     fn start(ca: &Path) -> Self {
-        let addresses: BTreeMap<u64, SocketAddr> = raftmap::free_addresses(2).unwrap();
+        let addresses: BTreeMap<u64, SocketAddr> = free_addresses(2);
         let authority = Authority::load(ca).unwrap();
         let (sender, heard) = mpsc::unbounded_channel();
         let ears = Mutex::new(vec![sender, mpsc::unbounded_channel().0]);
@@ -216,7 +223,7 @@ impl Pair {
                 listen: addresses[&id],
                 identity,
                 peers: addresses.clone(),
-                limits: Limits::default(),
+                limits: long_timeouts(),
             };
             let mut ears = ears.lock().unwrap();
             // The first one's ears are deaf, and its events are refused for it: it hears nothing but the hello.
@@ -236,12 +243,10 @@ async fn a_transport_of_ones_own() {
     let ca = dir.path().join("ca");
     raftmap::net::new_cluster(&ca).unwrap();
     let mut pair = Pair::start(&ca);
-    let mut hear = async || tokio::time::timeout(PATIENCE, pair.heard.recv()).await.unwrap().unwrap();
+    let mut hear = async || finishes(pair.heard.recv()).await.unwrap();
     assert_eq!(hear().await, "1 says b\"hello\"");
     let [one, two] = &pair.peers;
-    while !one.is_connected(2) {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    eventually("a connection", async || one.is_connected(2)).await;
     assert!(one.send(2, Class::Urgent, frame::FIRST_USER_KIND, &["vote".into()]));
     assert_eq!(hear().await, "1: 16 b\"vote\"");
     let (sender, mut reports) = mpsc::unbounded_channel();
@@ -252,9 +257,10 @@ async fn a_transport_of_ones_own() {
     });
     one.send_snapshot(2, "map".into(), "snapshot".into(), report).unwrap();
     assert_eq!(hear().await, "takes b\"apshot\"");
-    assert_eq!(tokio::time::timeout(PATIENCE, reports.recv()).await.unwrap(), Some(Ok(())));
+    assert_eq!(finishes(reports.recv()).await, Some(Ok(())));
     let unknown = one.send_snapshot(7, "map".into(), "snapshot".into(), Box::new(|_| {}));
     assert_eq!(unknown, Err(SnapshotError::NotConnected));
+    eventually("the snapshot to be counted", async || two.stats().snapshots_received > 0).await;
     let stats: Stats = two.stats();
     assert!(stats.peer_connections > 0 && stats.snapshots_received == 1, "{stats:?}");
 
@@ -266,20 +272,20 @@ async fn a_transport_of_ones_own() {
 
 async fn ask(server: SocketAddr, identity: Identity) {
     let made: Result<ClientEndpoint, TlsError> =
-        ClientEndpoint::new(identity, Limits::default(), &Handle::current());
+        ClientEndpoint::new(identity, long_timeouts(), &Handle::current());
     let endpoint = made.unwrap();
     let (sender, mut heard) = mpsc::unbounded_channel();
     let connected: Result<ClientConnection, ConnectError> =
-        endpoint.connect(server, "it is me".into(), Hearing(sender), PATIENCE).await;
+        endpoint.connect(server, "it is me".into(), Hearing(sender), DEADLINE).await;
     let connection = connected.unwrap();
     assert_eq!((connection.node(), connection.hello().as_ref()), (2, &b"it is me"[..]));
     connection.send(&["who".into(), " else?".into()]).unwrap();
     for _ in 0..2 {
-        assert_eq!(tokio::time::timeout(PATIENCE, heard.recv()).await.unwrap().unwrap(), "b\"who else?\"");
+        assert_eq!(finishes(heard.recv()).await.unwrap(), "b\"who else?\"");
     }
     assert!(connection.is_open());
     connection.close();
-    heard.recv().await.unwrap();
+    finishes(heard.recv()).await.unwrap();
 }
 
 /// Those that can be matched in full.
@@ -302,7 +308,7 @@ fn errors_keep_their_variants() {
         ConnectError::Socket { addr, source } => format!("{addr} {source}"),
         ConnectError::Dead => "dead".into(),
     };
-    assert_eq!(connect(ConnectError::Timeout { addr: address, timeout: PATIENCE }), "127.0.0.1:1 10s");
+    assert_eq!(connect(ConnectError::Timeout { addr: address, timeout: TEN_SECONDS }), "127.0.0.1:1 10s");
     assert_eq!(connect(ConnectError::Stranger { addr: address, refusal: Refusal::Protocol }), "protocol");
     let send = |error| match error {
         SendError::Closed => 1,
@@ -314,7 +320,7 @@ fn errors_keep_their_variants() {
         SnapshotError::Refused(why) | SnapshotError::Lost(why) => why,
         SnapshotError::Stalled(time) => format!("{time:?}"),
     };
-    assert_eq!(snapshot(SnapshotError::Stalled(PATIENCE)), "10s");
+    assert_eq!(snapshot(SnapshotError::Stalled(TEN_SECONDS)), "10s");
     let start = |error| match error {
         StartError::Limits(limits) => {
             let _: &LimitsError = &limits;

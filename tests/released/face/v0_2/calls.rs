@@ -12,18 +12,17 @@ use raftmap::{
     NodeConfig, NodeOptions, Obstacle, Reads, Repair, Scan, Transacted, Transaction, TypedError, Undone,
     admin, backup, storage,
 };
-
-use super::cluster::PATIENCE;
+use support::{DEADLINE, finishes, free_address, node_config};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 fn options(dir: &Path, address: SocketAddr) -> NodeOptions {
-    let config = NodeConfig { max_raft_state: Some(1 << 20), ..NodeConfig::new(1, dir, address) };
+    let config = NodeConfig { max_raft_state: Some(1 << 20), ..node_config(1, dir, address) };
     NodeOptions::of(config).advertise(address.into()).repair(Repair::Never).speak(2)
 }
 
 async fn start(dir: &Path) -> (Node, SocketAddr) {
-    let address = raftmap::free_addresses(1).unwrap()[&1];
+    let address = free_address();
     (Node::start(options(&dir.join("node"), address)).await.unwrap(), address)
 }
 
@@ -31,7 +30,7 @@ async fn start(dir: &Path) -> (Node, SocketAddr) {
 async fn the_calls_on_the_map_do_what_they_did() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _) = start(dir.path()).await;
-    let clerk = node.with_deadline(PATIENCE);
+    let clerk = node.with_deadline(DEADLINE);
     transactions(&clerk.within("transactions/")).await;
     ttls(&clerk.within("ttls/")).await;
     locks(&clerk.within("locks/")).await;
@@ -95,11 +94,14 @@ async fn watches(clerk: &Clerk) {
     let mut mirror = clerk.follow(Keys::prefix("service/")).await.unwrap();
     assert!(mirror.view().is_empty());
     let registration = clerk.register("service/1", "here", HOUR).await.unwrap();
-    let update = mirror.changed().await.unwrap();
+    let update = finishes(mirror.changed()).await.unwrap();
     assert_eq!(mirror.view().get("service/1").unwrap().value, "here");
-    assert_eq!(watch.next().await.unwrap(), Event::Changes { index: update.index, changes: update.changes });
+    assert_eq!(
+        finishes(watch.next()).await.unwrap(),
+        Event::Changes { index: update.index, changes: update.changes }
+    );
     registration.end().await.unwrap();
-    let Event::Changes { index, changes } = watch.next().await.unwrap() else { panic!("a gap") };
+    let Event::Changes { index, changes } = finishes(watch.next()).await.unwrap() else { panic!("a gap") };
     assert!(changes[0].key == "service/1" && changes[0].now.is_none() && !changes[0].expired, "{changes:?}");
     mirror.reached(index).await.unwrap();
     assert!(mirror.view().is_empty());
@@ -127,26 +129,26 @@ async fn a_cluster_is_inspected_backed_up_and_restored() {
     let dir = tempfile::tempdir().unwrap();
     let (node, address) = start(dir.path()).await;
     let (usual, name) = (ConnectOptions::default(), address.to_string().parse::<Address>().unwrap());
-    let clerk = Clerk::connect_by_name(std::slice::from_ref(&name), &usual).unwrap().with_deadline(PATIENCE);
+    let clerk = Clerk::connect_by_name(std::slice::from_ref(&name), &usual).unwrap().with_deadline(DEADLINE);
     assert_eq!(clerk.add("sum", 7).await.unwrap(), 7);
     assert_eq!(clerk.put("", "").await.unwrap_err().limit(), Some(Limit::KeyEmpty));
     let members = clerk.members().await.unwrap();
     let member = members.get(1).unwrap();
     assert_eq!((members.voters(), member.role, &member.address), (1, MemberRole::Voter, &Some(name)));
-    assert!(matches!(node.with_deadline(PATIENCE).remove_member(1).await, Err(MemberError::LastVoter)));
-    let about = admin::about(address, &usual, PATIENCE).await.unwrap();
+    assert!(matches!(node.with_deadline(DEADLINE).remove_member(1).await, Err(MemberError::LastVoter)));
+    let about = admin::about(address, &usual, DEADLINE).await.unwrap();
     assert_eq!((Some(about.disk), about.limits), (member.disk, clerk.limits().await.ok()));
-    assert!(admin::figures(address, &usual, PATIENCE).await.unwrap().counters["node_writes"] > 0);
+    assert!(admin::figures(address, &usual, DEADLINE).await.unwrap().counters["node_writes"] > 0);
 
     let file = dir.path().join("map.backup");
-    let taken = backup::create(&[address], &usual, PATIENCE, &file, |_| {}).await.unwrap();
+    let taken = backup::create(&[address], &usual, DEADLINE, &file, |_| {}).await.unwrap();
     assert_eq!((taken.pairs, backup::check(&file).unwrap()), (1, taken));
     assert_eq!(backup::Contents::open(&file).unwrap().scan(&Scan::prefix("")).pairs[0].value, "7");
     node.shutdown().await.unwrap();
-    let again = options(&dir.path().join("restored"), raftmap::free_addresses(1).unwrap()[&1]);
+    let again = options(&dir.path().join("restored"), free_address());
     let restored = restore::look(&[file]).unwrap().restore(&again, AcceptLostWrites).unwrap();
     assert_eq!((restored.era, restored.pairs), (1, 1));
-    assert_eq!(Node::start(again).await.unwrap().with_deadline(PATIENCE).add("sum", 1).await.unwrap(), 8);
+    assert_eq!(Node::start(again).await.unwrap().with_deadline(DEADLINE).add("sum", 1).await.unwrap(), 8);
 }
 
 struct CountWords;
@@ -167,8 +169,9 @@ async fn a_job_is_mapped_and_reduced() {
     let (node, _) = start(dir.path()).await;
     std::fs::write(dir.path().join("words"), "b a b").unwrap();
     let mut job = Job::new([dir.path().join("words")], dir.path().join("out"));
-    job.reducers = 1;
-    let progress = mapreduce::run(&node, &job, CountWords, &Workers::default()).await.unwrap();
+    (job.reducers, job.patience) = (1, HOUR);
+    let progress =
+        mapreduce::run(&node.with_deadline(DEADLINE), &job, CountWords, &Workers::default()).await.unwrap();
     assert_eq!((progress.name.as_str(), progress.stage, progress.maps.done), ("out", Stage::Done, 1));
     assert_eq!(std::fs::read_to_string(dir.path().join("out/mr-out-0")).unwrap(), "a\t1\nb\t2\n");
 }

@@ -2,17 +2,13 @@
 //! change.
 
 use std::fs;
-use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::Stdio;
 
-use super::cluster::{Cluster, Kind, Program};
-use super::fixtures::v0_2::{self, MEMBERS};
+use support::{Program, free_address, raftmap};
+
+use super::commands::{Call, after, bench, operator, run};
+use super::fixtures::v0_2;
 use super::json::{check, has};
-
-/// A command's words, its exit code, and the fields of its last line, as `json::has` reads them. It runs in the test's folder.
-type Call = (&'static str, i32, &'static str);
-
-const ALONE: Kind = Kind { name: "alone", nodes: 1, ..MEMBERS };
 
 /// Files that the calls read.
 const FILES: &[(&str, &str)] = &[
@@ -36,7 +32,10 @@ const FILES: &[(&str, &str)] = &[
     ("words.txt", "b\na\nb\n"),
     ("token.sh", "test \"$RAFTMAP_TOKEN\" -gt 0 && exit 7"),
     ("status.sh", r#""$RAFTMAP" mapreduce status --job running --json"#),
-    ("lose.sh", r#"echo '{"do":"clear","key":"job/"}' | "$RAFTMAP" transact - >&2; exec sleep 60"#),
+    (
+        "lose.sh",
+        r#"echo '{"do":"clear","key":"job/"}' | "$RAFTMAP" transact --timeout 60s - >&2; exec timeout 120 tail -f /dev/null"#,
+    ),
 ];
 
 const MEMBER_FIELDS: &str = "leader=1 level# era=0 index# voters=1 tolerates=0 waits_for=null members.0.id=1 \
@@ -67,7 +66,7 @@ const MAP_CALLS: &[Call] = &[
     ("put brief v --for 1ms", 0, ""),
     ("watch brief --after 0 --limit 2", 0, "index# event=expire key=brief"),
     ("watch t/ --after 999999 --limit 1", 0, "index# event=gap after=999999"),
-    ("lock job --ttl 20s --at-least 1ms -- sh token.sh", 7, ""),
+    ("lock job --ttl 1h --at-least 1ms -- sh token.sh", 7, ""),
     ("import partial.jsonl --partial --from-line 2", 0, "put=1 kept=0"),
     ("import partial.jsonl --partial --if-absent", 0, "put=1 kept=1"),
     ("import partial.jsonl", 2, "error$ exit_code=2"),
@@ -91,15 +90,9 @@ const CLUSTER_CALLS: &[Call] = &[
          nodes.0.speaks# nodes.0.level# nodes.0.era=0 nodes.0.filled_bytes=null nodes.0.fill_bytes=null \
          nodes.0.waits_for=null nodes.0.forgot=null nodes.0.removed=[9] nodes.0.revoked.0$",
     ),
-    (
-        "bench --op add --clients 1 --seconds 1 --keys 2",
-        0,
-        "op=add histogram.0.below_us# histogram.0.calls# stages_us.queue# stages_us.propose# stages_us.sync# \
-         stages_us.replicate# stages_us.apply# stages_us.reply#",
-    ),
     // The tab separates two words for the shell alone.
     (
-        "mapreduce run --map=cat;echo\t$RAFTMAP_FILE --reduce uniq --reducers 1 --out out --job count words.txt",
+        "mapreduce run --map=cat;echo\t$RAFTMAP_FILE --reduce uniq --patience 1h --reducers 1 --out out --job count words.txt",
         0,
         JOB_FIELDS,
     ),
@@ -111,10 +104,17 @@ const CLUSTER_CALLS: &[Call] = &[
          jobs.0.map.under_way=0 jobs.0.reduce.all=1 jobs.0.reduce.done=1 jobs.0.reduce.under_way=0 \
          jobs.0.given_again# jobs.0.failed=0 jobs.0.workers=[]",
     ),
-    ("mapreduce run --map=sh\tstatus.sh --reduce cat --reducers 1 --out running words.txt", 0, ""),
+    (
+        "mapreduce run --map=sh\tstatus.sh --reduce cat --patience 1h --reducers 1 --out running words.txt",
+        0,
+        "",
+    ),
     ("mapreduce status --job absent", 1, "error$ exit_code=1"),
-    ("mapreduce run --map false --reduce cat --out failed words.txt", 1, "error$ exit_code=1"),
+    ("mapreduce run --map false --reduce cat --patience 1h --out failed words.txt", 1, "error$ exit_code=1"),
 ];
+
+const BENCH_FIELDS: &str = "op=add histogram.0.below_us# histogram.0.calls# stages_us.queue# stages_us.propose# \
+    stages_us.sync# stages_us.replicate# stages_us.apply# stages_us.reply#";
 
 /// The fields of `counters` in `status`.
 const COUNTERS: &str = "log_batches log_bytes log_idle_syncs log_rotations log_syncs log_writes_without_room \
@@ -158,35 +158,13 @@ const OFFLINE_CALLS: &[Call] = &[
     ("completions bash", 0, "completions$"),
 ];
 
-/// Scripts find this build's command in `RAFTMAP`.
-fn run(mut command: Command, folder: &Path, words: &str) -> Output {
-    command.env("RAFTMAP", support::Program::current().path());
-    command.current_dir(folder).args(words.split(' ')).output().unwrap()
-}
-
-/// One node in a folder with `FILES`, after `calls`.
-async fn after(folder: &Path, calls: &[Call]) -> Cluster {
-    FILES.iter().for_each(|(name, text)| fs::write(folder.join(name), text).unwrap());
-    let mut cluster = Cluster::new(folder, ALONE);
-    cluster.start(1, &Program::new());
-    cluster.settle().await;
-    for (words, code, fields) in calls {
-        // `mapreduce` has no --timeout, and after `--` it would belong to the locked command.
-        let timeout = if words.starts_with("mapreduce") { "" } else { " --timeout 60s" };
-        let (own, rest) = words.split_at(words.find(" -- ").unwrap_or(words.len()));
-        let ended = run(cluster.command(&Program::new()), folder, &format!("--json {own}{timeout}{rest}"));
-        check(words, &ended, *code, fields);
-    }
-    cluster
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_on_the_map_end_and_answer_as_before() {
     let folder = v0_2::unpack();
-    let cluster = after(folder.path(), MAP_CALLS).await;
-    let call = |words: &str| run(cluster.command(&Program::new()), folder.path(), words);
+    let cluster = after(folder.path(), FILES, MAP_CALLS).await;
+    let call = |words: &str| operator(&cluster, folder.path(), words);
     check("lines", &call("scan i/ --json-lines --timeout 60s"), 0, "key=i/2 value=\"2\" version#");
-    let lease = cluster.clerk().lease(std::time::Duration::from_secs(600)).await.unwrap();
+    let lease = cluster.clerk().lease(std::time::Duration::from_secs(3_600)).await.unwrap();
     let _held = lease.lock("job").await.unwrap();
     check("held", &call("lock --try job --timeout 60s -- true"), 1, "");
 }
@@ -194,13 +172,14 @@ async fn calls_on_the_map_end_and_answer_as_before() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_on_the_cluster_end_and_answer_as_before() {
     let folder = v0_2::unpack();
-    let cluster = after(folder.path(), CLUSTER_CALLS).await;
+    let cluster = after(folder.path(), FILES, CLUSTER_CALLS).await;
+    bench(&cluster, folder.path(), "--op add --clients 1 --keys 2", BENCH_FIELDS);
     let result = fs::read_to_string(folder.path().join("out/mr-out-0")).unwrap();
     assert_eq!(result, "a\nb\nwords.txt\n");
     let running = fs::read_to_string(folder.path().join("running/mr-out-0")).unwrap();
     has("a running job", &running, "jobs.0.state=running jobs.0.workers.0.task$ jobs.0.workers.0.by$");
 
-    let mut by_address = cluster.command(&Program::new());
+    let mut by_address = cluster.operator_command(&Program::current());
     by_address.env_remove("RAFTMAP_SERVERS").env("RAFTMAP_ADDRESS", cluster.servers());
     by_address.env("RAFTMAP_LOG", "trace");
     let status = run(by_address, folder.path(), "status --json --timeout 60s");
@@ -212,12 +191,15 @@ async fn calls_on_the_cluster_end_and_answer_as_before() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_lock_ends_with_3_and_a_stopped_node_is_unreachable() {
     let folder = v0_2::unpack();
-    let mut cluster = after(folder.path(), &[]).await;
+    let mut cluster = after(folder.path(), FILES, &[]).await;
     let call = |command, words| run(command, folder.path(), words);
-    let lost = call(cluster.command(&Program::new()), "lock job --json --ttl 2s --timeout 60s -- sh lose.sh");
+    let lost = call(
+        cluster.operator_command(&Program::current()),
+        "lock job --json --ttl 1h --timeout 60s -- sh lose.sh",
+    );
     check("lost", &lost, 3, "error$ exit_code=3");
     cluster.kill(1);
-    let status = call(cluster.command(&Program::new()), "status --json --timeout 100ms");
+    let status = call(cluster.operator_command(&Program::current()), "status --json --timeout 100ms");
     check("stopped", &status, 4, "nodes.0.id nodes.0.address$ nodes.0.reachable=false nodes.0.error$");
 }
 
@@ -225,18 +207,17 @@ async fn a_lost_lock_ends_with_3_and_a_stopped_node_is_unreachable() {
 fn a_node_without_arguments_keeps_its_data_where_it_did() {
     for (variable, place) in [("HOME", ".local/state/raftmap/data"), ("XDG_STATE_HOME", "raftmap/data")] {
         let folder = tempfile::tempdir().unwrap();
-        let reserved = Cluster::new(folder.path(), ALONE);
+        let address = free_address().to_string();
         let command = || {
-            let mut command = Program::new().command();
-            command.env_remove("XDG_STATE_HOME").env(variable, folder.path());
-            command.env("RAFTMAP_ADDRESS", reserved.servers());
+            let mut command = raftmap(&[]);
+            command.env_remove("XDG_STATE_HOME").env_remove("RAFTMAP_DEV_DIR").env(variable, folder.path());
+            command.env("RAFTMAP_ADDRESS", &address);
             command
         };
         let mut serve = command();
         serve.args(["serve", "--exit-with-stdin", "--max-raft-state", "64KiB", "--limit-value", "1KiB"]);
         let mut node = serve.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let put =
-            run(command(), folder.path(), &format!("put a b --timeout 60s --servers {}", reserved.servers()));
+        let put = run(command(), folder.path(), &format!("put a b --timeout 60s --servers {address}"));
         // Closes its standard input.
         assert!(node.wait().unwrap().success() && put.status.success(), "{put:?}");
         check(
@@ -260,7 +241,7 @@ fn commands_on_files_end_and_answer_as_before() {
         }
     }
     for (words, code, fields) in OFFLINE_CALLS {
-        let mut command = Program::new().command();
+        let mut command = raftmap(&[]);
         command.env("RAFTMAP_IDENTITY", "secrets/node-1").env("RAFTMAP_DEV_DIR", "development");
         check(words, &run(command, folder.path(), &format!("--json {words}")), *code, fields);
     }

@@ -1,7 +1,7 @@
 //! Every subcommand and flag of 0.2.0 is still accepted, with such values. A final `--help` stops the command once it has parsed
 //! the rest, so a flag that became a hidden alias passes.
 
-use super::cluster::Program;
+use super::commands::exit_code;
 
 /// These also take the flags of `CLIENT`.
 const CLIENT_COMMANDS: &[&str] = &[
@@ -65,10 +65,6 @@ const CHOICES: &[(&str, &str)] = &[
     ("get --reads", "newest own any"),
     ("completions", "bash elvish fish powershell zsh"),
 ];
-
-fn exit_code(words: &str) -> Option<i32> {
-    Program::new().command().args(words.split(' ')).output().unwrap().status.code()
-}
 
 #[test]
 fn every_subcommand_and_flag_is_accepted() {

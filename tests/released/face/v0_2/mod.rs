@@ -8,14 +8,12 @@
 //! | `flags`   | every subcommand and flag                                                        |
 //! | `command` | the subcommands' exit codes, JSON fields and environment variables               |
 //! | `torture` | the same for `raftmap torture`, which is slow: part of the target `upgrades`     |
-//! | `json`    | compares a command's end with what is expected                                   |
 //! | `redis`   | every Redis command                                                              |
 
 mod api;
 mod calls;
 mod command;
 mod flags;
-mod json;
 mod redis;
 
-use super::{cluster, fixtures};
+use super::{commands, fixtures, json, resp};

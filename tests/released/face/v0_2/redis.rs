@@ -1,15 +1,11 @@
 //! Every Redis command of 0.2.0 with each of its options, through `raftmap serve --redis`.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, Kind, PATIENCE, Program};
-use super::fixtures::v0_2::{self, MEMBERS};
+use super::fixtures::v0_2;
+use super::resp::play;
 
-/// `COMMAND -> REPLY`, in order, on one connection. A reply is written as `Connection::reply` renders it, and `…` ends it early.
-/// A line without a command is a pushed message. Dates are in the year 2200, or long past.
+/// As `resp::play` reads it. Dates are in the year 2200, or long past.
 const SCRIPT: &str = "
     GET a -> -NOAUTH…
     AUTH wrong -> -WRONGPASS…
@@ -134,72 +130,5 @@ async fn every_command_answers_as_before() {
     let folder = v0_2::unpack();
     let password = folder.path().join("password");
     fs::write(&password, "secret\n").unwrap();
-    let mut cluster = Cluster::new(folder.path(), Kind { name: "alone", nodes: 1, ..MEMBERS });
-    let flags = ["--redis", "127.0.0.1:0", "--redis-password-file", password.to_str().unwrap()];
-    cluster.start_with(1, &Program::new(), &flags);
-    cluster.clerk().add("cluster version 2 is needed", 1).await.unwrap();
-    cluster.clerk().delete("cluster version 2 is needed").await.unwrap();
-
-    let mut connection = Connection::to(&cluster);
-    // Splits at indented lines alone: a reply may hold a line break.
-    for line in SCRIPT.split("\n    ").map(|line| line.trim_matches('\n')).filter(|line| !line.is_empty()) {
-        let (command, wanted) = line.split_once("-> ").unwrap();
-        let reply = connection.call(command);
-        let fits = wanted.strip_suffix('…').map_or(reply == wanted, |start| reply.starts_with(start));
-        assert!(fits, "{command}: {reply:?}, not {wanted:?}");
-    }
-    assert_eq!(connection.0.read(&mut [0]).unwrap(), 0, "QUIT closes the connection");
-}
-
-struct Connection(BufReader<TcpStream>);
-
-impl Connection {
-    /// The node logs the port that it got.
-    fn to(cluster: &Cluster) -> Self {
-        let begun = Instant::now();
-        loop {
-            let logs = cluster.logs();
-            let line = logs.lines().find(|line| line.contains("Redis"));
-            if let Some(address) =
-                line.and_then(|line| line.split(' ').find(|word| word.starts_with("127.0.0.1:")))
-            {
-                let stream = TcpStream::connect(address).unwrap();
-                stream.set_read_timeout(Some(PATIENCE)).unwrap();
-                return Self(BufReader::new(stream));
-            }
-            assert!(begun.elapsed() < PATIENCE, "{logs}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-
-    /// Sends the command, if there is one, and reads a reply.
-    fn call(&mut self, command: &str) -> String {
-        let words =
-            Vec::from_iter(command.split_whitespace().map(|word| format!("${}\r\n{word}\r\n", word.len())));
-        if !words.is_empty() {
-            self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes()).unwrap();
-        }
-        self.reply()
-    }
-
-    /// A bulk string as it is, an aggregate as its type and its elements in brackets, RESP2's nulls as `nil`, and anything else as
-    /// its line.
-    fn reply(&mut self) -> String {
-        let mut line = String::new();
-        self.0.read_line(&mut line).unwrap();
-        let (kind, rest) = line.trim_end().split_at(1);
-        match (kind, rest.parse::<usize>()) {
-            ("$" | "*", Err(_)) => "nil".into(),
-            ("$", Ok(length)) => {
-                let mut bytes = vec![0; length + 2];
-                self.0.read_exact(&mut bytes).unwrap();
-                String::from_utf8_lossy(&bytes[..length]).into_owned()
-            }
-            ("*" | ">" | "%", Ok(length)) => {
-                let elements = if kind == "%" { 2 * length } else { length };
-                format!("{kind}[{}]", Vec::from_iter((0..elements).map(|_| self.reply())).join(" "))
-            }
-            _ => format!("{kind}{rest}"),
-        }
-    }
+    play(folder.path(), &["--redis-password-file", password.to_str().unwrap()], SCRIPT).await;
 }

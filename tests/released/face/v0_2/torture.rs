@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use super::cluster::Program;
+use support::raftmap;
+
 use super::json::{check, has};
 
 const REPORT: &str = "passed complete=true says_nothing seed=7 nodes=3 clients=2 faults=[\"kill\"] seconds# cycles# \
@@ -14,6 +15,9 @@ const REPORT: &str = "passed complete=true says_nothing seed=7 nodes=3 clients=2
     doubled=0 stale=0 findings recipes checks# checks_unknown# read_again# changed_later# audited# ledger_operations# \
     directories_verified# problems";
 
+/// What 0.3.0 added.
+const REPORT_0_3: &str = "bootstrap=peers cluster_id$ slips write_batches_min";
+
 const TALLY: &str = "next_seed=8 runs=1 passed# seconds# cycles# processes_killed# faults operations# acknowledged# \
     reads# unknown# unresolved# checks# checks_unknown# lost=0 doubled=0 stale=0 others# changed_later# problems# \
     not_passed";
@@ -24,12 +28,12 @@ const HISTORY: &str = "client# operation$ key$ value invoked_ns# returned_ns res
 fn torture_reports_as_before() {
     let folder = tempfile::tempdir().unwrap();
     let words = "torture --json --minutes 0.2 --clients 2 --faults kill --seed 7 --history history --tally tally --dir run";
-    let mut command = Program::new().command();
+    let mut command = raftmap(&[]);
     command.current_dir(&folder).env("RAFTMAP_DEV_DIR", folder.path().join("development"));
     let ended = command.args(words.split(' ')).output().unwrap();
     // On a busy machine so short a run may prove too little, and then ends with 1.
     let passed = String::from_utf8_lossy(&ended.stdout).contains("\"passed\":true");
-    check(words, &ended, i32::from(!passed), REPORT);
+    check(words, &ended, i32::from(!passed), &format!("{REPORT} {REPORT_0_3}"));
     let read = |name| fs::read_to_string(folder.path().join(name)).unwrap();
     has("tally", &read("tally"), TALLY);
     has("history", read("history").lines().next().unwrap(), HISTORY);

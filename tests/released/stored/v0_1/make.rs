@@ -1,20 +1,22 @@
 //! How the directories in `directories.tar` were made. With commit 095f30b's command, and GNU tar:
 //!
 //! ```text
-//! RELEASED_0_1=path/to/that/raftmap cargo test -p raftmap --test released v0_1::make
+//! RELEASED_0_1=path/to/that/raftmap cargo test --test upgrades v0_1::make
 //! ```
 //!
 //! writes the archive and `contents.txt` anew. Without `RELEASED_0_1` the same is done in a temporary folder by this version,
-//! and only looked at.
+//! and only looked at. This file is part of the target `upgrades`.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use support::{Program, eventually};
+
 use super::super::asker::Asker;
-use super::super::cluster::{Cluster, Kind, Program};
 use super::super::fixtures::contents::{self, Contents};
-use super::super::fixtures::{self, v0_1::KINDS};
+use super::super::fixtures::{self, Kind, v0_1::KINDS};
+use super::super::operate::{pairs, settle, start_all, stop};
 use super::super::steps;
 
 /// Beyond three quarters of the bound of `snapshot` and `members`.
@@ -24,7 +26,7 @@ const ROUNDS: usize = 30;
 async fn make() {
     let folder = tempfile::tempdir().unwrap();
     let released = std::env::var_os("RELEASED_0_1");
-    let program = released.as_ref().map_or_else(Program::new, Program::at);
+    let program = released.as_ref().map_or_else(Program::current, Program::at);
     identities(folder.path(), &program).await;
     let mut all = BTreeMap::new();
     for kind in KINDS {
@@ -42,21 +44,19 @@ async fn identities(folder: &Path, program: &Program) {
     let path = |name: &str| folder.join(name).display().to_string();
     steps::issue_identities(folder, program, 3);
 
-    let mut first = Cluster::new(folder, Kind { name: "first", ..KINDS[0] });
-    first.start(1, program);
-    while !first.directory(1).exists() {
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+    let mut first = Kind { name: "first", ..KINDS[0] }.cluster(folder);
+    first.spawn_as(1, program, &[]);
+    eventually("a data directory", async || first.node_dir(1).exists()).await;
     let (authority, client) = (path("development/authority"), path("development-client"));
-    program.run(["cert", "client", "--cluster", &authority, "--name", "test", "--out", &client], 0);
+    program.run(&["cert", "client", "--cluster", &authority, "--name", "test", "--out", &client]).code(0);
     first.kill(1);
     fs::remove_dir_all(folder.join("first")).unwrap();
 }
 
 /// Writes of all kinds, in several terms; the last nodes are killed, not stopped.
 async fn fill(folder: &Path, kind: Kind, program: &Program) -> Contents {
-    let mut cluster = Cluster::new(folder, kind);
-    cluster.start_all(program);
+    let mut cluster = kind.cluster(folder);
+    start_all(&mut cluster, program, &[]).await;
     let clerk = cluster.clerk();
     steps::write_basics(&clerk).await;
     let (mut sessions, mut appends) = (Vec::new(), Vec::new());
@@ -69,15 +69,16 @@ async fn fill(folder: &Path, kind: Kind, program: &Program) -> Contents {
             .await
             .unwrap();
     }
-    let leader = cluster.settle().await;
-    cluster.stop(leader);
-    cluster.start(leader, program);
+    settle(&cluster).await;
+    let leader = cluster.leader().await;
+    stop(&mut cluster, leader).await;
+    cluster.spawn(leader);
     clerk.append("journal", "after a restart").await.unwrap();
     clerk.close_session().await.unwrap();
 
     sessions.push(steps::session(&mut Asker::new(&cluster), &mut appends).await);
-    cluster.settle().await;
-    let pairs = cluster.pairs().await;
-    cluster.ids().for_each(|id| cluster.kill(id));
+    settle(&cluster).await;
+    let pairs = pairs(&cluster.clerk()).await;
+    cluster.kill_all();
     Contents { pairs, sessions, appends, ..Contents::default() }
 }

@@ -1,13 +1,14 @@
 //! Directories that commit 095f30b wrote, opened by this version: everything is there as it was written, writes go on,
-//! and a second start finds it all again. `make` says what is in them and how they were made.
-
-mod make;
+//! and a second start finds it all again. `make.rs` says what is in them and how they were made.
 
 use std::fs;
 
+use support::Program;
+
 use super::checks::{sessions_are_known, verify, write_on};
-use super::cluster::{Cluster, Kind, Program};
+use super::fixtures::Kind;
 use super::fixtures::v0_1::{KINDS, contents_of, unpack, zeros};
+use super::operate::{pairs, start_all, stop_all};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_in_several_files_opens_whole() {
@@ -32,35 +33,31 @@ async fn the_development_identity_is_found_where_it_was() {
         let place = folder.path().join(place);
         fs::create_dir_all(place.parent().unwrap()).unwrap();
         fs::rename(folder.path().join("development"), place).unwrap();
-        let mut cluster = Cluster::new(folder.path(), KINDS[0]);
-        cluster.start_in(
-            1,
-            &[("RAFTMAP_DEV_DIR", ""), ("XDG_STATE_HOME", ""), (variable, folder.path().to_str().unwrap())],
-        );
-        cluster.settle().await;
-        assert_eq!(cluster.pairs().await, contents_of(KINDS[0]).pairs, "{variable}");
+        let mut cluster = KINDS[0].cluster(folder.path());
+        let mut serve = cluster.serve(1);
+        serve.env("RAFTMAP_DEV_DIR", "").env("XDG_STATE_HOME", "").env(variable, folder.path());
+        cluster.spawn_command(1, &mut serve);
+        assert_eq!(pairs(&cluster.clerk()).await, contents_of(KINDS[0]).pairs, "{variable}");
     }
 }
 
 async fn opens_whole(kind: Kind) {
     let (folder, written) = (unpack(), contents_of(kind));
-    let mut cluster = Cluster::new(folder.path(), kind);
+    let mut cluster = kind.cluster(folder.path());
     verify(&cluster);
 
-    cluster.start_all(&Program::new());
-    cluster.settle().await;
-    assert_eq!(cluster.pairs().await, written.pairs);
+    start_all(&mut cluster, &Program::current(), &[]).await;
+    assert_eq!(pairs(&cluster.clerk()).await, written.pairs);
     sessions_are_known(&cluster, &written).await;
-    assert_eq!(cluster.pairs().await, written.pairs, "nothing was done twice");
+    assert_eq!(pairs(&cluster.clerk()).await, written.pairs, "nothing was done twice");
     let mut now = written.clone();
-    write_on(&cluster, &mut now, zeros(kind)).await;
+    write_on(&cluster.clerk(), &mut now, zeros(kind)).await;
 
-    cluster.ids().for_each(|id| cluster.kill(id));
-    cluster.start_all(&Program::new());
-    cluster.settle().await;
-    assert_eq!(cluster.pairs().await, now.pairs, "after another start");
+    cluster.kill_all();
+    start_all(&mut cluster, &Program::current(), &[]).await;
+    assert_eq!(pairs(&cluster.clerk()).await, now.pairs, "after another start");
     sessions_are_known(&cluster, &written).await;
     cluster.wait_equal().await;
-    cluster.stop_all();
+    stop_all(&mut cluster).await;
     verify(&cluster);
 }

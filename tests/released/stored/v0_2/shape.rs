@@ -17,10 +17,10 @@ const TTL_COUNT_OFFSET: usize = 70;
 #[test]
 fn each_member_has_ttls_and_replies_in_its_snapshot_and_in_its_log_tail() {
     let (folder, written) = (v0_2::unpack(), v0_2::contents());
-    let cluster = v0_2::cluster(folder.path());
+    let cluster = v0_2::MEMBERS.cluster(folder.path());
     assert!(written.members.keys().eq(&IDS) && written.removed.contains(&9) && written.revoked.len() == 1);
     for id in IDS {
-        let directory = cluster.directory(id);
+        let directory = cluster.node_dir(id);
         let summary = raftmap::storage::verify(OsFs, &directory, |_| {}).unwrap();
         let snapshot = Reader::open(&OsFs, &directory, &summary.snapshot.unwrap()).unwrap();
         let in_snapshot = |index: u64| index <= snapshot.header().position.index.0;

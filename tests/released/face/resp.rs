@@ -1,0 +1,92 @@
+//! Plays a script of Redis commands against `raftmap serve --redis`.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use support::{Cluster, DEADLINE, eventually};
+use tempfile::TempDir;
+
+use super::fixtures::v0_2::ALONE;
+
+/// Starts a new node with these flags and the identities in `folder`, and plays `script` on one connection.
+///
+/// Each line is `COMMAND -> REPLY`, and the last command is `QUIT`. A reply is written as `Connection::reply` renders it, and `…`
+/// ends it early. A line without a command is a pushed message.
+///
+/// The listener gives each command 1.5 s, and no setting extends that. So the node's data is kept in memory where possible, and
+/// a script that meets that deadline starts over on a new node.
+pub(super) async fn play(folder: &Path, flags: &[&str], script: &str) -> (Cluster, TempDir) {
+    eventually("a script without a timeout", async || play_once(folder, flags, script).await).await
+}
+
+async fn play_once(folder: &Path, flags: &[&str], script: &str) -> Result<(Cluster, TempDir), String> {
+    let data = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    std::os::unix::fs::symlink(folder.join("secrets"), data.path().join("secrets")).unwrap();
+    let mut cluster = ALONE.cluster(data.path());
+    cluster.spawn_with(1, &[&["--redis", "127.0.0.1:0"], flags].concat());
+    cluster.clerk().add("cluster version 2 is needed", 1).await.unwrap();
+    cluster.clerk().delete("cluster version 2 is needed").await.unwrap();
+
+    let stream = TcpStream::connect(logged_address(&cluster, "Redis").await).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    let mut connection = Connection(BufReader::new(stream));
+    // Splits at indented lines alone: a reply may hold a line break.
+    for line in script.split("\n    ").map(|line| line.trim_matches('\n')).filter(|line| !line.is_empty()) {
+        let (command, wanted) = line.split_once("-> ").unwrap();
+        let reply = connection.call(command);
+        if reply.contains("TRYAGAIN") || reply.contains("unknown outcome") {
+            return Err(format!("{command}: {reply}"));
+        }
+        let fits = wanted.strip_suffix('…').map_or(reply == wanted, |start| reply.starts_with(start));
+        assert!(fits, "{command}: {reply:?}, not {wanted:?}");
+    }
+    assert_eq!(connection.0.read(&mut [0]).unwrap(), 0, "QUIT closes the connection");
+    Ok((cluster, data))
+}
+
+/// Node 1 logs the port that its listener for this protocol got.
+pub(super) async fn logged_address(cluster: &Cluster, protocol: &str) -> String {
+    let logged = async || {
+        let log = cluster.log(1);
+        let line = log.split_inclusive('\n').find(|line| line.contains(protocol) && line.ends_with('\n'))?;
+        let port = line.split_once("127.0.0.1:")?.1.split(|letter: char| !letter.is_ascii_digit()).next()?;
+        Some(format!("127.0.0.1:{port}"))
+    };
+    eventually(&format!("the {protocol} listener"), logged).await
+}
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    /// Sends the command, if there is one, and reads a reply.
+    fn call(&mut self, command: &str) -> String {
+        let words =
+            Vec::from_iter(command.split_whitespace().map(|word| format!("${}\r\n{word}\r\n", word.len())));
+        if !words.is_empty() {
+            self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes()).unwrap();
+        }
+        self.reply()
+    }
+
+    /// A bulk string as it is, an aggregate as its type and its elements in brackets, RESP2's nulls as `nil`, and anything else as
+    /// its line.
+    fn reply(&mut self) -> String {
+        let mut line = String::new();
+        self.0.read_line(&mut line).unwrap();
+        let (kind, rest) = line.trim_end().split_at(1);
+        match (kind, rest.parse::<usize>()) {
+            ("$" | "*", Err(_)) => "nil".into(),
+            ("$", Ok(length)) => {
+                let mut bytes = vec![0; length + 2];
+                self.0.read_exact(&mut bytes).unwrap();
+                String::from_utf8_lossy(&bytes[..length]).into_owned()
+            }
+            ("*" | ">" | "%", Ok(length)) => {
+                let elements = if kind == "%" { 2 * length } else { length };
+                format!("{kind}[{}]", Vec::from_iter((0..elements).map(|_| self.reply())).join(" "))
+            }
+            _ => format!("{kind}{rest}"),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! What the tests do to a [`Cluster`] of any build, and what they read from it.
+
+#![allow(dead_code, reason = "two test targets share this file, and each uses a part of it")]
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use raftmap::net::Fingerprint;
+use raftmap::storage::os::OsFs;
+use raftmap::{Clerk, Keys, MemberRole, Members, Scan};
+use support::{Cluster, DEADLINE, Ended, Program, TIMEOUT, eventually};
+
+use super::fixtures::contents::{Contents, Value, text};
+
+/// Starts all nodes with `program`, and waits until they serve.
+pub(crate) async fn start_all(cluster: &mut Cluster, program: &Program, more: &[&str]) {
+    cluster.ids().into_iter().for_each(|id| cluster.spawn_as(id, program, more));
+    settle(cluster).await;
+}
+
+/// Waits until all running nodes have applied the acknowledged writes.
+pub(crate) async fn settle(cluster: &Cluster) {
+    // A new leader knows the commit index only once it serves reads.
+    cluster.clerk().len().await.unwrap();
+    cluster.wait_all_applied().await;
+}
+
+/// SIGTERM, which must end the node with code 0.
+pub(crate) async fn stop(cluster: &mut Cluster, id: u64) {
+    let status = cluster.terminate(id).await;
+    assert!(status.success(), "node {id}: {status}");
+}
+
+pub(crate) async fn stop_all(cluster: &mut Cluster) {
+    for id in cluster.ids() {
+        stop(cluster, id).await;
+    }
+}
+
+/// Kills a node and deletes its data directory.
+pub(crate) fn wipe(cluster: &mut Cluster, id: u64) {
+    cluster.kill(id);
+    fs::remove_dir_all(cluster.node_dir(id)).unwrap();
+}
+
+/// Runs an operator's command of `program`, which must succeed.
+#[track_caller]
+pub(crate) fn call(cluster: &Cluster, program: &Program, args: &[&str]) -> Ended {
+    let mut command = cluster.operator_command(program);
+    Ended::of(command.args(args).args(["--timeout", TIMEOUT]).output().unwrap()).code(0)
+}
+
+/// Waits until the members are exactly the cluster's nodes, each in its role and with the data directory that it runs on.
+pub(crate) async fn members(cluster: &Cluster) -> Members {
+    let (clerk, ids) = (cluster.clerk(), cluster.ids());
+    let all = async || {
+        let members = clerk.members().await.unwrap();
+        let is_member = |id: &u64| {
+            let disk = raftmap::storage::disk_of(&OsFs, &cluster.node_dir(*id));
+            let role = if cluster.learners.contains(id) { MemberRole::Learner } else { MemberRole::Voter };
+            members
+                .get(*id)
+                .is_some_and(|member| member.role == role && disk.is_some() && member.disk == disk)
+        };
+        if members.members.len() == ids.len() && ids.iter().all(is_member) {
+            Ok(members)
+        } else {
+            Err(members)
+        }
+    };
+    eventually("all nodes to be members", all).await
+}
+
+/// Sets the voters, learners, removed ids and revoked keys of `contents` to those of the cluster.
+pub(crate) async fn with_membership(cluster: &Cluster, contents: Contents) -> Contents {
+    let members = members(cluster).await.members;
+    let disks = |role| {
+        let members = members.iter().filter(|member| member.role == role);
+        members.map(|member| (member.id, member.disk.unwrap().to_string())).collect()
+    };
+    settle(cluster).await;
+    let info = raftmap::admin::node_info(cluster.addresses[&1], &cluster.options(), DEADLINE).await.unwrap();
+    Contents {
+        members: disks(MemberRole::Voter),
+        learners: disks(MemberRole::Learner),
+        removed: info.removed,
+        revoked: info.revoked.iter().map(|key| Fingerprint(*key).to_string()).collect(),
+        ..contents
+    }
+}
+
+/// All pairs, as a client reads them.
+pub(crate) async fn pairs(clerk: &Clerk) -> BTreeMap<String, Value> {
+    let mut pairs = BTreeMap::new();
+    let mut rest = Some(Scan { keys: Keys::Prefix("".into()), after: None, limit: 7 });
+    while let Some(scan) = rest {
+        let page = clerk.scan(scan.clone()).await.unwrap();
+        pairs.extend(page.pairs.iter().map(|pair| (text(&pair.key), Value::new(pair.version, &pair.value))));
+        rest = scan.next(&page);
+    }
+    pairs
+}
+
+/// The milliseconds that each key with a TTL has left.
+pub(crate) async fn ttls(clerk: &Clerk) -> BTreeMap<String, u64> {
+    let page = clerk.scan(Scan::prefix("")).await.unwrap();
+    assert!(!page.more);
+    let keys = page.pairs.iter().map(|pair| &pair.key);
+    let found = keys.clone().zip(clerk.get_with_ttl(keys).await.unwrap());
+    found.filter_map(|(key, found)| Some((text(key), found?.left?.as_millis() as u64))).collect()
+}

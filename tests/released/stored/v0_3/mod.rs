@@ -1,0 +1,120 @@
+//! What 0.3.0 stored, opened by this build: the members' data directories, the backup, the export and the private map.
+//! `make.rs` says what is in them, and `shape` checks that.
+
+mod shape;
+
+use std::path::{Path, PathBuf};
+
+use raftmap::blocking::Map;
+use raftmap::{Event, Keys, Reads};
+use support::{Cluster, DEADLINE, Program, finishes};
+
+use super::checks::{exports_alike, has_pairs, holds, imports, restore, verify, verify_directory, write_on};
+use super::fixtures::contents::{Contents, text};
+use super::fixtures::v0_3::{self, ALONE, BACKUP, EXPORT, LEARNER, MEMBERS, PRIVATE, ZEROS};
+use super::operate::{pairs, start_all, stop_all, ttls, with_membership};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directories_of_a_cluster_with_spans_a_quota_and_a_learner_open_whole() {
+    let (folder, mut now) = (v0_3::unpack(), v0_3::contents());
+    let mut cluster = v0_3::cluster(folder.path(), MEMBERS);
+    verify(&cluster);
+
+    starts_with(&mut cluster, &now).await;
+    replays_each_write_of_a_span(&cluster, &now).await;
+    write_on(&cluster.clerk(), &mut now, ZEROS).await;
+    cluster.kill_all();
+    starts_with(&mut cluster, &now).await;
+    stop_all(&mut cluster).await;
+    verify(&cluster);
+}
+
+/// Starts the cluster. It has this map, these members, this quota and this id, and the learner has the same replica.
+async fn starts_with(cluster: &mut Cluster, wanted: &Contents) {
+    start_all(cluster, &Program::current(), &[]).await;
+    holds(cluster, wanted).await;
+    let clerk = cluster.clerk();
+    let (quota, cluster_id) = (clerk.quota().await.unwrap(), clerk.cluster_id().map(|id| id.to_string()));
+    assert_eq!(quota.limit, wanted.quota);
+    assert_eq!(
+        with_membership(cluster, Contents { quota: quota.set, cluster_id, ..wanted.clone() }).await,
+        *wanted
+    );
+    cluster.wait_equal().await;
+    assert_eq!(pairs(&cluster.clerk_of(&[LEARNER]).with_reads(Reads::Any)).await, wanted.pairs);
+}
+
+/// A watch from before the spans in the log's tail gets each of their writes at its own index.
+async fn replays_each_write_of_a_span(cluster: &Cluster, written: &Contents) {
+    let tail = written.pairs.iter().filter(|(key, _)| key.starts_with("span/tail/"));
+    let mut wanted = Vec::from_iter(tail.map(|(key, value)| (value.version, key.clone())));
+    wanted.sort();
+    let mut watch = cluster.clerk().watch(Keys::prefix("span/"), Some(wanted[0].0 - 1)).await.unwrap();
+    for (version, key) in wanted {
+        let event = finishes(watch.next()).await.unwrap();
+        let Event::Changes { index, changes } = event else { panic!("{event:?}") };
+        assert_eq!((index, changes.len(), text(&changes[0].key)), (version, 1, key));
+    }
+}
+
+#[test]
+fn the_killed_private_map_opens_whole() {
+    let (folder, mut now) = (v0_3::unpack(), v0_3::private_contents());
+    let dir = folder.path().join(PRIVATE);
+    let open = |wanted: &Contents| {
+        verify_directory(&dir);
+        let map = Map::open(&dir).unwrap().with_deadline(DEADLINE);
+        map.block_on(has_pairs(map.clerk(), wanted));
+        assert_eq!(
+            map.typed::<(String, u32), Vec<u32>>("typed").get(&("a".into(), 7)).unwrap(),
+            Some(vec![1, 2])
+        );
+        map
+    };
+    let map = open(&now);
+    map.block_on(write_on(map.clerk(), &mut now, 0));
+    map.close().unwrap();
+    assert_eq!(open(&now).add("sum", 1).unwrap(), 43);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_restored_from_the_backup() {
+    let folder = v0_3::unpack();
+    restores(folder.path(), [folder.path().join(BACKUP)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_is_restored_from_the_directories() {
+    let folder = v0_3::unpack();
+    let old = MEMBERS.cluster(folder.path());
+    restores(folder.path(), old.ids().into_iter().map(|id| old.node_dir(id))).await;
+}
+
+/// `restore` makes a node with the whole map, which takes writes.
+async fn restores(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
+    let (mut cluster, mut now) = (ALONE.cluster(folder), v0_3::contents());
+    let restored = restore(&cluster, sources);
+    assert_eq!(restored["sources"][0]["cluster_id"].as_str(), now.cluster_id.as_deref(), "{restored}");
+    start_all(&mut cluster, &Program::current(), &[]).await;
+    holds(&cluster, &now).await;
+    write_on(&cluster.clerk(), &mut now, 0).await;
+}
+
+#[test]
+fn the_backup_is_sound_and_exports_what_the_release_exported() {
+    let folder = v0_3::unpack();
+    exports_alike(&folder.path().join(BACKUP), &folder.path().join(EXPORT), &v0_3::contents());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_export_is_imported_with_its_ttls() {
+    let (folder, written) = (v0_3::unpack(), v0_3::contents());
+    let mut cluster = ALONE.cluster(folder.path());
+    start_all(&mut cluster, &Program::current(), &[]).await;
+    imports(&cluster, &folder.path().join(EXPORT), &written).await;
+    let clerk = cluster.clerk();
+    assert!(ttls(&clerk).await.keys().eq(written.ttls.keys()));
+    // The import has advanced the log past the index in the inserted key.
+    let inserted = text(&clerk.insert("inserted/", "second").await.unwrap());
+    assert!(written.pairs.keys().filter(|key| key.starts_with("inserted/")).all(|key| *key < inserted));
+}
