@@ -23,14 +23,14 @@ fn sockets() -> Result<BTreeSet<String>, Box<dyn Error>> {
 #[test]
 fn nothing_listens() -> Result<(), Box<dyn Error>> {
     let (dir, inherited) = (tempfile::tempdir()?, sockets()?);
-    let map = raftmap::blocking::Map::open(dir.path())?;
+    let map = raftmap::blocking::Map::open(dir.path())?.with_deadline(support::DEADLINE);
     map.put("key", "value")?;
     map.members()?;
     assert_eq!(sockets()?, inherited);
     map.close()?;
 
-    let config = raftmap::NodeConfig::new(1, dir.path(), raftmap::free_addresses(1)?[&1]);
-    let listening = raftmap::blocking::Map::start(config)?;
+    let config = support::node_config(1, dir.path(), ([127, 0, 0, 1], 0).into());
+    let listening = raftmap::blocking::Map::start(config)?.with_deadline(support::DEADLINE);
     assert_eq!(listening.get("key")?.ok_or("lost")?.value, "value");
     assert_ne!(sockets()?, inherited);
     Ok(())

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::{DumpLine, dump};
 use raftmap::{Clerk, MemberRole};
-use support::{Cluster, eventually, files, run};
+use support::{Cluster, TIMEOUT, eventually, files, run};
 
 /// A byte of one entry's payload turns over.
 fn damage(dir: &Path, index: u64) {
@@ -159,7 +159,8 @@ async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
     clerk.put("color", "blue").await.unwrap();
     cluster.kill(1);
     cluster.spawn_each(&[2, 3]);
-    assert_eq!(cluster.clerk_of(&[2]).get("color").await.unwrap().unwrap().value, "brown");
+    // From another process: a clerk of this one would share the connection to node 1, and so meet the restored cluster too.
+    assert_eq!(cluster.call_at(&[2], TIMEOUT, &["get", "color"]).code(0).text(), "brown");
     eventually("the clerk to say why it has no server", async || {
         let error = clerk.with_deadline(Duration::from_secs(1)).get("color").await.unwrap_err();
         if error.to_string().contains("seen a cluster with epoch 1") { Ok(()) } else { Err(error) }

@@ -2,9 +2,11 @@
 
 use super::rules::Source;
 
-/// A clock, a sleep, a timeout, and a cluster with the default election timeouts and deadlines.
-const WORDS: &[&str] = &["Instant", "elapsed", "sleep", "sleep_until", "timeout_at", "local_cluster"];
-const PATHS: &[&str] = &["tokio::time::timeout", "tokio::time::interval", "raftmap::free_addresses"];
+const WORDS: &[&str] = &["Instant", "elapsed", "sleep", "sleep_until", "timeout_at"];
+const PATHS: &[&str] = &["tokio::time::timeout", "tokio::time::interval"];
+/// Default election timeouts and deadlines, and ports that another process may take. The releases' programs must name these.
+const PUBLIC_HELPERS: &[&str] = &["raftmap::local_cluster", "raftmap::free_addresses"];
+const RELEASES_PROGRAMS: &str = "tests/released/face/";
 
 const EXEMPT: &[&str] = &[
     "tests/support/",
@@ -24,7 +26,9 @@ pub(crate) fn in_suites(source: &Source) -> Vec<String> {
         return Vec::new();
     }
     let words = source.tokens.iter().filter(|token| !token.literal && WORDS.contains(&token.text.as_str()));
-    let paths = source.paths.iter().filter(|path| PATHS.iter().any(|banned| path.is_below(banned)));
+    let helpers = if source.path.starts_with(RELEASES_PROGRAMS) { &[] } else { PUBLIC_HELPERS };
+    let paths =
+        source.paths.iter().filter(|path| PATHS.iter().chain(helpers).any(|banned| path.is_below(banned)));
     let found = words.map(|token| (token.line, &token.text)).chain(paths.map(|path| (path.line, &path.name)));
     let advice = "use tests/support, or move the test to tests/timed";
     found.map(|(line, what)| format!("{}:{line}: `{what}`: {advice}", source.path)).collect()
@@ -46,6 +50,7 @@ mod tests {
             red(in_suites, "tests/slow/members.rs", code);
             green(in_suites, "tests/timed/members.rs", code);
         }
+        red(in_suites, "tests/cluster/init.rs", "use raftmap::local_cluster;");
         green(in_suites, "tests/slow/members.rs", "fn f(timeout: &str) { run(\"sleep 1\") } // Instant");
     }
 }

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use support::{Cluster, DEADLINE, eventually};
+use support::{Cluster, DEADLINE, TIMEOUT, eventually};
 use tempfile::TempDir;
 
 use super::fixtures::v0_2::ALONE;
@@ -13,18 +13,11 @@ use super::fixtures::v0_2::ALONE;
 ///
 /// Each line is `COMMAND -> REPLY`, and the last command is `QUIT`. A reply is written as `Connection::reply` renders it, and `…`
 /// ends it early. A line without a command is a pushed message.
-///
-/// The listener gives each command 1.5 s, and no setting extends that. So the node's data is kept in memory where possible, and
-/// a script that meets that deadline starts over on a new node.
 pub(super) async fn play(folder: &Path, flags: &[&str], script: &str) -> (Cluster, TempDir) {
-    eventually("a script without a timeout", async || play_once(folder, flags, script).await).await
-}
-
-async fn play_once(folder: &Path, flags: &[&str], script: &str) -> Result<(Cluster, TempDir), String> {
-    let data = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let data = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(folder.join("secrets"), data.path().join("secrets")).unwrap();
     let mut cluster = ALONE.cluster(data.path());
-    cluster.spawn_with(1, &[&["--redis", "127.0.0.1:0"], flags].concat());
+    cluster.spawn_with(1, &[&["--redis", "127.0.0.1:0", "--redis-deadline", TIMEOUT], flags].concat());
     cluster.clerk().add("cluster version 2 is needed", 1).await.unwrap();
     cluster.clerk().delete("cluster version 2 is needed").await.unwrap();
 
@@ -35,14 +28,11 @@ async fn play_once(folder: &Path, flags: &[&str], script: &str) -> Result<(Clust
     for line in script.split("\n    ").map(|line| line.trim_matches('\n')).filter(|line| !line.is_empty()) {
         let (command, wanted) = line.split_once("-> ").unwrap();
         let reply = connection.call(command);
-        if reply.contains("TRYAGAIN") || reply.contains("unknown outcome") {
-            return Err(format!("{command}: {reply}"));
-        }
         let fits = wanted.strip_suffix('…').map_or(reply == wanted, |start| reply.starts_with(start));
         assert!(fits, "{command}: {reply:?}, not {wanted:?}");
     }
     assert_eq!(connection.0.read(&mut [0]).unwrap(), 0, "QUIT closes the connection");
-    Ok((cluster, data))
+    (cluster, data)
 }
 
 /// Node 1 logs the port that its listener for this protocol got.

@@ -58,9 +58,12 @@ fn an_endless_script_is_stopped_and_changes_nothing() {
     ] {
         // A stalled machine may reach the command's deadline first. A script that went on would always reach it.
         eventually_blocking(endless, || {
-            let reply = client.call(&["EVAL", &format!("redis.call('set', 'k', 1) {endless}"), "0"]);
-            assert!(reply.starts_with('-'), "{endless}: {reply}");
-            if reply.contains("stopped after 500ms") { Ok(()) } else { Err(reply) }
+            let reply = client.call(&["EVAL", &format!("redis.call('set', 'k', 1) do {endless} end"), "0"]);
+            if reply.contains("no time was left") {
+                return false;
+            }
+            assert!(reply.starts_with("-ERR") && reply.contains("stopped after 500ms"), "{endless}: {reply}");
+            true
         });
     }
     alone.call(&["get", "k"]).code(1);

@@ -12,9 +12,8 @@ use raftmap::{BootstrapState, ClusterInfo, Members, admin};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-use crate::processes::ATTEMPT;
 use crate::{
-    Cluster, Ended, Running, SHORT_WAITS, TIMEOUT, copy_dir, eventually, free_address, raftmap, run,
+    Cluster, DEADLINE, Ended, Running, SHORT_WAITS, TIMEOUT, copy_dir, eventually, free_address, raftmap, run,
 };
 
 /// Longer than a node with [`SHORT_WAITS`] waits for the others before it bootstraps.
@@ -208,7 +207,7 @@ impl Cluster {
     /// What a node says of its cluster, once it answers.
     pub async fn info(&self, id: u64) -> ClusterInfo {
         let (address, options) = (self.addresses[&id], self.options());
-        let ask = async || admin::cluster_info(address, &options, ATTEMPT).await;
+        let ask = async || admin::cluster_info(address, &options, DEADLINE).await;
         eventually("an answer", ask).await
     }
 

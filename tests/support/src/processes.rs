@@ -5,7 +5,6 @@ use std::fs::{self, OpenOptions};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
 
 use raftmap::{Clerk, ConnectOptions, NodeStatus};
 use tempfile::TempDir;
@@ -15,9 +14,6 @@ use crate::{DEADLINE, Ended, Program, TIMEOUT, TIMING, eventually, free_addresse
 
 /// Flags of `serve` for [`WAIT_UNIT`](crate::WAIT_UNIT).
 pub const SHORT_WAITS: [&str; 2] = ["--wait-unit", "200ms"];
-
-/// One attempt to reach a node that may not be listening yet.
-pub(crate) const ATTEMPT: Duration = Duration::from_secs(1);
 
 /// Where a cluster's data directories and identities are.
 pub struct Layout {
@@ -259,7 +255,7 @@ impl Cluster {
     /// The status of a node, once it answers.
     pub async fn status(&self, id: u64) -> NodeStatus {
         let (address, options) = (self.addresses[&id], self.options());
-        let ask = async || raftmap::admin::status(address, &options, ATTEMPT).await;
+        let ask = async || raftmap::admin::status(address, &options, DEADLINE).await;
         eventually(&format!("the status of node {id}"), ask).await
     }
 
@@ -301,11 +297,10 @@ impl Cluster {
         let digests = async || {
             let mut digests = Vec::new();
             for id in self.children.keys() {
-                digests.push(
-                    raftmap::admin::digest(self.addresses[id], &self.options(), DEADLINE).await.unwrap(),
-                );
+                let digest = raftmap::admin::digest(self.addresses[id], &self.options(), DEADLINE).await;
+                digests.push(digest.map_err(|error| error.to_string())?);
             }
-            at_one_index(digests)
+            at_one_index(digests).map_err(|digests| format!("{digests:?}"))
         };
         eventually("all nodes at one index", digests).await;
     }
