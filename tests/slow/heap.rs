@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use support::{Nodes, TIMING, eventually, pause};
+use support::{Nodes, TIMING, pause};
 use tokio::task::JoinSet;
 
 use crate::counted::{HEAP, ran_in_own_process};
@@ -31,6 +31,12 @@ async fn burst(nodes: &mut Nodes) {
     nodes.wait_equal().await;
 }
 
+/// After the idle timeout of the connections to the node that crashed.
+async fn settled_heap() -> usize {
+    pause(Duration::from_millis(1_600)).await;
+    HEAP.current_usage()
+}
+
 /// What a load needed is given back when it is over: queues, windows, the log's end and pending requests.
 #[test]
 fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
@@ -44,16 +50,16 @@ fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
         for _ in 0..2 {
             burst(&mut nodes).await;
         }
-        // Outlasts the idle timeout of the connections to the node that crashed. One that is left only raises the base.
-        pause(Duration::from_millis(1_600)).await;
-        let base = HEAP.current_usage();
-        for _ in 0..3 {
+        let base = settled_heap().await;
+        let mut later = Vec::new();
+        for _ in 0..5 {
             burst(&mut nodes).await;
+            later.push(settled_heap().await);
         }
-        eventually(&format!("the heap to be back at {base} bytes"), async || {
-            let heap = HEAP.current_usage();
-            if heap <= base + MIB { Ok(()) } else { Err(heap) }
-        })
-        .await;
+        // Some loads leave a megabyte that the next one gives back. A leak raises the lowest reading too.
+        assert!(
+            later[2..].iter().any(|heap| *heap <= base + MIB),
+            "it grows from {base} with each load: {later:?}"
+        );
     });
 }
