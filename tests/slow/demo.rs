@@ -6,25 +6,28 @@ use super::process::signal;
 use super::runs::{command, demo_is_clean, nodes_in};
 use support::{Running, eventually_blocking, run};
 
-/// A slow machine may do too little for the run to pass. That must be the only reason.
+/// A slow machine may do too little in a short run, which then says so. A run that finds a problem is never repeated.
 #[test]
 fn a_short_demo_is_well() {
-    let temp = tempfile::tempdir().unwrap();
-    let line = "demo --seconds 4 --kill-every 1500ms --clients 4 --seed 3 --history history.jsonl";
-    let ended = Running::start(&mut command(&temp, line)).ended();
-    demo_is_clean(&ended);
-    let json = ended.json();
-    let passed = json["says_nothing"].is_null();
-    assert!(json["passed"] == passed && json["dir"].is_null() == passed && json["seed"] == 3, "{ended:?}");
-    ended.code(i32::from(!passed));
-    if json["acked"] != 0 {
-        let history = temp.path().join("history.jsonl");
-        let checked = run(&["check", history.to_str().unwrap(), "--json"]).code(0).json();
-        assert!(
-            checked["passed"] == true && checked["operations"].as_u64() >= json["acked"].as_u64(),
-            "{checked}"
+    let conclusive = |seconds| {
+        let temp = tempfile::tempdir().unwrap();
+        let line = format!(
+            "demo --seconds {seconds} --kill-every 1500ms --clients 4 --seed 3 --history history.jsonl"
         );
-    }
+        let ended = Running::start(&mut command(&temp, &line)).ended();
+        demo_is_clean(&ended);
+        ended.json()["says_nothing"].is_null().then_some((ended, temp))
+    };
+    let (ended, temp) = [4, 60].into_iter().find_map(conclusive).expect("a minute's run is inconclusive");
+    let json = ended.code(0).json();
+    assert!(json["passed"] == true && json["dir"].is_null() && json["seed"] == 3, "{json}");
+    assert!(json["acked"].as_u64() > Some(0) && json["leader_kills"].as_u64() > Some(0), "{json}");
+    let history = temp.path().join("history.jsonl");
+    let checked = run(&["check", history.to_str().unwrap(), "--json"]).code(0).json();
+    assert!(
+        checked["passed"] == true && checked["operations"].as_u64() >= json["acked"].as_u64(),
+        "{checked}"
+    );
 }
 
 /// A demo whose three nodes have a leader, and which kills none of them for a long time.

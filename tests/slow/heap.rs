@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use support::{Nodes, TIMING, pause};
+use support::{Nodes, TIMING, eventually, pause};
 use tokio::task::JoinSet;
 
 use crate::counted::{HEAP, ran_in_own_process};
@@ -31,7 +31,7 @@ async fn burst(nodes: &mut Nodes) {
     nodes.wait_equal().await;
 }
 
-/// After the idle timeout of the connections to the node that crashed.
+/// After the idle timeout of the connections to the node that crashed. On a slow machine the reading may be too high.
 async fn settled_heap() -> usize {
     pause(Duration::from_millis(1_600)).await;
     HEAP.current_usage()
@@ -57,9 +57,9 @@ fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
             later.push(settled_heap().await);
         }
         // Some loads leave a megabyte that the next one gives back. A leak raises the lowest reading too.
-        assert!(
-            later[2..].iter().any(|heap| *heap <= base + MIB),
-            "it grows from {base} with each load: {later:?}"
-        );
+        eventually(&format!("the heap to be back at {base} bytes after {later:?}"), async || {
+            later[2..].iter().chain([&HEAP.current_usage()]).any(|heap| *heap <= base + MIB)
+        })
+        .await;
     });
 }

@@ -20,10 +20,12 @@ async fn a_moment_without_file_descriptors_passes() {
         // its name.
         fs.opens_left.store(first, Ordering::SeqCst);
         fs.no_descriptor.store(2, Ordering::SeqCst);
-        while fs.no_descriptor.load(Ordering::SeqCst) > 0 {
+        eventually("both failures to strike", async || {
             assert_eq!(put_all(&nodes[1], 12, 100_000).await, 12, "after {first} calls");
             stays_pending(Duration::from_millis(100), nodes[1].node.stopped()).await;
-        }
+            fs.no_descriptor.load(Ordering::SeqCst) == 0
+        })
+        .await;
     }
 }
 

@@ -4,7 +4,8 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use raftmap::blocking::Map;
-use raftmap::{Clerk, Error, Keys};
+use raftmap::storage::model::ModelFs;
+use raftmap::{Clerk, Error, Keys, Node, NodeConfig};
 use support::{Member, Nodes, WAIT_UNIT, eventually, pause, pause_blocking, stays_pending};
 use tokio::task::JoinSet;
 
@@ -119,4 +120,22 @@ async fn clerks_that_start_at_once_share_their_handshakes() {
     // Usually two.
     let connections = nodes[1].node.metrics().await.unwrap().counters["net_client_connections"];
     assert!(connections <= 8, "{connections}");
+}
+
+/// A node tries a full disk again twice a second.
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_resume_soon_after_a_full_disk_has_room() {
+    let fs = ModelFs::new(9);
+    let config = support::node_config(1, "/model/1", support::free_address());
+    let config = NodeConfig { max_raft_state: Some(1 << 20), ..config };
+    let member = Member::from(Node::start_on(fs.clone(), config).await.unwrap());
+    let mut keys = (0..).map(|number: u32| number.to_string());
+    let mut put = async || member.put(keys.next().unwrap(), vec![7; 100_000]).await;
+    put().await.unwrap();
+    fs.set_quota(Some(fs.used()));
+    eventually("a refusal", async || matches!(put().await, Err(Error::NoSpace))).await;
+    fs.set_quota(None);
+    let freed = Instant::now();
+    eventually("a write to be accepted", put).await;
+    assert!(freed.elapsed() < Duration::from_secs(5), "{:?}", freed.elapsed());
 }

@@ -31,6 +31,10 @@ const BINARIES: &[Binary] = &[
     binary("wire", "raftmap-tests", Some("wire")),
 ];
 
+/// Worlds run several times as fast, and the debug assertions stay.
+const PROFILE: [(&str, &str); 3] =
+    [("CARGO_PROFILE_DEV_OPT_LEVEL", "1"), ("CARGO_PROFILE_DEV_DEBUG", "0"), ("CARGO_INCREMENTAL", "0")];
+
 fn find(name: &str) -> Result<&'static Binary, String> {
     BINARIES.iter().find(|binary| binary.name == name).ok_or_else(|| format!("there is no suite {name:?}"))
 }
@@ -96,6 +100,8 @@ impl Suites {
             self.built.get(suite.binary).ok_or_else(|| format!("{} was not built", suite.binary))?;
         let mut command = Command::new(executable);
         command.current_dir(folder).arg(&suite.filter).env_remove("RAFTMAP_SEED").env_remove("RAFTMAP_SEEDS");
+        // For a suite that has cargo build the command.
+        command.envs(PROFILE);
         command.envs(suite.seeds.map(|seeds| ("RAFTMAP_SEEDS", seeds.to_string())));
         Ok(command)
     }
@@ -130,15 +136,11 @@ fn cargo(tree: &Path, target: &Path) -> Command {
 fn build(tree: &Path, target: &Path, binaries: &[&'static Binary]) -> Result<Built, String> {
     let mut words = vec!["test", "--no-run", "--message-format=json-render-diagnostics"];
     for binary in binaries {
-        words.extend(["-p", binary.package]);
         words.extend(binary.test.map_or(vec!["--lib"], |test| vec!["--test", test]));
     }
     let output = cargo(tree, target)
         .args(words)
-        // Worlds run several times as fast, and the debug assertions stay.
-        .env("CARGO_PROFILE_DEV_OPT_LEVEL", "1")
-        .env("CARGO_PROFILE_DEV_DEBUG", "line-tables-only")
-        .env("CARGO_INCREMENTAL", "0")
+        .envs(PROFILE)
         .stderr(Stdio::inherit())
         .output()
         .map_err(|error| format!("cannot run cargo: {error}"))?;

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::Program;
+use crate::{Program, Running};
 
 /// This build's command with these arguments, not yet running.
 pub fn raftmap(args: &[&str]) -> Command {
@@ -27,6 +27,12 @@ pub struct Ended {
 }
 
 impl Ended {
+    /// Runs the command to its end, and fails the test if it hangs.
+    #[track_caller]
+    pub fn run(command: &mut Command) -> Self {
+        Running::start(command).ended()
+    }
+
     pub fn of(output: Output) -> Self {
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         Self { code: output.status.code(), stdout: output.stdout, stderr }

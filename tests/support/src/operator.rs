@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     pub fn init(&self, ids: &[u64], timeout: &str) -> Ended {
-        Ended::of(self.init_command(ids, timeout).output().unwrap())
+        Ended::run(&mut self.init_command(ids, timeout))
     }
 
     pub fn spawn_init(&self, ids: &[u64]) -> Init {
@@ -120,7 +120,7 @@ impl Cluster {
         let servers: Vec<String> = ids.iter().map(|id| self.addresses[id].to_string()).collect();
         let mut command = raftmap(args);
         command.args(["--servers", &servers.join(","), "--timeout", timeout]);
-        Ended::of(command.arg("--identity").arg(self.dir.path().join("client")).output().unwrap())
+        Ended::run(command.arg("--identity").arg(self.dir.path().join("client")))
     }
 
     #[track_caller]
@@ -158,7 +158,7 @@ impl Cluster {
         let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
         let mut command = raftmap(args);
         command.args(timeout).args(["--servers", &servers.join(",")]);
-        Ended::of(command.arg("--identity").arg(self.dir.path().join("identity-1")).output().unwrap())
+        Ended::run(command.arg("--identity").arg(self.dir.path().join("identity-1")))
     }
 
     /// All keys, by a linearizable read.
@@ -184,7 +184,7 @@ impl Cluster {
         let mut serve = raftmap(&["serve", "--id", "1", "--listen", &listen.to_string()]);
         let _node = Running::start(serve.arg("--dir").arg(dir).arg("--identity").arg(&identity));
         let mut scan = raftmap(&["scan", "", "--timeout", TIMEOUT, "--servers", &listen.to_string()]);
-        keys_of(&Ended::of(scan.arg("--identity").arg(identity).output().unwrap()).code(0))
+        keys_of(&Ended::run(scan.arg("--identity").arg(identity)).code(0))
     }
 }
 

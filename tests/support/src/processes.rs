@@ -249,7 +249,7 @@ impl Cluster {
     /// A client's command on this cluster, to its end, with [`TIMEOUT`] unless it has a `--timeout`.
     pub fn call(&self, args: &[&str]) -> Ended {
         let timeout = if args.contains(&"--timeout") { &[][..] } else { &["--timeout", TIMEOUT] };
-        Ended::of(raftmap(args).args(self.reach()).args(timeout).output().unwrap())
+        Ended::run(raftmap(args).args(self.reach()).args(timeout))
     }
 
     /// The status of a node, once it answers.

@@ -48,7 +48,7 @@ impl Program {
 
     /// Runs the program to its end.
     pub fn run(&self, args: &[&str]) -> Ended {
-        Ended::of(self.command().args(args).output().unwrap())
+        Ended::run(self.command().args(args))
     }
 
     /// Cargo's build directory.

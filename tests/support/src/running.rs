@@ -82,8 +82,8 @@ impl Running {
     /// What stands behind these words in the next line that has them.
     #[track_caller]
     pub fn says(&self, words: &str) -> String {
-        let mut others = Vec::new();
-        while let Ok(line) = self.lines.recv_timeout(DEADLINE) {
+        let (mut others, end) = (Vec::new(), Instant::now() + DEADLINE);
+        while let Ok(line) = self.lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
             match line.split_once(words) {
                 Some((_, rest)) => return rest.into(),
                 None => others.push(line),
