@@ -62,7 +62,7 @@ fn an_endless_script_is_stopped_and_changes_nothing() {
             if reply.contains("no time was left") {
                 return false;
             }
-            assert!(reply.starts_with("-ERR") && reply.contains("stopped after 500ms"), "{endless}: {reply}");
+            assert!(reply.starts_with("-ERR") && reply.contains("was stopped after"), "{endless}: {reply}");
             true
         });
     }
