@@ -26,7 +26,8 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
     check("redis.call('flushall')", "inside a script");
     check("redis.call('eval', 'return 1', 0)", "inside a script");
     check("local s = 'x' while true do s = s .. s end", "32 MiB of memory");
-    check("local t = {} for n = 1, 1e6 do t[n] = ('x'):rep(999) .. n end", "32 MiB of memory");
+    // Lua hashes only some bytes of a long string. Strings that differ in their last bytes alone would collide, and take seconds.
+    check("local t = {} for n = 1, 1e6 do t[n] = (n .. 'x'):rep(200) end", "32 MiB of memory");
     check("local function f() return 1 + f() end f()", "stack overflow");
     check(
         "local function f() return ('x'):gsub('x', function() return (assert(pcall(f))) end) end f()",
