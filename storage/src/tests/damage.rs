@@ -408,3 +408,72 @@ fn empty_files_of_each_kind_are_refused_or_unborn() {
         }
     }
 }
+
+/// A log of the entries 1 to `count` in one segment.
+fn one_segment(fs: &ModelFs, count: u64) -> Log<ModelFs> {
+    let mut log = open_model(fs).unwrap();
+    log.hard_state(3, None);
+    log.entries(count, 1, 60);
+    log.settle();
+    log
+}
+
+#[test]
+fn salvage_loses_only_the_entries_in_an_unreadable_sector() {
+    let fs = ModelFs::new(1);
+    drop(one_segment(&fs, 30));
+    let written = frames(&fs).into_iter().filter(|(_, _, kind, _)| *kind == "ENTRY");
+    // An entry has 40 bytes of header and 60 of payload.
+    let is_hit: Vec<bool> = written.map(|(_, at, ..)| at < 11 * 512 && at + 100 > 10 * 512).collect();
+    assert!(is_hit.len() == 30 && is_hit.contains(&true));
+    fs.make_unreadable(&segment(1), 10);
+    let mut found = crate::salvage(fs, Path::new(DIR), KEEP).unwrap();
+    assert_eq!(found.damage().unwrap().path, segment(1));
+    for (index, is_hit) in (1..).zip(is_hit) {
+        assert_eq!(found.entry(Index(index)), (!is_hit).then(|| entry(index, 1, 60)), "entry {index}");
+    }
+    assert_ne!(found.place(Index(1)), found.place(Index(30)), "a gap begins a new piece");
+}
+
+#[test]
+fn salvage_offers_the_snapshot_of_a_log_without_segments() {
+    let fs = ModelFs::new(1);
+    let mut log = one_segment(&fs, 5);
+    let id = log.snapshot(5, 1, false);
+    log.settle();
+    drop(log);
+    segments(&fs).into_iter().for_each(|id| fs.delete(&segment(id)));
+    let found = crate::salvage(fs, Path::new(DIR), KEEP).unwrap();
+    assert!(found.damage().is_some() && found.indexes().is_empty());
+    assert_eq!(found.identity(), Some(IDENTITY));
+    assert_eq!(found.snapshots().unwrap(), [Path::new(DIR).join(snapshot::file_name(id.position))]);
+}
+
+#[test]
+fn salvage_drops_the_entries_that_an_installed_snapshot_replaced() {
+    let fs = ModelFs::new(1);
+    let mut log = one_segment(&fs, 9);
+    assert_eq!(crate::salvage(fs.kill(), Path::new(DIR), KEEP).unwrap().kept(), [entry(7, 1, 60)]);
+    log.snapshot(5, 3, true);
+    // No chore runs, so the old entries are still on the disk.
+    assert_eq!(log.sync().unwrap().through, Some(log.number));
+    let mut found = crate::salvage(fs.kill(), Path::new(DIR), KEEP).unwrap();
+    assert!(found.damage().is_none() && found.kept().is_empty());
+    assert_eq!((found.indexes(), found.last(Index(u64::MAX))), (vec![Index(5)], Position::new(5, 3)));
+    assert_eq!(found.entry(Index(5)), None);
+}
+
+#[test]
+fn a_quarantine_takes_the_files_that_a_node_keeps_beside_its_log() {
+    let (fs, dir) = (ModelFs::new(1), Path::new(DIR));
+    drop(one_segment(&fs, 1));
+    let names = ["CLUSTER", "COMMIT", "FENCED", "PEERS"];
+    for name in names.into_iter().chain(["notes"]) {
+        fs.put(&dir.join(name), name.into());
+    }
+    crate::set_aside(&fs, dir).unwrap();
+    assert_eq!(fs.list(dir).unwrap(), ["LOCK", "notes"]);
+    for name in names {
+        assert_eq!(fs.peek(&dir.join(crate::DAMAGED).join(name)).unwrap(), name.as_bytes());
+    }
+}

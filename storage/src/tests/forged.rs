@@ -390,3 +390,51 @@ fn a_payload_has_exactly_its_fields() {
     assert_eq!(frame(7, Position::new(0, 1), &zeros[..8]), Err(true));
     assert_eq!(frame(8, Position::ZERO, &[]), Err(true));
 }
+
+#[test]
+fn a_frame_that_is_no_entry_spans_no_indexes() {
+    let mut forged = Forged::first();
+    let at = forged.bytes.len();
+    forged = forged.then(&state(1, None));
+    forged.bytes[at + 1] = 1;
+    let crc = Seed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
+    forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
+    refused(&[forged.synced()], "fields that are never written");
+}
+
+#[test]
+fn a_snapshot_header_whose_count_does_not_fit_its_length_is_damaged() {
+    // The format version, the bytes of voters or configuration, and the count that the header claims.
+    for (version, bytes, count, words) in [
+        (1, 8, 2, "does not fit its voters"),
+        (1, 12, 1, "does not fit its voters"),
+        (2, 12, 11, "does not fit its configuration"),
+        (2, 0, 0, "does not fit its configuration"),
+    ] {
+        let (fs, dir, position) = (directory(&[]), Path::new(DIR), Position::new(1, 1));
+        let header = snapshot::Header { position, cluster: CLUSTER, membership: Membership::default() };
+        let writer = snapshot::Writer::with_roster(fs.clone(), dir, header, &vec![1; bytes]).unwrap();
+        let id = writer.publish().unwrap();
+        assert!(fs.damage(&dir.join(snapshot::file_name(position)), |file| {
+            (file[8], file[56]) = (version, count);
+            let end = 68 + bytes;
+            let crc = crc32fast::hash(&file[..end]);
+            file[end..end + 4].copy_from_slice(&crc.to_le_bytes());
+            true
+        }));
+        match snapshot::verify(&fs, dir, &id) {
+            Err(snapshot::SnapshotError::Damaged { offset: 0, what, .. }) if what.contains(words) => {}
+            other => panic!("version {version}, {bytes} bytes, count {count}: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn salvage_returns_no_other_entry_from_a_segment_that_changed_after_the_scan() {
+    let with = |range| directory(&[Forged::first().then(&state(1, None)).entries(range, 20).synced()]);
+    let fs = with(1..=2);
+    let mut found = crate::salvage(fs.clone(), Path::new(DIR), KEEP).unwrap();
+    assert_eq!(found.indexes(), [Index(1), Index(2)]);
+    fs.put(&segment(1), with(5..=6).peek(&segment(1)).unwrap());
+    assert_eq!((found.entry(Index(1)), found.entry(Index(2))), (None, None));
+}

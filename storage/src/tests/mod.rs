@@ -7,7 +7,9 @@ mod os;
 mod recovery;
 mod recycling;
 mod sealed;
+mod shortages;
 mod spans;
+mod spares;
 mod threads;
 mod writing;
 

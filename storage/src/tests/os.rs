@@ -153,3 +153,33 @@ fn an_empty_file_is_an_empty_map() {
     let temp = tempfile::tempdir().unwrap();
     assert!(OsFs.temp(temp.path()).unwrap().map().unwrap().is_empty());
 }
+
+/// A look must not go on without a lock that an older release may hold.
+#[test]
+fn a_look_does_not_take_an_unreadable_lock_file_for_a_missing_one() {
+    let temp = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("LOCK", temp.path().join("LOCK")).unwrap();
+    let Err(LockError::Io(error)) = OsFs.claim(temp.path(), Claim::Look) else { panic!("no I/O error") };
+    assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::LOOP.raw_os_error()));
+}
+
+#[test]
+fn a_directory_is_removed_only_if_it_is_empty() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, foreign) = (temp.path().join("damaged"), temp.path().join("damaged/notes"));
+    std::fs::create_dir_all(&foreign).unwrap();
+    OsFs.remove_dir(&dir).unwrap();
+    assert!(foreign.is_dir());
+    std::fs::remove_dir(&foreign).unwrap();
+    OsFs.remove_dir(&dir).unwrap();
+    assert_eq!(OsFs.remove_dir(&dir).unwrap_err().kind(), io::ErrorKind::NotFound);
+}
+
+/// Quarantined files count, so the free space is unknown without their list.
+#[test]
+fn a_quota_reports_a_quarantine_that_cannot_be_listed() {
+    let temp = tempfile::tempdir().unwrap();
+    std::fs::write(temp.path().join(crate::DAMAGED), "").unwrap();
+    let error = crate::quota::Quota::new(OsFs, 100).available_space(temp.path()).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
+}

@@ -493,3 +493,44 @@ fn a_snapshot_with_a_roster_is_announced_before_it_has_its_name() {
         }
     }
 }
+
+/// Only lack of space is a reason to leave such a file.
+#[test]
+fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
+    for name in ["tmp-abc".to_owned(), snapshot::file_name(Position::new(2, 1))] {
+        let fs = ModelFs::new(1);
+        let mut log = open_model(&fs).unwrap();
+        log.hard_state(1, None);
+        log.entries(3, 1, 20);
+        log.settle();
+        drop(log);
+        let leftover = Path::new(DIR).join(name);
+        fs.put(&leftover, b"something".to_vec());
+        fs.fail(Fault { on: Some(Op::Remove), after: 0, effect: Effect::Eio, lasting: false });
+        let error = open_model(&fs).err().unwrap();
+        assert!(matches!(&error, OpenError::Io { op: "unlink", path, .. } if *path == leftover), "{error}");
+        assert_eq!(open_model(&fs).unwrap().all(), entries(1..=3, 1, 20));
+        assert!(fs.peek(&leftover).is_none());
+    }
+}
+
+#[test]
+fn an_open_upgrades_the_format_for_a_snapshot_with_a_configuration() {
+    for (roster, version) in [("", 1), ("a roster", 2)] {
+        let (fs, dir) = (ModelFs::new(1), Path::new(DIR));
+        let format_version = || fs.peek(&dir.join("NODE")).unwrap()[8];
+        let mut log = open_model(&fs).unwrap();
+        log.hard_state(1, None);
+        let (position, membership) = (Position::new(3, 1), Membership::default());
+        let header = snapshot::Header { position, cluster: CLUSTER, membership };
+        // A writer without a guard leaves NODE as it is, like one whose upgrade found no space.
+        let writer = snapshot::Writer::with_roster(fs.clone(), dir, header, roster.as_bytes()).unwrap();
+        let snapshot = writer.publish().unwrap();
+        log.push(Batch { snapshot: Some(SnapshotMark { snapshot, reset: true }), ..Batch::default() });
+        log.settle();
+        drop(log);
+        assert_eq!(format_version(), 1);
+        assert_eq!(open_model(&fs).unwrap().recovered.snapshot, Some(snapshot));
+        assert_eq!(format_version(), version);
+    }
+}

@@ -1,0 +1,141 @@
+//! Calls that fail for lack of file descriptors or memory, errors that the model disk does not have.
+
+use std::io;
+use std::sync::Mutex;
+
+use rustix::io::Errno;
+
+use super::*;
+use crate::fs::LockError;
+use crate::model::{ModelFile, ModelLock, ModelTemp};
+
+/// A model disk that refuses one call with an error of the operating system. The refused call has no effect.
+#[derive(Clone)]
+struct RefusingFs {
+    inner: ModelFs,
+    refusal: Arc<Mutex<Option<(&'static str, Errno)>>>,
+}
+
+impl RefusingFs {
+    /// Schedules `errno` for the next call of `method`: `temp`, `retire` or `sync_dir`.
+    fn refuse(&self, method: &'static str, errno: Errno) {
+        *self.refusal.lock().unwrap() = Some((method, errno));
+    }
+
+    fn admit(&self, method: &str) -> io::Result<()> {
+        let due = self.refusal.lock().unwrap().take_if(|(refused, _)| *refused == method);
+        due.map_or(Ok(()), |(_, errno)| Err(errno.into()))
+    }
+}
+
+impl Fs for RefusingFs {
+    type File = ModelFile;
+    type Temp = ModelTemp;
+    type Lock = ModelLock;
+
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.inner.create_dir_all(dir)
+    }
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.inner.list(dir)
+    }
+    fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
+        self.inner.open(path, writable)
+    }
+    fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
+        self.admit("temp")?;
+        self.inner.temp(dir)
+    }
+    fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
+        self.inner.persist(temp, to)
+    }
+    fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
+        self.admit("retire")?;
+        self.inner.retire(path)
+    }
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove(path)
+    }
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.admit("sync_dir")?;
+        self.inner.sync_dir(dir)
+    }
+    fn lock(&self, path: &Path) -> Result<Self::Lock, LockError> {
+        self.inner.lock(path)
+    }
+    fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        self.inner.available_space(dir)
+    }
+    fn entropy(&self) -> io::Result<[u8; 16]> {
+        self.inner.entropy()
+    }
+}
+
+/// A new log without a spare, with a hard state in its queue.
+fn new_log() -> (RefusingFs, Log<RefusingFs>) {
+    let fs = RefusingFs { inner: ModelFs::new(1), refusal: Arc::default() };
+    let mut log = Log::open(&fs, Path::new(DIR), options()).unwrap();
+    log.hard_state(1, None);
+    (fs, log)
+}
+
+#[test]
+fn a_chore_that_meets_a_shortage_is_postponed_until_the_retry() {
+    for errno in [Errno::MFILE, Errno::NFILE, Errno::NOMEM] {
+        let (fs, mut log) = new_log();
+        fs.refuse("temp", errno);
+        let done = log.wal.next_chore().unwrap().run().unwrap();
+        assert!(done.is_put_off() && !done.no_space(), "{errno}");
+        log.wal.chore_done(done).unwrap();
+        assert!(log.wal.next_chore().is_none() && !log.wal.no_space(), "{errno}");
+        assert_eq!(log.sync().unwrap().through, Some(1), "the log still accepts writes");
+        assert_eq!(segments(&fs.inner), [1]);
+        log.wal.retry_chores();
+        log.chores();
+        assert_eq!(segments(&fs.inner), [1, 2], "{errno}");
+    }
+}
+
+/// The effect of such a sync is unknown.
+#[test]
+fn a_directory_sync_without_memory_fails_the_log() {
+    let (fs, mut log) = new_log();
+    fs.refuse("sync_dir", Errno::NOMEM);
+    assert!(matches!(log.wal.next_chore().unwrap().run(), Err(StoreError::Io { op: "sync", .. })));
+    assert!(matches!(log.sync(), Err(StoreError::Failed { .. })));
+}
+
+#[test]
+fn a_purged_segment_that_cannot_be_kept_is_unlinked() {
+    for (refusal, kept) in [(None, 2), (Some(Errno::MFILE), 1), (Some(Errno::NOSPC), 1)] {
+        let (fs, mut log) = new_log();
+        log.wal.recycle_segments(u64::MAX);
+        log.entries(120, 1, 60);
+        log.settle();
+        log.snapshot(100, 1, false);
+        let _ = log.sync().unwrap();
+        if let Some(errno) = refusal {
+            fs.refuse("retire", errno);
+        }
+        let done = log.wal.next_chore().unwrap().run().unwrap();
+        assert!(!done.is_put_off() && !done.no_space(), "{refusal:?}");
+        log.wal.chore_done(done).unwrap();
+        assert_eq!(segments(&fs.inner)[0], 3, "{refusal:?}");
+        assert_eq!(log.wal.kept_bytes(), kept * options().segment_bytes, "{refusal:?}");
+        assert_eq!(open_model(&fs.inner.kill()).unwrap().all(), entries(101..=120, 1, 60));
+    }
+}
+
+#[test]
+fn an_upgrade_of_the_format_without_a_descriptor_is_left_to_the_next_open() {
+    let format_version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
+    let (fs, mut log) = new_log();
+    fs.refuse("temp", Errno::MFILE);
+    // Entry 7 requires version 2.
+    log.entries(7, 1, 20);
+    log.settle();
+    assert_eq!(format_version(&fs.inner), 1);
+    let after = fs.inner.kill();
+    assert_eq!(open_model(&after).unwrap().all(), entries(1..=7, 1, 20));
+    assert_eq!(format_version(&after), 2);
+}
