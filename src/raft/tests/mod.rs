@@ -1,15 +1,24 @@
 //! Tests of the core: a cluster of real cores in a made-up world, told as scripts and shaken at random.
 #![allow(clippy::disallowed_methods, reason = "scripts are files, and a seed may come from the environment")]
 
+mod admin;
 mod cluster;
 mod dice;
 mod files;
+mod hellos;
+mod joining;
 mod limits;
 mod members;
 mod noise;
+mod queries;
 mod random;
 mod script;
 mod scripts;
+mod space;
 mod spans;
+mod steady;
+mod terms;
+mod tolerance;
 mod trace;
 mod units;
+mod validation;

@@ -1,0 +1,132 @@
+//! An operator's requests: quotas, leadership transfers, revoked keys, removals and other changes of the configuration.
+
+use raftmap_storage::types::NodeId;
+
+use super::members::ask_for;
+use super::steady::{
+    LEADER, UNHEARD, commit, configuration, dynamic_cluster, node, pass, request, request_twice, settle,
+    static_cluster,
+};
+use crate::raft::membership::configuration::BARRED_MAX;
+use crate::raft::membership::request::{AdminError, AdminRequest};
+use crate::raft::{ChangeError, Version};
+
+fn under_way(waits_for: &str) -> Result<(), AdminError> {
+    Err(AdminError::UnderWay { waits_for: waits_for.into() })
+}
+
+#[track_caller]
+fn assert_refused(response: Result<(), AdminError>, reason: &str) {
+    assert!(matches!(&response, Err(AdminError::Refused(text)) if text.contains(reason)), "{response:?}");
+}
+
+#[test]
+fn a_quota_raises_the_cluster_version_first() {
+    let (mut cluster, quota) = (static_cluster(3, Version::V2), AdminRequest::Quota(Some(4096)));
+    assert!(matches!(node(&mut cluster, 1).is_raised(), Err(AdminError::UnderWay { .. })));
+    assert_eq!(request(&mut cluster, &quota), under_way("a quorum to commit entry 3"));
+    let raised = configuration(&mut cluster);
+    assert_eq!((raised.cluster_version, raised.quota), (Version::V2, None));
+    assert_eq!(node(&mut cluster, 1).is_raised(), Ok(()));
+    assert_eq!(request_twice(&mut cluster, &quota), Ok(()));
+    assert_eq!(node(&mut cluster, 2).configuration().quota, Some(4096));
+}
+
+#[test]
+fn a_member_of_protocol_1_blocks_a_quota() {
+    let mut cluster = static_cluster(3, Version::V1);
+    let older = Err(AdminError::Older { ids: vec![LEADER] });
+    assert_eq!(request(&mut cluster, &AdminRequest::Quota(Some(4096))), older);
+    assert_eq!(node(&mut cluster, 1).is_raised(), older);
+    assert_eq!(request(&mut cluster, &AdminRequest::Quota(None)), Ok(()), "it is the default");
+}
+
+#[test]
+fn a_leader_in_a_transfer_does_not_promise_to_stay() {
+    let (mut cluster, stay) = (dynamic_cluster(3), AdminRequest::Lead(Some(LEADER)));
+    let leader = node(&mut cluster, 1);
+    assert_eq!(leader.admin_request(&stay), Ok(()));
+    assert!(!leader.is_transferring_leadership());
+    let transfer = under_way("the leadership transfer");
+    assert_eq!(leader.admin_request(&AdminRequest::Lead(Some(NodeId(3)))), transfer);
+    assert!(leader.is_transferring_leadership());
+    assert_eq!(leader.admin_request(&stay), transfer);
+    settle(&mut cluster);
+    assert_eq!(cluster.leader(), Some(NodeId(3)));
+    assert!(!node(&mut cluster, 1).is_transferring_leadership());
+}
+
+#[test]
+fn a_transfer_to_a_silent_voter_does_not_start() {
+    let mut cluster = dynamic_cluster(3);
+    cluster.crash(NodeId(3), 0);
+    pass(&mut cluster, UNHEARD);
+    assert_eq!(request(&mut cluster, &AdminRequest::Lead(Some(NodeId(3)))), under_way("node 3 to answer"));
+    assert!(!node(&mut cluster, 1).is_transferring_leadership());
+}
+
+#[test]
+fn a_sole_member_refuses_a_transfer() {
+    let mut cluster = dynamic_cluster(1);
+    assert_refused(request(&mut cluster, &AdminRequest::Lead(None)), "no other node");
+    assert!(!node(&mut cluster, 1).is_transferring_leadership());
+}
+
+#[test]
+fn the_limit_on_revoked_keys_refuses_only_new_keys() {
+    let mut cluster = dynamic_cluster(3);
+    let mut next = configuration(&mut cluster);
+    next.revoked = (1..BARRED_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
+    commit(&mut cluster, next);
+    assert_eq!(request_twice(&mut cluster, &AdminRequest::Revoke([0; 32])), Ok(()));
+    let full = configuration(&mut cluster);
+    assert_eq!(full.revoked.len(), BARRED_MAX);
+    let mut new_key = [0; 32];
+    new_key[0] = 1;
+    assert_refused(request(&mut cluster, &AdminRequest::Revoke(new_key)), "rotate the CA");
+    assert_eq!(request(&mut cluster, &AdminRequest::Revoke([7; 32])), Ok(()));
+    assert_eq!(configuration(&mut cluster), full);
+}
+
+#[test]
+fn the_limit_on_removed_nodes_refuses_only_new_removals() {
+    let (mut cluster, remove) = (dynamic_cluster(3), |id| AdminRequest::Remove(NodeId(id)));
+    let mut full = configuration(&mut cluster);
+    full.closed = (100..).take(BARRED_MAX).map(NodeId).collect();
+    commit(&mut cluster, full.clone());
+    assert_refused(request(&mut cluster, &remove(9)), "removed nodes are recorded");
+    assert_eq!(request(&mut cluster, &remove(100)), Ok(()));
+    assert_eq!(configuration(&mut cluster), full);
+    assert_eq!(request_twice(&mut cluster, &AdminRequest::Allow(NodeId(100))), Ok(()));
+    assert_eq!(request_twice(&mut cluster, &remove(9)), Ok(()));
+    assert!(configuration(&mut cluster).closed.contains(&NodeId(9)));
+}
+
+#[test]
+fn a_second_change_waits_until_joint_consensus_ends() {
+    let mut cluster = dynamic_cluster(3);
+    let mut next = configuration(&mut cluster);
+    next.members.remove(&NodeId(3));
+    let joint = ask_for(&mut cluster, LEADER, next.clone()).unwrap();
+    next.quota = Some(4096);
+    assert_eq!(node(&mut cluster, 1).change(&next), Err(ChangeError::UnderWay));
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 1).commit_index(), joint.index);
+    assert_eq!(node(&mut cluster, 1).change(&next), Err(ChangeError::UnderWay));
+    pass(&mut cluster, 3);
+    assert!(node(&mut cluster, 1).change(&next).is_ok());
+}
+
+#[test]
+fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
+    let mut cluster = dynamic_cluster(3);
+    cluster.crash(NodeId(3), 0);
+    pass(&mut cluster, UNHEARD);
+    let mut without = |id| {
+        let mut next = configuration(&mut cluster);
+        next.members.remove(&NodeId(id));
+        ask_for(&mut cluster, LEADER, next)
+    };
+    assert_eq!(without(2), Err(ChangeError::NoMajority));
+    assert!(without(3).is_ok());
+}

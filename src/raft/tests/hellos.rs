@@ -1,0 +1,47 @@
+//! What a core records of its peers' hellos.
+
+use raftmap_storage::types::NodeId;
+
+use super::cluster::{config, disk_id};
+use super::steady::incarnation;
+use super::units::{follower_of_two, restored, said};
+use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
+use crate::raft::{Body, Config, Incarnation, Raft, Version};
+
+fn hello(raft: &mut Raft, from: Incarnation) {
+    raft.met(from, Version::V2, ([127, 0, 0, 1], 7000).into());
+}
+
+fn on_second_disk(id: u64) -> Incarnation {
+    Incarnation { id: NodeId(id), disk: disk_id(NodeId(id), 2) }
+}
+
+fn called(raft: &mut Raft) -> Vec<u64> {
+    let calls = said(raft).into_iter().filter(|sent| matches!(sent.message.body, Body::Call { .. }));
+    calls.map(|sent| sent.to.0).collect()
+}
+
+#[test]
+fn a_hello_from_another_disk_displaces_an_incarnation() {
+    let mut raft = follower_of_two(&[1], 1000);
+    assert!(!raft.is_displaced(incarnation(2)));
+    hello(&mut raft, on_second_disk(2));
+    assert!(raft.is_displaced(incarnation(2)));
+    assert!(!raft.is_displaced(on_second_disk(2)));
+    assert!(!raft.is_displaced(Incarnation { id: NodeId(2), disk: ANY_DISK }));
+    assert!(called(&mut raft).is_empty(), "protocol 1 has no calls");
+}
+
+#[test]
+fn a_full_table_of_peers_records_only_the_hellos_of_known_nodes() {
+    let config = Config { max_protocol: Version::V2, ..config(NodeId(1)) };
+    let mut raft = Raft::new(config, restored(&[1], 1)).unwrap();
+    let known: Vec<u64> = (2..).take(MEMBERS_MAX).collect();
+    known.iter().for_each(|id| hello(&mut raft, incarnation(*id)));
+    assert_eq!(called(&mut raft), known);
+    hello(&mut raft, on_second_disk(100));
+    hello(&mut raft, on_second_disk(2));
+    assert_eq!(called(&mut raft), [2]);
+    assert!(!raft.is_displaced(incarnation(100)));
+    assert!(raft.is_displaced(incarnation(2)));
+}

@@ -1,0 +1,150 @@
+//! Join requests: which nodes a leader admits, and what it waits for before it promotes them.
+
+use raftmap_storage::types::NodeId;
+
+use super::cluster::{Cluster, config, disk_id};
+use super::members::member;
+use super::steady::{
+    LEADER, UNHEARD, commit, configuration, dynamic_cluster, incarnation, newcomer, node, pass, request,
+    request_twice, static_cluster,
+};
+use crate::raft::membership::configuration::{GONE, MEMBERS_MAX, Role};
+use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::{Incarnation, Version};
+
+fn with_log(id: u64, origin: [u8; 32]) -> AdminRequest {
+    AdminRequest::Join(Joiner { origin: Some(origin), ..newcomer(id) })
+}
+
+fn replacing(id: u64, other: u64) -> AdminRequest {
+    let wanted_role = WantedRole::Vote { replacing: Some(NodeId(other)) };
+    AdminRequest::Join(Joiner { wanted_role, ..newcomer(id) })
+}
+
+#[track_caller]
+fn admit(cluster: &mut Cluster, id: u64) {
+    assert_eq!(request_twice(cluster, &AdminRequest::Join(newcomer(id))), Ok(()));
+}
+
+fn role(cluster: &mut Cluster, id: u64) -> Role {
+    configuration(cluster).members[&NodeId(id)].role
+}
+
+fn waits_for(cluster: &mut Cluster) -> Option<String> {
+    node(cluster, 1).waits_for()
+}
+
+#[test]
+fn a_joiner_with_a_log_must_be_an_initial_member_at_cluster_version_1() {
+    let mut cluster = static_cluster(3, Version::V2);
+    assert_eq!(request(&mut cluster, &with_log(2, [0; 32])), Ok(()));
+    assert_eq!(request_twice(&mut cluster, &with_log(4, [0; 32])), Err(AdminError::Foreign));
+    assert_eq!(configuration(&mut cluster).cluster_version, Version::V1);
+}
+
+#[test]
+fn the_origin_tells_a_foreign_log_from_that_of_a_replaced_member() {
+    let mut cluster = dynamic_cluster(3);
+    let before = configuration(&mut cluster);
+    assert_eq!(request_twice(&mut cluster, &with_log(4, [9; 32])), Err(AdminError::Foreign));
+    // A log of cluster version 1 has no origin yet.
+    for origin in [before.origin, [0; 32]] {
+        let retired = AdminError::Retired { disk: incarnation(4).disk };
+        assert_eq!(request_twice(&mut cluster, &with_log(4, origin)), Err(retired));
+    }
+    assert_eq!(configuration(&mut cluster), before);
+}
+
+#[test]
+fn a_new_disk_cannot_take_the_id_of_a_live_member() {
+    let mut cluster = static_cluster(3, Version::V2);
+    for id in [1, 2] {
+        let incarnation = Incarnation { id: NodeId(id), disk: disk_id(NodeId(id), 2) };
+        let response = request(&mut cluster, &AdminRequest::Join(Joiner { incarnation, ..newcomer(id) }));
+        assert_eq!(response, Err(AdminError::Taken { address: format!("n{id}:1"), heard_ms: 0 }));
+    }
+}
+
+#[test]
+fn an_empty_initial_member_counts_as_lost_once_it_has_timed_out() {
+    let (mut cluster, join) = (static_cluster(3, Version::V2), AdminRequest::Join(newcomer(3)));
+    assert_eq!(request(&mut cluster, &join), Ok(()), "it has bootstrapped since it asked");
+    cluster.crash(NodeId(3), 0);
+    pass(&mut cluster, config(LEADER).silence());
+    assert!(matches!(request(&mut cluster, &join), Err(AdminError::UnderWay { .. })));
+    assert_eq!(configuration(&mut cluster).disk_of(NodeId(3)), Some(GONE));
+}
+
+#[test]
+fn a_joiner_replaces_only_another_member() {
+    let mut cluster = dynamic_cluster(3);
+    for (id, other, expected) in [(4, 4, None), (5, 9, None), (6, 3, Some(NodeId(3)))] {
+        assert_eq!(request_twice(&mut cluster, &replacing(id, other)), Ok(()));
+        assert_eq!(role(&mut cluster, id), Role::Joining { replacing: expected });
+    }
+}
+
+#[test]
+fn a_repeated_request_cannot_name_a_live_member_to_replace() {
+    let mut cluster = dynamic_cluster(3);
+    admit(&mut cluster, 4);
+    for other in [1, 2] {
+        assert_eq!(request(&mut cluster, &replacing(4, other)), Ok(()));
+        assert_eq!(role(&mut cluster, 4), Role::Joining { replacing: None });
+    }
+}
+
+#[test]
+fn a_full_configuration_refuses_a_joiner() {
+    let (mut cluster, max) = (dynamic_cluster(3), MEMBERS_MAX as u64);
+    let mut next = configuration(&mut cluster);
+    next.members.extend((4..max).map(|id| (NodeId(id), member(incarnation(id), Role::Learner))));
+    commit(&mut cluster, next);
+    admit(&mut cluster, max);
+    let refused = AdminError::Refused(format!("the limit is {max} members: remove one first"));
+    assert_eq!(request(&mut cluster, &AdminRequest::Join(newcomer(max + 1))), Err(refused));
+}
+
+#[test]
+fn the_leader_reports_a_joiner_that_needs_a_snapshot() {
+    let mut cluster = dynamic_cluster(3);
+    cluster.join(NodeId(4), None);
+    admit(&mut cluster, 4);
+    pass(&mut cluster, 6);
+    assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to install a snapshot"));
+    assert!(node(&mut cluster, 1).sends_snapshot());
+    let follower = node(&mut cluster, 2);
+    assert_eq!((follower.waits_for(), follower.sends_snapshot()), (None, false));
+}
+
+#[test]
+fn the_leader_reports_a_joiner_that_lags_and_then_one_that_is_silent() {
+    let mut cluster = dynamic_cluster(3);
+    admit(&mut cluster, 4);
+    assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to catch up"));
+    pass(&mut cluster, UNHEARD);
+    assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to answer"));
+}
+
+#[test]
+fn a_joiner_that_has_caught_up_waits_only_for_a_quorum() {
+    let mut cluster = dynamic_cluster(3);
+    cluster.join(NodeId(4), Some(LEADER));
+    admit(&mut cluster, 4);
+    assert_eq!(waits_for(&mut cluster).as_deref(), Some("a quorum to respond before node 4 is promoted"));
+    pass(&mut cluster, 10);
+    assert_eq!((role(&mut cluster, 4), waits_for(&mut cluster)), (Role::Voter, None));
+}
+
+#[test]
+fn the_initial_voters_are_promoted_together() {
+    let mut cluster = dynamic_cluster(1);
+    node(&mut cluster, 1).set_initial_voters(vec![incarnation(2), incarnation(3)]);
+    for (id, voters) in [(2, 1), (3, 3)] {
+        cluster.join(NodeId(id), Some(LEADER));
+        assert!(request(&mut cluster, &AdminRequest::Join(newcomer(id))).is_err());
+        pass(&mut cluster, 30);
+        assert_eq!(node(&mut cluster, id).configuration().voters().count(), voters);
+        assert!(node(&mut cluster, id).is_named());
+    }
+}

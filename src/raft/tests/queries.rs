@@ -1,0 +1,123 @@
+//! What the host can ask a core: about its log, its leader, its next tick and its pending work.
+
+use std::sync::Arc;
+
+use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
+
+use super::cluster::{Cluster, config};
+use super::steady::{LEADER, commit, configuration, dynamic_cluster, node, pass, settle};
+use super::units::{NoStore, follower_of_two, from_leader, said};
+use crate::raft::membership::configuration::Configuration;
+use crate::raft::{Append, BatchNumber, Body, Lookup, Ready, Regression, SoftState, entry};
+
+fn snapshot() -> SnapshotId {
+    SnapshotId { position: Position::new(5, 2), length: 1, digest: [0; 32] }
+}
+
+fn two_voters() -> Arc<Configuration> {
+    Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()))
+}
+
+#[test]
+fn a_lookup_tells_compacted_entries_from_absent_ones() {
+    let mut raft = follower_of_two(&[1], 1000);
+    from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot: snapshot(), configuration: two_voters() });
+    said(&mut raft);
+    let entry = Entry::new(Position::new(6, 3), entry::command(b"x"));
+    let append =
+        Append { number: 1, prev: snapshot().position, commit: Index(5), entries: vec![entry.clone()] };
+    from_leader(&mut raft, 3, Body::Append(append));
+    let look_up = |index, term| raft.look_up(Position::new(index, term), &mut NoStore).unwrap();
+    assert_eq!(look_up(4, 1), Lookup::Compacted);
+    assert_eq!(look_up(4, 3), Lookup::Absent, "no term below the snapshot is above the snapshot's");
+    assert_eq!(look_up(5, 2), Lookup::Compacted);
+    assert_eq!(look_up(5, 1), Lookup::Absent, "the term of the snapshot's last entry is known");
+    assert_eq!(look_up(6, 3), Lookup::Entry(entry.payload_crc));
+    assert_eq!(look_up(6, 2), Lookup::Absent);
+    assert_eq!(look_up(7, 3), Lookup::Absent);
+}
+
+#[test]
+fn a_wait_for_commits_is_futile_only_without_a_leader() {
+    let mut cluster = dynamic_cluster(3);
+    assert!(!node(&mut cluster, 1).waits_in_vain());
+    assert!(!node(&mut cluster, 2).waits_in_vain());
+    cluster.cut.insert((LEADER, NodeId(2)));
+    pass(&mut cluster, config(LEADER).election_ticks.1.into());
+    assert!(node(&mut cluster, 2).waits_in_vain());
+    cluster.cut.clear();
+    pass(&mut cluster, 3);
+    assert!(!node(&mut cluster, 2).waits_in_vain());
+}
+
+#[test]
+fn the_quorum_spares_the_followers_with_the_lowest_ids() {
+    let spared = |cluster: &mut Cluster| -> Vec<u64> {
+        (1..=5).filter(|id| node(cluster, *id).may_fall_silent()).collect()
+    };
+    assert!(spared(&mut Cluster::new(5, config)).is_empty(), "there is no leader");
+    let mut cluster = dynamic_cluster(5);
+    assert_eq!(spared(&mut cluster), [2, 3]);
+    let mut next = configuration(&mut cluster);
+    next.members.remove(&NodeId(4));
+    commit(&mut cluster, next);
+    assert!(spared(&mut cluster).is_empty(), "the configuration is joint");
+    pass(&mut cluster, 1);
+    assert_eq!(spared(&mut cluster), [2]);
+}
+
+#[test]
+fn an_idle_leader_acts_at_its_next_heartbeat() {
+    let mut cluster = dynamic_cluster(3);
+    for _ in 0..2 {
+        for _ in 0..node(&mut cluster, 1).acts_in() {
+            assert!(cluster.network.is_empty());
+            cluster.tick(LEADER);
+        }
+        assert_eq!(cluster.network.len(), 2, "one heartbeat for each follower");
+        settle(&mut cluster);
+        assert_eq!(node(&mut cluster, 1).acts_in(), config(LEADER).heartbeat_ticks);
+    }
+}
+
+#[test]
+fn a_leader_with_unfinished_work_acts_at_every_tick() {
+    let idle = || {
+        let mut cluster = dynamic_cluster(3);
+        assert!(node(&mut cluster, 1).acts_in() > 1);
+        cluster
+    };
+    let mut cluster = idle();
+    node(&mut cluster, 1).propose(entry::command(b"x")).unwrap();
+    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "an entry is uncommitted");
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "the followers do not know the commit index");
+
+    let mut cluster = idle();
+    cluster.crash(NodeId(3), 0);
+    node(&mut cluster, 1).propose(entry::command(b"x")).unwrap();
+    pass(&mut cluster, 6);
+    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "a follower lags");
+
+    let mut cluster = idle();
+    assert!(node(&mut cluster, 1).transfer_leadership());
+    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "a transfer is in progress");
+}
+
+#[test]
+fn a_single_field_of_a_ready_is_work_for_the_host() {
+    assert!(Ready::default().is_empty());
+    let regression = Regression { peer: NodeId(2), acknowledged: Index(2), shown: Index(1) };
+    let readies = [
+        Ready { batch: Some((BatchNumber(1), Batch::default())), ..Ready::default() },
+        Ready { status: Some(SoftState::default()), ..Ready::default() },
+        Ready { truncated_from: Some(Index(2)), ..Ready::default() },
+        Ready { restore: Some(snapshot()), ..Ready::default() },
+        Ready { configuration: Some(two_voters()), ..Ready::default() },
+        Ready { committed: vec![Entry::new(Position::new(2, 2), entry::no_op())], ..Ready::default() },
+        Ready { regressions: vec![regression], ..Ready::default() },
+    ];
+    for ready in readies {
+        assert!(!ready.is_empty(), "{ready:?}");
+    }
+}

@@ -1,0 +1,65 @@
+//! Leaders and followers whose disk is full, or whose log size limit changes.
+
+use raftmap_storage::types::{Entry, Index, Position};
+
+use super::steady::{dynamic_cluster, node};
+use super::units::{follower_of_two, from_leader, said};
+use crate::raft::{Append, AppendOutcome, Body, ProposeError, Raft, entry};
+
+/// An append of commands of these terms, from index 2 on.
+fn append(terms: &[u64]) -> Body {
+    let command = |(term, index): (&u64, u64)| Entry::new(Position::new(index, *term), entry::command(b"x"));
+    let entries = terms.iter().zip(2..).map(command).collect();
+    Body::Append(Append { number: 1, prev: Position::new(1, 1), commit: Index(0), entries })
+}
+
+fn responses(raft: &mut Raft) -> Vec<Body> {
+    said(raft).into_iter().map(|sent| sent.message.body).collect()
+}
+
+fn accepted(matched: u64, full: bool) -> Body {
+    Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full })
+}
+
+#[test]
+fn a_leader_refuses_a_proposal_that_has_no_place_on_its_disk() {
+    let mut cluster = dynamic_cluster(3);
+    let leader = node(&mut cluster, 1);
+    let last = leader.last_index();
+    leader.places(Some(0), false);
+    assert!(matches!(leader.propose(entry::command(b"x")), Err(ProposeError::Busy { .. })));
+    leader.places(Some(4096), false);
+    assert_eq!(leader.propose(entry::command(b"x")).unwrap().index, last.next());
+}
+
+#[test]
+fn a_new_log_limit_applies_to_the_next_proposal() {
+    let mut cluster = dynamic_cluster(3);
+    let leader = node(&mut cluster, 1);
+    let bytes = leader.raft_state_bytes();
+    leader.bound_log(Some(bytes));
+    assert_eq!(leader.propose(entry::command(b"x")), Err(ProposeError::LogFull { bytes, max: bytes }));
+    leader.bound_log(Some(bytes + 1));
+    assert!(leader.propose(entry::command(b"x")).is_ok());
+}
+
+#[test]
+fn a_follower_reports_room_when_its_log_limit_is_lifted() {
+    let mut raft = follower_of_two(&[1], 1000);
+    raft.bound_log(Some(1));
+    from_leader(&mut raft, 2, append(&[2]));
+    assert_eq!(responses(&mut raft), [accepted(1, true)]);
+    raft.bound_log(None);
+    assert_eq!(responses(&mut raft), [accepted(1, false)]);
+}
+
+#[test]
+fn a_full_disk_takes_only_entries_of_earlier_terms_that_fit_its_files() {
+    for (places, matched) in [(Some(4096), 2), (None, 1)] {
+        let mut raft = follower_of_two(&[1], 1000);
+        raft.set_no_space(true);
+        raft.places(places, false);
+        from_leader(&mut raft, 3, append(&[2, 3]));
+        assert_eq!(responses(&mut raft), [accepted(matched, true)]);
+    }
+}

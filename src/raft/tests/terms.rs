@@ -1,0 +1,70 @@
+//! Nodes that must not start another term, and a term that must not go back.
+
+use bytes::Bytes;
+use raftmap_storage::types::{ClusterId, Index, NodeId, Term};
+
+use super::cluster::config;
+use super::units::{NoStore, follower_of_two, from_leader, restored, said};
+use crate::raft::entry::Bootstrap;
+use crate::raft::message::TERM_MAX;
+use crate::raft::{Body, Raft, Restored, RoleKind};
+
+/// More ticks than the longest election timeout, with all its doublings.
+const TIMEOUTS: u32 = 200;
+const HEARTBEAT: Body = Body::Heartbeat { commit: Index(0), round: 0 };
+
+fn role_and_term(raft: &Raft) -> (RoleKind, Term) {
+    (raft.soft_state().role, raft.soft_state().term)
+}
+
+/// A node that has just won the pre-vote for `term`.
+fn candidate(term: Term) -> Raft {
+    let mut raft = Raft::new(config(NodeId(1)), restored(&[1], term.0 - 1)).unwrap();
+    (0..TIMEOUTS).for_each(|_| raft.tick());
+    from_leader(&mut raft, term.0, Body::PreVoteReply { granted: true });
+    assert_eq!(role_and_term(&raft), (RoleKind::Candidate, term));
+    raft
+}
+
+#[test]
+fn a_candidate_with_a_stuck_disk_stops_campaigning() {
+    let mut raft = candidate(Term(2));
+    let (number, _) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
+    (0..TIMEOUTS).for_each(|_| raft.tick());
+    assert_eq!(role_and_term(&raft), (RoleKind::Follower, Term(2)));
+    raft.on_durable(number);
+    (0..TIMEOUTS).for_each(|_| raft.tick());
+    assert_eq!(role_and_term(&raft), (RoleKind::PreCandidate, Term(2)));
+}
+
+#[test]
+fn no_election_follows_the_highest_term() {
+    let mut raft = candidate(TERM_MAX);
+    said(&mut raft);
+    (0..TIMEOUTS).for_each(|_| raft.tick());
+    assert_eq!(role_and_term(&raft), (RoleKind::Follower, TERM_MAX));
+    from_leader(&mut raft, TERM_MAX.0, HEARTBEAT);
+    from_leader(&mut raft, TERM_MAX.0, Body::TimeoutNow);
+    assert_eq!(role_and_term(&raft), (RoleKind::Follower, TERM_MAX));
+}
+
+#[test]
+fn a_follower_takes_over_only_from_its_known_leader() {
+    let mut raft = follower_of_two(&[1], 1000);
+    from_leader(&mut raft, 1, Body::TimeoutNow);
+    assert_eq!(role_and_term(&raft), (RoleKind::Follower, Term(1)));
+    from_leader(&mut raft, 1, HEARTBEAT);
+    from_leader(&mut raft, 1, Body::TimeoutNow);
+    assert_eq!(role_and_term(&raft), (RoleKind::Candidate, Term(2)));
+}
+
+#[test]
+fn a_late_bootstrap_keeps_the_term_and_the_leader() {
+    let mut raft = Raft::new(config(NodeId(1)), Restored::default()).unwrap();
+    from_leader(&mut raft, 5, HEARTBEAT);
+    said(&mut raft);
+    let voters = [NodeId(1), NodeId(2)].into();
+    raft.bootstrap(&Bootstrap { cluster: ClusterId::default(), voters, limits: Bytes::new() }).unwrap();
+    let status = raft.status();
+    assert_eq!((status.term, status.leader, status.last.index), (Term(5), Some(NodeId(2)), Index(1)));
+}

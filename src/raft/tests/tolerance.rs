@@ -1,0 +1,65 @@
+//! The count of the voters that may fail: who may start it, and which voters count.
+
+use raftmap_storage::types::{Index, NodeId};
+
+use super::cluster::{Cluster, config};
+use super::steady::{LEADER, UNHEARD, dynamic_cluster, elect, incarnation, node, pass, settle};
+use crate::raft::log::Limits;
+use crate::raft::membership::request::{AdminError, AdminRequest};
+use crate::raft::role::progress::Progress;
+use crate::raft::{Body, Tolerance, Version};
+
+#[test]
+fn a_check_belongs_to_one_leader_in_one_term() {
+    let mut cluster = dynamic_cluster(3);
+    assert_eq!(node(&mut cluster, 2).check_voters(), None);
+    let check = node(&mut cluster, 1).check_voters().unwrap();
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), Tolerance::Voters(1));
+    for (from, to) in [(1, NodeId(2)), (2, LEADER)] {
+        let response = node(&mut cluster, from).admin_request(&AdminRequest::Lead(Some(to)));
+        assert!(matches!(response, Err(AdminError::UnderWay { .. })));
+        settle(&mut cluster);
+        assert_eq!(cluster.leader(), Some(to));
+        assert_eq!(node(&mut cluster, 1).tolerance(&check), Tolerance::NotLeader);
+    }
+}
+
+#[test]
+fn a_voter_that_never_responded_does_not_count() {
+    let mut cluster = Cluster::new(3, config);
+    cluster.crash(NodeId(3), 0);
+    elect(&mut cluster);
+    pass(&mut cluster, UNHEARD);
+    let check = node(&mut cluster, 1).check_voters().unwrap();
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), Tolerance::Voters(0));
+}
+
+#[test]
+fn a_reconnected_voter_counts_once_it_has_shown_its_log() {
+    let mut cluster = dynamic_cluster(3);
+    node(&mut cluster, 1).met(incarnation(3), Version::V1, ([127, 0, 0, 1], 7000).into());
+    let check = node(&mut cluster, 1).check_voters().unwrap();
+    cluster.pump(LEADER);
+    let at = cluster.network.iter().position(|sent| matches!(sent.message.body, Body::Append(_)));
+    let probe = cluster.network.remove(at.unwrap()).unwrap();
+    assert_eq!(probe.to, NodeId(3));
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), Tolerance::Pending);
+    cluster.deliver(probe);
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), Tolerance::Voters(1));
+}
+
+#[test]
+fn a_confirmation_needs_the_round_the_entries_and_a_working_disk() {
+    let mut peer = Progress::new(Index(9), Limits { count_max: 8, bytes_max: 1000 }, 0);
+    assert!(peer.accepted(Index(9), false, Index(0), Index(9)));
+    peer.round = 2;
+    assert!(peer.confirms(2, Index(9)));
+    assert!(!peer.confirms(3, Index(9)));
+    assert!(!peer.confirms(2, Index(10)));
+    peer.stuck = true;
+    assert!(!peer.confirms(2, Index(9)));
+}
