@@ -17,7 +17,7 @@
 //! | `pass 400`                                             | lets time pass in which all messages arrive, untold |
 //! | `propose n1 x [size=100] [count=3]`                    | a command                                     |
 //! | `read n1 [count]`                                      | a linearizable read                           |
-//! | `transfer_leadership n1`                                         | another member is to lead next                |
+//! | `hand_over n1`                                                   | another member is to lead next                |
 //! | `settle`                                               | delivers until nothing is on its way          |
 //! | `deliver n1->n2 [count]`, `drop n1->n2 [count]`        | the next (default: all) messages of a link    |
 //! | `cut n1 n2`, `cut n1`, `heal`                          | links down, both ways; all up again           |
@@ -30,9 +30,9 @@
 //! | `found n1`                                             | its empty log begins, with all nodes as voters |
 //! | `change n1 disks`, `change n1 n4?`, `change n1 -n3`    | asks for another configuration                       |
 //! | `connect n1`                                           | it meets all others that run                  |
-//! | `met n1 n2 [max_protocol=2]`                                 | n2 says hello to n1                           |
-//! | `admin_request n1 join n4 [copy] [replacing=n3] [empty] [moved]` | n4 asks for a seat, as if its log were `empty`, or from elsewhere |
-//! | `admin_request n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | somebody else wishes for something            |
+//! | `met n1 n2 [speaks=2]`                                       | n2 says hello to n1                           |
+//! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 asks for a seat, as if its log were `empty`, or from elsewhere |
+//! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | somebody else wishes for something            |
 //! | `check_voters n1`, `tolerance n1`                      | begins a count of the voters; shows its result |
 //! | `configuration n1`                                            | shows the configuration                              |
 //! | `status n1`, `log n1`, `queue`                         | shows                                         |
