@@ -26,7 +26,7 @@ pub(crate) struct Asked {
 }
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a member that met an error may take to stop.
+/// How long the last of the work may take to meet the fault.
 const STOPPING: Duration = Duration::from_secs(1);
 const CALL: Duration = Duration::from_secs(2);
 /// The log begins in it.
@@ -182,8 +182,21 @@ impl Inject<'_> {
     fn fired(&self, ended: Option<Ended>) -> bool {
         match self.fault {
             KILL => ended.is_some(),
-            _ => fs::read_to_string(&self.trace).unwrap_or_default().contains("INJECTED"),
+            _ => self.failed_call().is_some(),
         }
+    }
+
+    /// The trace's line of the call that got the error.
+    fn failed_call(&self) -> Option<String> {
+        let trace = fs::read_to_string(&self.trace).unwrap_or_default();
+        trace.lines().find(|line| line.contains("INJECTED")).map(Into::into)
+    }
+
+    /// A lack of space may be waited for. A segment that was kept for reuse is a temporary file, which the next start removes if
+    /// its unlink fails. Any other failure is final.
+    fn is_harmless(&self, part: &Part) -> bool {
+        let is_temporary = || self.failed_call().is_some_and(|line| line.contains("/tmp-"));
+        self.fault == NO_SPACE || self.call == UNLINK && part.name == "rotate" && is_temporary()
     }
 }
 
@@ -218,8 +231,7 @@ async fn point(part: &Part, inject: &Inject<'_>, dir: &Path) -> Result<Option<Ou
     match ended {
         Some(Ended::Killed) if inject.fault == KILL => Ok(Some(Outcome::Killed)),
         Some(Ended::Code(STORAGE)) if inject.fault != KILL => Ok(Some(Outcome::Stopped)),
-        // Want of space may be waited for. Any other failure is final.
-        None if inject.fault == NO_SPACE => Ok(Some(Outcome::WentOn)),
+        None if inject.is_harmless(part) => Ok(Some(Outcome::WentOn)),
         other => Err(Stop::Red(format!("it ended with {other:?} (`None`: it goes on)"))),
     }
 }
@@ -255,12 +267,14 @@ async fn ends_or_serves(
     process: &mut Process,
     work: &mut Work,
     members: &Members,
-    writes: u64,
+    part: &Part,
+    inject: &Inject<'_>,
 ) -> Result<Option<Ended>> {
     let clerk = members.clerk(CALL)?;
-    if work.write_some(&clerk, writes, process, PATIENCE).await {
-        // The last of the work may have met the fault: a member that is about to stop is given the time.
-        return Ok(process.wait(STOPPING));
+    if work.write_some(&clerk, part.writes, process, PATIENCE).await {
+        let ended = process.wait(STOPPING);
+        let must_stop = ended.is_none() && inject.failed_call().is_some() && !inject.is_harmless(part);
+        return Ok(if must_stop { process.wait(PATIENCE) } else { ended });
     }
     match process.wait(Duration::from_secs(5)) {
         Some(ended) => Ok(Some(ended)),
@@ -277,7 +291,7 @@ async fn from_the_start(
     let mut prefix: Vec<String> = vec!["strace".into(), "-D".into(), "-f".into()];
     prefix.extend(inject.arguments());
     let mut process = members.start(1, &prefix)?;
-    let ended = ends_or_serves(&mut process, work, members, part.writes).await;
+    let ended = ends_or_serves(&mut process, work, members, part, inject).await;
     process.kill();
     wait_for_trace(inject);
     ended
@@ -296,7 +310,7 @@ async fn in_thread(
         return Err(Stop::Broken("the member does not serve before anything was done to it".into()));
     }
     let mut tracer = attach(&process, thread, inject)?;
-    let ended = ends_or_serves(&mut process, work, members, part.writes).await;
+    let ended = ends_or_serves(&mut process, work, members, part, inject).await;
     process.kill();
     let _gone = tracer.wait();
     ended
@@ -322,7 +336,7 @@ async fn in_voter(
     let mut tracer = attach(hit, thread, inject)?;
     drop(processes.remove(&leader));
     let hit = processes.get_mut(&voter).ok_or(Stop::Broken("no voter".into()))?;
-    let ended = ends_or_serves(hit, work, members, part.writes).await;
+    let ended = ends_or_serves(hit, work, members, part, inject).await;
     processes.clear();
     let _gone = tracer.wait();
     ended
