@@ -343,6 +343,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
         &[
             "storage/src/os.rs",
             "storage/src/os",
+            "storage/src/tests",
             "net/src/identity",
             "src/mapreduce",
             "src/clerk/clock.rs",
