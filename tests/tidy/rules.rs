@@ -439,7 +439,10 @@ fn arguments(source: &Source, open: usize) -> usize {
     count
 }
 
-/// The one file with unsafe code.
+/// A benchmark calls the C API of this rival.
+const LMDB: &str = "benches/others/private-load/src/lmdb.rs";
+
+/// The one file of the product with unsafe code.
 const UNSAFE: &str = "storage/src/os/map.rs";
 
 /// Words that stand for something unfinished, unsafe or switched off.
@@ -449,7 +452,7 @@ pub(crate) fn words(source: &Source) -> Vec<String> {
         let unfinished =
             ["todo", "unimplemented"].contains(&token.text.as_str()) && source.reads(at + 1, &["!"]);
         let ignored = token.text == "ignore" && in_attribute(source, at);
-        let unsafe_code = token.text == "unsafe" && source.path != UNSAFE;
+        let unsafe_code = token.text == "unsafe" && ![UNSAFE, LMDB].contains(&&*source.path);
         // They would bring code in past the module that these rules take a file for.
         let smuggled = token.text == "include" && source.reads(at + 1, &["!"])
             || source.reads(at, &["path", "="])
