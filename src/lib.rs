@@ -186,7 +186,7 @@ pub use crate::compat::*;
 pub use crate::config::NodeConfig;
 pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 pub use crate::local::{free_addresses, local_cluster};
-pub use crate::node::{Node, NodeOptions};
+pub use crate::node::{Node, NodeOptions, OpenOptions};
 pub use crate::raft::membership::configuration::Address;
 
 /// Membership, status and monitoring of a cluster.

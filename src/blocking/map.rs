@@ -1,6 +1,7 @@
 //! Opening a map, its calls, and its transactions.
 
 use std::path::PathBuf;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,8 +13,8 @@ use crate::errors::{ConnectError, MemberError, Pending, PutManyError, StartError
 use crate::results::{Command, Compared, InsertedKey, Page, Scan, WithTtl, Written};
 use crate::settings::{Limits, Reads};
 use crate::{
-    Address, Clerk, Condition, ConnectOptions, Error, Keys, Node, NodeOptions, Pair, Result, Transacted,
-    Transaction, Versioned,
+    Address, Clerk, Condition, ConnectOptions, Error, Keys, Node, NodeOptions, OpenOptions, Pair, Result,
+    Transacted, Transaction, Versioned,
 };
 
 wrapper! {
@@ -38,8 +39,16 @@ impl Map {
     /// # Errors
     /// As [`Node::open`].
     pub fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
+        Self::open_with(dir, OpenOptions::new())
+    }
+
+    /// As [`open`](Self::open), with options.
+    ///
+    /// # Errors
+    /// As [`Node::open_with`].
+    pub fn open_with(dir: impl Into<PathBuf>, options: OpenOptions) -> Result<Self, StartError> {
         let dir = dir.into();
-        Self::embed(dir.clone(), Node::open(dir))
+        Self::embed(dir.clone(), pin!(Node::open_with(dir, options)))
     }
 
     /// Runs a member of a cluster in this process, as [`Node::start`].
@@ -48,12 +57,12 @@ impl Map {
     /// As [`Node::start`].
     pub fn start(options: impl Into<NodeOptions>) -> Result<Self, StartError> {
         let options = options.into();
-        Self::embed(options.config.dir.clone(), Node::start(options))
+        Self::embed(options.config.dir.clone(), pin!(Node::start(options)))
     }
 
     fn embed(
         path: PathBuf,
-        node: impl Future<Output = Result<Node, StartError>>,
+        node: Pin<&mut dyn Future<Output = Result<Node, StartError>>>,
     ) -> Result<Self, StartError> {
         let runtime = Runtime::start().map_err(|source| StartError::Io { path, source })?;
         let node = runtime.wait(node)?;

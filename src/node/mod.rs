@@ -14,6 +14,7 @@ pub mod io;
 pub mod log;
 pub mod membership;
 pub mod monitor;
+mod open_options;
 mod options;
 pub mod replica;
 pub mod shared;
@@ -25,6 +26,7 @@ pub mod stop;
 mod tests;
 
 use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -42,6 +44,7 @@ use self::io::inbox::Lane;
 use self::io::renewal::Renewal;
 use self::io::runtime::{GOODBYE, OwnRuntime};
 pub use self::monitor::{ClusterChanges, ClusterView, Monitor};
+pub use self::open_options::OpenOptions;
 pub use self::options::{NodeOptions, OptionsError, Repair};
 use self::replica::Input;
 use self::shared::{Shared, lock};
@@ -57,6 +60,10 @@ use crate::clerk::error::{Error, Result};
 use crate::raft::SoftState;
 use crate::wire::client::{Answer, Ask, Metrics, NodeStatus};
 use crate::wire::cluster::BootstrapState;
+
+/// A start in progress. An `async fn` is compiled in the crate that awaits it, and with it the whole node; behind this type, the
+/// node is compiled once, in this crate.
+type Starting = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>>;
 
 /// A member of a cluster, running in this process. It is also a client ([`Clerk`]): calls go to its own replica if that is the
 /// leader, and to the leader otherwise.
@@ -102,7 +109,12 @@ impl Node {
     /// # Panics
     /// If the runtime was built without its time or I/O driver (`enable_all`), before anything is touched.
     pub async fn start(options: impl Into<NodeOptions>) -> Result<Self, StartError> {
-        Self::start_on(OsFs, options).await
+        Self::starting(options.into()).await
+    }
+
+    #[inline(never)]
+    fn starting(options: NodeOptions) -> Starting {
+        Box::pin(Self::start_on(OsFs, options))
     }
 
     /// As [`start`](Self::start), on another file system than the operating system's.

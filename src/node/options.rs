@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
+use super::OpenOptions;
 use super::replica::LogGrowth;
 use crate::config::{NodeConfig, ticks};
 use crate::raft::Version;
@@ -42,6 +43,8 @@ pub struct NodeOptions {
     pub(crate) log_growth: LogGrowth,
     pub(crate) memory: Option<u64>,
     pub(crate) no_lead: bool,
+    /// `Some` for a private map: one that has no network, and no client outside this process.
+    pub(crate) private: Option<OpenOptions>,
 }
 
 /// What a member does when its data directory is damaged.
@@ -112,6 +115,7 @@ impl NodeOptions {
             log_growth: LogGrowth::Fixed,
             memory: None,
             no_lead: false,
+            private: None,
         }
     }
 

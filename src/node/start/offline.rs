@@ -15,7 +15,7 @@ use super::open::Opened;
 use crate::config::NodeConfig;
 use crate::node::replica::LogGrowth;
 use crate::node::stop::chain;
-use crate::node::{Node, NodeOptions, StartError, open_off_the_runtime};
+use crate::node::{Node, NodeOptions, OpenOptions, StartError, Starting, open_off_the_runtime};
 
 const ID: u64 = 1;
 /// How long the node may take to apply its log.
@@ -28,7 +28,7 @@ impl Node {
     /// TTLs and leases stand still while the map is closed.
     ///
     /// The node keeps a long log, which makes writes faster and a restart slower: up to 128 MiB for a map of up to 8 MiB, up to
-    /// 512 MiB for one of up to 192 MiB, and 4 GiB at most. [`start`](Self::start) takes a bound of your choice.
+    /// 512 MiB for one of up to 192 MiB, and 4 GiB at most. [`OpenOptions::max_raft_state`] sets another bound.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -43,10 +43,33 @@ impl Node {
     /// # Panics
     /// If the runtime was built without its time driver, before anything is touched.
     pub async fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
-        let dir = dir.into();
-        let config = NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into());
+        Self::open_with(dir, OpenOptions::new()).await
+    }
+
+    /// As [`open`](Self::open), with options.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open). [`StartError::Config`]: an option is out of range.
+    ///
+    /// # Panics
+    /// As [`open`](Self::open).
+    pub async fn open_with(dir: impl Into<PathBuf>, options: OpenOptions) -> Result<Self, StartError> {
+        Self::opening(dir.into(), options).await
+    }
+
+    #[inline(never)]
+    fn opening(dir: PathBuf, options: OpenOptions) -> Starting {
+        Box::pin(Self::open_private(dir, options))
+    }
+
+    async fn open_private(dir: PathBuf, private: OpenOptions) -> Result<Self, StartError> {
+        let mut config = NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into());
+        config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
         let mut options = NodeOptions::of(config);
-        options.log_growth = LogGrowth::Long;
+        options.log_growth =
+            if private.max_raft_state.is_some() { LogGrowth::Fixed } else { LogGrowth::Long };
+        options.memory = private.memory;
+        options.private = Some(private);
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         drop(tokio::time::sleep(Duration::ZERO));

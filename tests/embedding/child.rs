@@ -1,0 +1,30 @@
+//! Runs a part of a test in a process of its own: for what affects a whole process, and for a run that must die.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const DIR: &str = "RAFTMAP_TEST_CHILD_DIR";
+
+/// In a process that [`command`] started: the directory that it was given.
+pub(crate) fn dir() -> Option<PathBuf> {
+    std::env::var_os(DIR).map(PathBuf::from)
+}
+
+/// Runs the calling test again, alone in a new process.
+pub(crate) fn command(dir: &Path) -> Command {
+    let test = std::thread::current().name().expect("a test's thread has its name").to_owned();
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args([&test, "--exact", "--nocapture"]).env(DIR, dir);
+    command
+}
+
+/// Runs `body` on a new directory, as the only test of a new process.
+pub(crate) fn isolated(body: impl FnOnce(&Path)) {
+    if let Some(dir) = dir() {
+        return body(&dir);
+    }
+    let home = tempfile::tempdir().unwrap();
+    let ended = command(home.path()).output().unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&ended.stdout), String::from_utf8_lossy(&ended.stderr));
+    assert!(ended.status.success() && stdout.contains("1 passed"), "{}\n{stdout}\n{stderr}", ended.status);
+}

@@ -1,0 +1,13 @@
+//! The map as a library: its directory, its options, and what a program may do to it. Each file's first comment says what it
+//! shows.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::print_stdout,
+    reason = "a test that cannot go on has failed"
+)]
+
+mod child;
+mod options;
