@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::deadline::Countdown;
 use super::error::{Error, Result};
 use super::write_set::{InsertedKey, WriteSet};
 use super::{Clerk, Reads, copy, random};
@@ -39,8 +40,7 @@ pub struct Attempt {
 /// The time that one call of [`Clerk::transact`] has for all its attempts.
 #[derive(Clone, Copy, Debug)]
 struct Budget {
-    begun: Instant,
-    deadline: Duration,
+    deadline: Countdown,
     /// The duration of this call's slowest commit.
     slowest: Duration,
     /// An earlier attempt had a conflict.
@@ -50,11 +50,11 @@ struct Budget {
 impl Budget {
     /// The deadline for the next request. Fails if too little time is left for a commit, whose outcome would then be unknown.
     fn left(&self) -> Result<Duration> {
-        let least = (self.deadline / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
-        match self.deadline.saturating_sub(self.begun.elapsed()) {
+        let least = (self.deadline.length() / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
+        match self.deadline.left() {
             left if left >= least => Ok(left),
             _ if self.was_contended => Err(Error::Contended),
-            _ => Err(Error::DeadlineExceeded { deadline: self.deadline }),
+            _ => Err(Error::DeadlineExceeded { deadline: self.deadline.length() }),
         }
     }
 }
@@ -322,8 +322,7 @@ impl Clerk {
         F: Future<Output = Result<T, E>>,
     {
         let mut budget = Budget {
-            begun: Instant::now(),
-            deadline: self.deadline,
+            deadline: Countdown::start(self.deadline),
             slowest: Duration::ZERO,
             was_contended: false,
         };

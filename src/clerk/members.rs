@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
-use tokio::time::Instant;
 
+use super::deadline::Countdown;
 use super::error::{Error, Result};
 use super::machine::Ending;
 use super::{Clerk, Forget, unexpected};
@@ -91,10 +91,10 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Unsupported`]: the leader runs version 0.1.0.
     pub async fn members(&self) -> Result<Members> {
-        let end = Instant::now() + self.deadline;
+        let end = Countdown::start(self.deadline);
         loop {
             // Only the leader serves a read index, so this directs the next request to the leader.
-            let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
+            let left = self.with_deadline(end.left());
             left.read_index().await?;
             match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Members)).await? {
                 Answer::Members(members) if members.leader == Some(members.node) => return Ok(*members),
@@ -117,8 +117,8 @@ impl Clerk {
     /// # Errors
     /// As [`members`](Self::members).
     pub async fn limits(&self) -> Result<Limits> {
-        let end = Instant::now() + self.deadline;
-        let left = || self.with_deadline(end.saturating_duration_since(Instant::now()));
+        let end = Countdown::start(self.deadline);
+        let left = || self.with_deadline(end.left());
         loop {
             // Directs the client to a member with a log: an empty node does not know the limits.
             left().read_index().await?;
@@ -221,13 +221,13 @@ impl Clerk {
     /// Repeats an admin request until its result is final.
     #[doc(hidden)]
     pub async fn admin_request(&self, admin_request: AdminRequest) -> Result<(), MemberError> {
-        let end = Instant::now() + self.deadline;
+        let end = Countdown::start(self.deadline);
         let mut unfinished = None;
         loop {
-            let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
+            let left = self.with_deadline(end.left());
             match left.admin_request_once(admin_request.clone()).await {
                 Ok(None) => return Ok(()),
-                Ok(Some(error @ AdminError::UnderWay { .. })) if Instant::now() + PAUSE < end => {
+                Ok(Some(error @ AdminError::UnderWay { .. })) if PAUSE < end.left() => {
                     unfinished = Some(error);
                     tokio::time::sleep(PAUSE).await;
                 }

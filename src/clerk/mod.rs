@@ -7,6 +7,7 @@ mod attempt;
 mod clock;
 mod cluster;
 pub(crate) mod connection;
+pub(crate) mod deadline;
 pub(super) mod error;
 pub mod lease;
 pub mod machine;
@@ -44,6 +45,7 @@ pub(crate) use self::connection::driver::LinkEvents;
 use self::connection::driver::Shared;
 use self::connection::flush::{self, Route};
 use self::connection::link::{Connector, LocalServer};
+use self::deadline::NEVER;
 use self::error::{Error, Result};
 pub use self::lease::election::Election;
 pub use self::lease::keeper::Lease;
@@ -64,7 +66,7 @@ pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};
 use crate::wire::client::Answer;
 
-/// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline.
+/// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The most unresolved writes per client; further writes wait. The map's own window is at least as large.
@@ -96,6 +98,7 @@ pub struct Clerk {
     prefix: Bytes,
     /// If set, calls fail unless the client's count of cluster changes equals this.
     bound: Option<u64>,
+    is_private: bool,
 }
 
 impl Clerk {
@@ -112,7 +115,23 @@ impl Clerk {
             reads: Reads::Newest,
             prefix: Bytes::new(),
             bound: None,
+            is_private: false,
         }
+    }
+
+    /// Makes this the client of a private map, whose calls have no deadline unless one is set.
+    pub(crate) fn into_private(self) -> Self {
+        Self { deadline: NEVER, is_private: true, ..self }
+    }
+
+    /// Whether this is the client of a private map: its only server is in this process, and has no network.
+    pub(crate) fn is_private(&self) -> bool {
+        self.is_private
+    }
+
+    /// Whether the calls of this handle have a deadline.
+    pub(crate) fn has_deadline(&self) -> bool {
+        self.deadline != NEVER
     }
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.
@@ -125,7 +144,8 @@ impl Clerk {
         self.shared.attach(local);
     }
 
-    /// A handle to the same client, with another deadline for its calls.
+    /// A handle to the same client, with another deadline for its calls. With `Duration::MAX` they have none, which is the
+    /// default for a private map.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -207,7 +227,11 @@ impl Ending {
 
 impl std::fmt::Debug for Clerk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Clerk").field("deadline", &self.deadline).finish_non_exhaustive()
+        let deadline = self.has_deadline().then_some(self.deadline);
+        f.debug_struct("Clerk")
+            .field("deadline", &deadline)
+            .field("is_private", &self.is_private())
+            .finish_non_exhaustive()
     }
 }
 

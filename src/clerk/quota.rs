@@ -1,7 +1,6 @@
 //! Calls that show and set the quota of the map.
 
-use tokio::time::Instant;
-
+use super::deadline::Countdown;
 use super::error::Result;
 use super::{Clerk, MemberError, unexpected};
 use crate::wire::client::{Answer, Ask};
@@ -15,10 +14,10 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). A leader of version 0.2.0 or earlier has no quota: [`Error::Unsupported`](crate::Error::Unsupported).
     pub async fn quota(&self) -> Result<Quota> {
-        let end = Instant::now() + self.deadline;
+        let end = Countdown::start(self.deadline);
         // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
-        let left = self.with_deadline(end.saturating_duration_since(Instant::now()));
+        let left = self.with_deadline(end.left());
         match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Quota)).await? {
             Answer::Quota(quota) => Ok(quota),
             other => Err(unexpected(&other)),
@@ -41,11 +40,9 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`]. Needs a member's or an operator's identity, and no member may run version 0.2.0 or earlier.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
-        let end = Instant::now() + self.deadline;
+        let end = Countdown::start(self.deadline);
         // Checks the leader's version first: an old leader would not understand the admin request, and would not report that.
         self.quota().await?;
-        self.with_deadline(end.saturating_duration_since(Instant::now()))
-            .admin_request(AdminRequest::Quota(bytes))
-            .await
+        self.with_deadline(end.left()).admin_request(AdminRequest::Quota(bytes)).await
     }
 }

@@ -151,7 +151,7 @@ fn own_clerk(options: &NodeOptions, endpoint: ClientEndpoint, clients: &LocalCli
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
     let clerk = Clerk::new(std::iter::once(own).chain(others).collect(), Connector::new(endpoint));
     clerk.attach(|events| clients.link(events));
-    clerk
+    if options.private.is_some() { clerk.into_private() } else { clerk }
 }
 
 fn start_network<F: Fs>(

@@ -18,8 +18,6 @@ use crate::node::stop::chain;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, Starting, open_off_the_runtime};
 
 const ID: u64 = 1;
-/// How long the node may take to apply its log.
-const READY: Duration = Duration::from_secs(60);
 
 impl Node {
     /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket. Its data
@@ -86,7 +84,7 @@ impl Node {
         };
         let mut node = assemble::run(OsFs, options, Network { port: Port::offline(), identity }, opened)?;
         node.is_offline = true;
-        let ready = node.wait_ready(READY).await;
+        let ready = node.wait_ready(Duration::MAX).await;
         ready.map_err(|error| {
             StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))
         })?;

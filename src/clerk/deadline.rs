@@ -1,0 +1,31 @@
+//! The deadline of a call that makes several requests.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The deadline of a call that has none.
+pub(super) const NEVER: Duration = Duration::MAX;
+
+/// A deadline that has begun to run. Its end is never computed, because an `Instant` cannot hold every `Duration`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Countdown {
+    begun: Instant,
+    length: Duration,
+}
+
+impl Countdown {
+    pub(crate) fn start(length: Duration) -> Self {
+        Self { begun: Instant::now(), length }
+    }
+
+    /// The whole time.
+    pub(crate) fn length(&self) -> Duration {
+        self.length
+    }
+
+    /// The time that is left. [`NEVER`] stays what it is.
+    pub(crate) fn left(&self) -> Duration {
+        if self.length == NEVER { NEVER } else { self.length.saturating_sub(self.begun.elapsed()) }
+    }
+}
