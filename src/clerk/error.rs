@@ -111,8 +111,8 @@ pub enum Error {
         "not allowed: this needs a member's identity, or that of a client named `operator` or `operator-...`"
     )]
     NotAllowed,
-    /// The in-process node has stopped, or the last server that was tried is stopping. Restart it.
-    #[error("the node is stopping or has stopped")]
+    /// The map was closed, the in-process node has stopped, or the last server that was tried is stopping. Open or start it again.
+    #[error("the map is closed, or its node is stopping or has stopped")]
     Stopped,
     /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
     /// Versions, indexes and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the call.
@@ -163,6 +163,17 @@ pub enum Error {
         /// The index of the condition, from 0.
         condition: usize,
         /// What was found instead, as in [`Transacted::Unmet`](crate::Transacted::Unmet).
+        current: u64,
+    },
+    /// This handle was made before the process forked, and its threads exist only in the parent. Open or connect after the fork.
+    #[error("this map belongs to the parent of this forked process: open or connect it after the fork")]
+    Forked,
+    /// The release of a [claim](crate::Lease::claim) has left its key: another write had changed it, which ended the claim.
+    /// Delete the key, or let it expire. [`Lock::set_value`](crate::Lock::set_value) changes a value and keeps the claim.
+    #[error("the claimed key was not removed: another write has changed it; delete it, or let it expire")]
+    #[non_exhaustive]
+    ClaimLost {
+        /// The key's version now.
         current: u64,
     },
 }

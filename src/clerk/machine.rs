@@ -16,11 +16,13 @@
 //! | `sessions` | opening and closing the session                                        |
 //! | `answers`  | what a response or a refusal means for its call, and how calls end     |
 //! | `cluster`  | the client's current cluster, and which calls a cluster change ends    |
+//! | `close`    | which calls end when the client is closed                              |
 //! | `members`  | keeps the list of servers up to date                                   |
 
 mod answers;
 mod batches;
 mod calls;
+mod close;
 mod cluster;
 pub mod id_map;
 mod links;

@@ -260,7 +260,7 @@ impl Clerk {
         let (id, ending) =
             self.begin(|machine, now, deadline| machine.ask(now, deadline, Ask::AdminRequest(admin_request)));
         let _guard = Forget { shared: &self.shared, id: Some(id) };
-        match ending.await.map_err(|_| Error::RuntimeEnded)? {
+        match ending.await.map_err(|_| self.why_gone())? {
             Ending::Done(Answer::Granted) => Ok(None),
             Ending::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
             ending => ending.into_result(self.deadline).and_then(|answer| Err(unexpected(&answer))),

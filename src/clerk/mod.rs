@@ -5,10 +5,12 @@
 
 mod attempt;
 mod clock;
+mod close;
 mod cluster;
 pub(crate) mod connection;
 pub(crate) mod deadline;
 pub(super) mod error;
+pub(crate) mod fork;
 pub mod lease;
 pub mod machine;
 mod members;
@@ -47,6 +49,7 @@ use self::connection::flush::{self, Route};
 use self::connection::link::{Connector, LocalServer};
 use self::deadline::NEVER;
 use self::error::{Error, Result};
+use self::fork::ProcessBound;
 pub use self::lease::election::Election;
 pub use self::lease::keeper::Lease;
 pub use self::lease::lock::Lock;
@@ -64,7 +67,7 @@ pub use self::watch::stream::Watch;
 pub use self::write_set::InsertedKey;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};
-use crate::wire::client::Answer;
+use crate::wire::client::{Answer, Refusal};
 
 /// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -89,7 +92,7 @@ const NO_CALL: CallId = CallId(0);
 #[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {
-    shared: Arc<Shared>,
+    shared: ProcessBound<Arc<Shared>>,
     deadline: Duration,
     /// How long after its deadline a write with an unknown outcome is retried.
     resolves_for: Duration,
@@ -109,7 +112,7 @@ impl Clerk {
         let shared = Shared::start(machine, connector);
         flush::start(&shared, Route::Remote, &Handle::current());
         Self {
-            shared,
+            shared: ProcessBound::new(shared),
             deadline: DEFAULT_DEADLINE,
             resolves_for: Duration::ZERO,
             reads: Reads::Newest,
@@ -180,7 +183,7 @@ impl Clerk {
     async fn call(&self, begin: impl FnOnce(&mut Machine, Duration, Duration) -> CallId) -> Result<Answer> {
         let (id, ending) = self.begin(begin);
         let guard = Forget { shared: &self.shared, id: Some(id) };
-        let ending = ending.await.map_err(|_| Error::RuntimeEnded)?;
+        let ending = ending.await.map_err(|_| self.why_gone())?;
         guard.keep();
         ending.into_result(self.deadline)
     }
@@ -191,6 +194,13 @@ impl Clerk {
     ) -> (CallId, oneshot::Receiver<Ending>) {
         let (sender, receiver) = oneshot::channel();
         let id = self.shared.act(|state, now| {
+            if self.is_forked() {
+                return NO_CALL;
+            }
+            if self.shared.is_closed() {
+                let _received_below = sender.send(Ending::NotDone(Refusal::Stopping));
+                return NO_CALL;
+            }
             if !state.machine.own_node_has_id() {
                 state.identify_own_node(now);
             }

@@ -85,6 +85,13 @@ impl Pairs {
 }
 
 impl Source {
+    fn clerk(&self) -> &Clerk {
+        match self {
+            Self::Map(clerk) => clerk,
+            Self::Snapshot(snapshot, _) => snapshot.clerk(),
+        }
+    }
+
     async fn page(self, scan: Scan) -> Result<Page> {
         match self {
             Self::Map(clerk) => clerk.scan(scan).await,
@@ -99,6 +106,12 @@ impl Stream for Pairs {
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { source, scan, fetching, page, wanted } = self.get_mut();
         while *wanted > 0 {
+            if let Err(error) = source.clerk().check_usable()
+                && (page.len() > 0 || scan.is_some())
+            {
+                (*scan, *page) = (None, Vec::new().into_iter());
+                return Poll::Ready(Some(Err(error)));
+            }
             if let Some(pair) = page.next() {
                 *wanted -= 1;
                 return Poll::Ready(Some(Ok(pair)));

@@ -27,7 +27,7 @@ pub struct Pending {
 #[derive(Clone, Copy, Debug)]
 enum Doubt {
     Deadline,
-    /// The in-process node has stopped, and the client knows no other server.
+    /// The client is closed; or the in-process node has stopped, and the client knows no other server.
     Stopped,
     RuntimeEnded,
 }
@@ -39,7 +39,9 @@ impl Pending {
             Doubt::Deadline => {
                 "the deadline passed after the write had been sent; resolve its Pending to learn the outcome"
             }
-            Doubt::Stopped => "the node stopped before it answered; start it again and read the data",
+            Doubt::Stopped => {
+                "the map was closed, or its node stopped, before the answer came; open it again and read the data"
+            }
             Doubt::RuntimeEnded => {
                 "the tokio runtime of this client has ended; read the data with a client on a running one"
             }
@@ -133,6 +135,8 @@ impl Clerk {
             Ok(Ending::Unknown) if self.shared.has_nobody() => Doubt::Stopped,
             Ok(Ending::Unknown) => Doubt::Deadline,
             Ok(ending) => return ending.into_result(self.deadline),
+            Err(_) if self.is_forked() => return Err(Error::Forked),
+            Err(_) if self.shared.is_closed() => Doubt::Stopped,
             // Without its runtime the client has no connection on which a response could arrive.
             Err(_) => Doubt::RuntimeEnded,
         };

@@ -144,6 +144,10 @@ impl Snapshot {
         Self { prefix: clerk.prefix.clone(), ..self.clone() }
     }
 
+    pub(super) fn clerk(&self) -> &Clerk {
+        &self.open.clerk
+    }
+
     pub(super) async fn page(&self, read: SnapshotRead) -> Result<Page> {
         match self.read(read).await? {
             Answer::Snapshot { response: SnapshotResponse::Page(page), .. } => Ok(page),

@@ -167,6 +167,8 @@ fn passes(error: &crate::Error) -> bool {
         | crate::Error::ClusterChanged
         | crate::Error::Connect(_)
         | crate::Error::RuntimeEnded
+        | crate::Error::Forked
+        | crate::Error::ClaimLost { .. }
         | crate::Error::Protocol(_)
         | crate::Error::PermissionDenied { .. }
         | crate::Error::NotAllowed => false,

@@ -172,6 +172,7 @@ impl Node {
     /// # Errors
     /// The deadline passed first: a quorum may not be up. Or, at once, the node is stopping, or [`Error::Busy`].
     pub async fn wait_ready(&self, deadline: Duration) -> Result<()> {
+        self.check_usable()?;
         let ready = async {
             let wanted = self.clerk.with_deadline(deadline).read_index().await?;
             while self.node_status().await?.applied < Index(wanted) {
@@ -267,6 +268,9 @@ impl Node {
     /// The files are incomplete, do not belong together, are not for this node of this cluster, or do not trust a connected
     /// member. The current identity stays in use. This may happen once while the files are being replaced.
     pub async fn reload_identity(&self) -> Result<bool, IdentityError> {
+        if self.is_forked() {
+            return Ok(false);
+        }
         let peers = lock(&self.peers).clone();
         match peers {
             Some(peers) => self.renewal.look(&peers).await,
@@ -283,10 +287,12 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub fn leader(&self) -> Option<u64> {
+        self.check_usable().ok()?;
         self.soft.borrow().leader.map(|leader| leader.0)
     }
 
-    /// A handle to this node's own client, which shares the node's session and connections.
+    /// A handle to this node's own client, which shares the node's session and connections. It outlives a member of a cluster,
+    /// as a client of the other members: its locks stay held until they are dropped. The client of a private map ends with it.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -313,10 +319,7 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub async fn stop_reason(&self) -> Option<StopReason> {
-        let mut ended = self.ended.clone();
-        // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
-        let _gone = ended.wait_for(|ended| *ended).await;
-        self.shared.fault()
+        self.monitor.stop_reason().await
     }
 
     /// As [`stop_reason`](Self::stop_reason), with the coarser type that [`shutdown`](Self::shutdown) returns.
@@ -338,6 +341,14 @@ impl Node {
     /// # Errors
     /// The node had stopped by itself, for this reason.
     pub async fn shutdown(self) -> Result<(), Fault> {
+        self.stop().await
+    }
+
+    /// As [`shutdown`](Self::shutdown), for a node that other threads still use.
+    pub(crate) async fn stop(&self) -> Result<(), Fault> {
+        if self.is_forked() {
+            return Err(StopReason::Forked.into());
+        }
         if self.is_offline {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
             let _expires_otherwise = self.clerk.close_session().await;
@@ -370,14 +381,14 @@ impl Node {
     /// ```
     pub fn crash(self) {
         self.stop_at_once();
-        while !*self.ended.borrow() && self.ended.has_changed().is_ok() {
+        while !self.monitor.has_stopped() {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    fn stop_at_once(&self) {
+    pub(crate) fn stop_at_once(&self) {
         // After a graceful shutdown there is nothing left to stop.
-        if *self.ended.borrow() {
+        if self.is_forked() || *self.ended.borrow() {
             return;
         }
         self.shared.crashed.store(true, Ordering::Release);
@@ -396,7 +407,15 @@ impl Deref for Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        if self.is_forked() {
+            // One leaked reference to each keeps the parent's sockets and threads from being ended.
+            let peers = self.peers.get_mut().map(Option::take).ok();
+            return std::mem::forget((peers, self.monitor.clone(), self.soft.clone(), self._runtime.clone()));
+        }
         self.stop_at_once();
+        if self.is_offline {
+            self.clerk.close();
+        }
     }
 }
 

@@ -46,6 +46,9 @@ pub enum StopReason {
     /// The network endpoint is gone. Restart the node.
     #[error("the network failed: {0}; restart the node")]
     Network(String),
+    /// The node was started before this process forked, and runs only in the parent. Start nodes after the fork.
+    #[error("this map belongs to the parent of this forked process: open or connect it after the fork")]
+    Forked,
 }
 
 impl StopReason {
@@ -83,7 +86,9 @@ pub enum Fault {
 
 impl From<StopReason> for Fault {
     fn from(reason: StopReason) -> Self {
-        use StopReason::{Entry, Fenced, Network, Removed, StaleDirectory, Storage, Thread, WrongCluster};
+        use StopReason::{
+            Entry, Fenced, Forked, Network, Removed, StaleDirectory, Storage, Thread, WrongCluster,
+        };
         match reason {
             Storage(why) | StaleDirectory(why) | Removed(why) | Fenced(why) | WrongCluster(why) => {
                 Self::Log(why)
@@ -91,6 +96,7 @@ impl From<StopReason> for Fault {
             Entry { index, term, what } => Self::Entry { index, term, what },
             Thread(name) => Self::Thread(name),
             Network(why) => Self::Network(why),
+            Forked => Self::Log(Forked.to_string()),
         }
     }
 }

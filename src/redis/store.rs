@@ -228,6 +228,8 @@ impl From<Error> for Refusal {
             | Error::NotAllowed
             | Error::PermissionDenied { .. }
             | Error::Connect(_)
+            | Error::Forked
+            | Error::ClaimLost { .. }
             | Error::RuntimeEnded => refusal(error),
             Error::NoAnswer { .. }
             | Error::NotConnected { .. }

@@ -126,12 +126,14 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
     /// The value of `key` in the local copy. Sends no request.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
+        self.map.clerk.check_usable()?;
         let key = self.map.key(key);
         found(&key, self.mirror.view().get(&key))
     }
 
     /// The pairs of a range, all at one log index. Sends no request.
     pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
+        self.map.clerk.check_usable()?;
         self.mirror
             .view()
             .range(self.map.keys(range))

@@ -1,7 +1,8 @@
 //! Drives the client's state machine with a clock, connections and callers. Inputs are applied under one lock, and the resulting
 //! I/O is done outside it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use smallvec::SmallVec;
@@ -10,9 +11,10 @@ use tokio::sync::{Notify, oneshot};
 
 use super::flush::Flushers;
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
-use crate::clerk::clock;
+use crate::clerk::fork::Origin;
 use crate::clerk::machine::id_map::IdMap;
-use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerId, Unsent};
+use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, Unsent};
+use crate::clerk::{WINDOW, clock};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
@@ -32,6 +34,13 @@ pub(in crate::clerk) struct Shared {
     timer: Arc<Notify>,
     /// Needed because responses of the in-process node arrive on that node's thread, outside the runtime.
     runtime: Handle,
+    /// New calls are refused. Set under the lock of `state`.
+    is_closed: AtomicBool,
+    /// Notified when `is_closed` is set.
+    closing: Notify,
+    origin: Origin,
+    /// What a forked child has in place of `state`, whose lock it may never get: a client that has ended.
+    stand_in: OnceLock<Box<Mutex<State>>>,
 }
 
 /// The state machine, with its callers and connections.
@@ -51,6 +60,8 @@ pub(in crate::clerk) struct State {
     is_sending: bool,
     /// The client's runtime has shut down, and with it the timer and the connections.
     pub(in crate::clerk) over: bool,
+    /// The client is closed for good, and does no more I/O.
+    is_silent: bool,
 }
 
 /// A connection with its generation number, by which events of an earlier connection are ignored.
@@ -66,8 +77,17 @@ impl Shared {
         let state = State::new(machine);
         let timer = Arc::new(Notify::new());
         let (started, runtime) = (clock::now(), Handle::current());
-        let shared =
-            Arc::new(Self { state: Mutex::new(state), connector, started, timer: timer.clone(), runtime });
+        let shared = Arc::new(Self {
+            state: Mutex::new(state),
+            connector,
+            started,
+            timer: timer.clone(),
+            runtime,
+            is_closed: AtomicBool::new(false),
+            closing: Notify::new(),
+            origin: Origin::here(),
+            stand_in: OnceLock::new(),
+        });
         tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
         shared
     }
@@ -158,9 +178,43 @@ impl Shared {
         });
     }
 
-    /// Whether all servers are permanently gone.
+    /// Refuses new calls, and ends those that have had no effect.
+    pub(in crate::clerk) fn refuse_calls(self: &Arc<Self>) {
+        self.act(|state, now| {
+            self.is_closed.store(true, Ordering::Release);
+            state.machine.stop_calls(now);
+        });
+        self.closing.notify_waiters();
+    }
+
+    /// Ends all calls, the connections and the timer.
+    pub(in crate::clerk) fn close(self: &Arc<Self>) {
+        self.refuse_calls();
+        let links = self.act(|state, _| {
+            state.is_silent = true;
+            std::mem::take(&mut state.links)
+        });
+        // Outside the lock: a connection reports its end.
+        drop(links);
+        self.timer.notify_one();
+    }
+
+    #[inline]
+    pub(in crate::clerk) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Returns once new calls are refused.
+    pub(in crate::clerk) async fn closed(&self) {
+        let closing = self.closing.notified();
+        if !self.is_closed() {
+            closing.await;
+        }
+    }
+
+    /// Whether no server can be asked any more: all are permanently gone, or the client is closed.
     pub(in crate::clerk) fn has_nobody(&self) -> bool {
-        self.lock().machine.has_nobody()
+        self.is_closed() || self.origin.is_forked() || self.lock().machine.has_nobody()
     }
 
     /// Whether every server has refused this client's identity, or belongs to another cluster than the pinned one.
@@ -178,7 +232,16 @@ impl Shared {
 
     /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        let state = if self.origin.is_forked() { self.stand_in() } else { &self.state };
+        state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[cold]
+    fn stand_in(&self) -> &Mutex<State> {
+        self.stand_in.get_or_init(|| {
+            let machine = Machine::new(vec![ServerAddress::Local { alias: None }], WINDOW);
+            Box::new(Mutex::new(State { is_silent: true, ..State::new(machine) }))
+        })
     }
 }
 
@@ -217,6 +280,7 @@ impl State {
             unsent: SmallVec::new(),
             is_sending: false,
             over: false,
+            is_silent: false,
         }
     }
 
@@ -230,6 +294,11 @@ impl State {
         };
         let mut outputs = std::mem::take(&mut self.outputs);
         self.machine.move_outputs(&mut outputs);
+        if self.is_silent {
+            self.callers.clear();
+            self.unsent.clear();
+            return work;
+        }
         for output in outputs.drain(..) {
             match output {
                 Output::Connect(server) => {
@@ -420,6 +489,9 @@ async fn run_timer(clock: Clock, timer: Arc<Notify>) {
         let Some(strong) = clock.0.upgrade() else { return };
         let wait = {
             let mut state = strong.lock();
+            if state.is_silent {
+                return;
+            }
             state.armed = state.machine.wake_at();
             state.armed.map(|at| at.saturating_sub(strong.now()))
         };

@@ -1,13 +1,14 @@
 //! A client's connections to its servers: over QUIC, or by direct calls into the in-process node.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity, Limits, TlsError};
 use tokio::runtime::{self, Handle};
 
 use super::pool::{Lines, Place};
+use crate::clerk::fork::Origin;
 use crate::clerk::machine::ServerInfo;
 use crate::clerk::machine::servers::{Cause, Unreached};
 use crate::wire::WireError;
@@ -97,6 +98,8 @@ struct Inner {
 
 /// The connectors of remote clients, by runtime and identity, for reuse by later clients.
 static SHARED: Mutex<Vec<(runtime::Id, Identity, Weak<Inner>)>> = Mutex::new(Vec::new());
+/// The process that first used [`SHARED`].
+static SHARED_IN: LazyLock<Origin> = LazyLock::new(Origin::here);
 
 impl Connector {
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
@@ -105,8 +108,15 @@ impl Connector {
 
     /// The connector for `identity` on the current runtime, shared by all clients that exist at the same time.
     pub(crate) fn shared(identity: Identity) -> Result<Self, TlsError> {
-        let runtime = Handle::current();
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let (runtime, may_be_orphaned) = (Handle::current(), SHARED_IN.is_forked());
+        let mut shared = match SHARED.try_lock() {
+            Ok(shared) => shared,
+            // The holder may be a thread of the parent, which never unlocks here.
+            Err(_) if may_be_orphaned => {
+                return Ok(Self::new(ClientEndpoint::new(identity, Limits::default(), &runtime)?));
+            }
+            Err(_) => SHARED.lock().unwrap_or_else(PoisonError::into_inner),
+        };
         shared.retain(|(_, _, inner)| inner.strong_count() > 0);
         let same = shared.iter().filter(|(at, shown, _)| *at == runtime.id() && shown.passes_for(&identity));
         if let Some(found) =

@@ -60,6 +60,8 @@ async fn the_messages_are_as_in_their_snapshot() {
         Error::QuotaExceeded { used: 9, quota: 8 },
         Error::SnapshotExpired,
         Error::Unmet { condition: 0, current: 7 },
+        Error::Forked,
+        Error::ClaimLost { current: 7 },
     ];
     let calls = calls.into_iter().chain(PASSING.map(|(limit, _)| Error::busy(limit)));
     let messages =

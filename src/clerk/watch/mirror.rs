@@ -2,14 +2,14 @@
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_core::Stream;
 use tokio::sync::mpsc;
 
 use super::cursor::{MirrorState, Update, View};
-use super::stream::{Task, WAIT_MS};
+use super::stream::{Feed, WAIT_MS};
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads};
@@ -26,8 +26,7 @@ pub struct Mirror {
     clerk: Clerk,
     state: Arc<State>,
     /// Signals a possible update, or the error that ended the mirror.
-    news: mpsc::Receiver<Result<()>>,
-    _task: Task,
+    news: Feed<()>,
 }
 
 #[derive(Debug)]
@@ -127,13 +126,17 @@ impl Clerk {
         }
         let (sender, news) = mpsc::channel(1);
         let task = tokio::spawn(state.clone().keep_up(self.clone(), sender));
-        Ok(Mirror { clerk: self.with_reads(Reads::Newest), state, news, _task: Task(task) })
+        Ok(Mirror { clerk: self.with_reads(Reads::Newest), state, news: Feed::new(self.clone(), news, task) })
     }
 }
 
 impl Mirror {
-    /// A snapshot of all mirrored keys at one log index. Sends no request.
+    /// A snapshot of all mirrored keys at one log index. Sends no request. After a close it is the last one; in a forked
+    /// child it is empty.
     pub fn view(&self) -> View {
+        if self.clerk.is_forked() {
+            return View::default();
+        }
         self.state.replica(MirrorState::take_view)
     }
 
@@ -143,7 +146,7 @@ impl Mirror {
     /// As [`Watch::next`](crate::Watch::next).
     pub async fn changed(&mut self) -> Result<Update> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
-        next.await.unwrap_or(Err(Error::Stopped))
+        next.await.unwrap_or_else(|| Err(self.news.why_ended()))
     }
 
     /// Waits until the view includes everything up to `index`, such as the version of the caller's own write.
@@ -151,6 +154,7 @@ impl Mirror {
     /// # Errors
     /// As [`Clerk::get`]; also [`Error::NoAnswer`] if the log does not reach `index` before the deadline.
     pub async fn reached(&self, index: u64) -> Result<()> {
+        self.clerk.check_usable()?;
         let is_behind = || {
             let (changes, copy) = (self.clerk.cluster_changes(), self.state.lock());
             copy.shows < changes || copy.replica.view().index() < index
@@ -170,6 +174,9 @@ impl Mirror {
 
     /// How long ago a member that had a leader confirmed the view: up to five seconds in a healthy cluster.
     pub fn age(&self) -> Duration {
+        if self.clerk.is_forked() {
+            return Duration::MAX;
+        }
         clock::now().saturating_sub(self.state.lock().confirmed)
     }
 }
@@ -178,13 +185,8 @@ impl Mirror {
 impl Stream for Mirror {
     type Item = Result<Update>;
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            if let Some(update) = self.state.replica(MirrorState::update) {
-                return Poll::Ready(Some(Ok(update)));
-            }
-            let Some(news) = ready!(self.news.poll_recv(context)) else { return Poll::Ready(None) };
-            news?;
-        }
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { state, news, .. } = self.get_mut();
+        news.poll_next(context, |_| state.replica(MirrorState::update))
     }
 }

@@ -10,6 +10,7 @@ use tokio::task::JoinHandle;
 
 use super::cursor::{Cursor, Event};
 use crate::clerk::error::{Error, Result};
+use crate::clerk::fork::ProcessBound;
 use crate::clerk::{Clerk, Reads, unexpected};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Query};
@@ -30,8 +31,7 @@ const CHANGED_BY_ENTRY_MAX: usize = 4_096;
 #[derive(Debug)]
 pub struct Watch {
     events: std::vec::IntoIter<Event>,
-    answers: mpsc::Receiver<Result<Vec<Event>>>,
-    _task: Task,
+    answers: Feed<Vec<Event>>,
 }
 
 /// A task that is aborted when this is dropped.
@@ -41,6 +41,48 @@ pub(in crate::clerk) struct Task(pub(in crate::clerk) JoinHandle<()>);
 impl Drop for Task {
     fn drop(&mut self) {
         self.0.abort();
+    }
+}
+
+/// What the task of a watch or a mirror delivers. Ends after the first error, and with its client.
+#[derive(Debug)]
+pub(super) struct Feed<T> {
+    clerk: Clerk,
+    source: ProcessBound<(mpsc::Receiver<Result<T>>, Task)>,
+    has_failed: bool,
+}
+
+impl<T> Feed<T> {
+    pub(super) fn new(clerk: Clerk, receiver: mpsc::Receiver<Result<T>>, task: JoinHandle<()>) -> Self {
+        Self { clerk, source: ProcessBound::new((receiver, Task(task))), has_failed: false }
+    }
+
+    /// The next item of a stream. `take` yields one if there is any, and gets each delivery of the task.
+    pub(super) fn poll_next<I>(
+        &mut self,
+        context: &mut Context<'_>,
+        mut take: impl FnMut(Option<T>) -> Option<I>,
+    ) -> Poll<Option<Result<I>>> {
+        let mut delivered = Ok(None);
+        while !self.has_failed {
+            match self.clerk.check_usable().and(delivered).map(&mut take).transpose() {
+                Some(item) => {
+                    self.has_failed = item.is_err();
+                    return Poll::Ready(Some(item));
+                }
+                None => match ready!(self.source.0.poll_recv(context)) {
+                    Some(next) => delivered = next.map(Some),
+                    None if self.clerk.check_usable().is_ok() => break,
+                    None => delivered = Err(self.clerk.why_gone()),
+                },
+            }
+        }
+        Poll::Ready(None)
+    }
+
+    /// The error for a call after the end.
+    pub(super) fn why_ended(&self) -> Error {
+        self.clerk.check_usable().err().unwrap_or(Error::Stopped)
     }
 }
 
@@ -86,7 +128,7 @@ impl Clerk {
                 }
             }
         });
-        Ok(Watch { events, answers, _task: Task(task) })
+        Ok(Watch { events, answers: Feed::new(self.clone(), answers, task) })
     }
 
     pub(in crate::clerk) async fn ask_follow(&self, watch: WatchRequest) -> Result<WatchResponse> {
@@ -168,6 +210,8 @@ impl Clerk {
             | Error::PermissionDenied { .. }
             | Error::Connect(_)
             | Error::Released
+            | Error::Forked
+            | Error::ClaimLost { .. }
             | Error::SnapshotExpired
             | Error::Unmet { .. }
             | Error::ClusterChanged => true,
@@ -193,10 +237,11 @@ impl Watch {
     /// Waits for the next event, without a time limit. Cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
-    /// No server can be asked any more: the client's only node or its runtime has stopped. An outage is not an error.
+    /// No server can be asked any more: the map is closed, or the client's only node or its runtime has stopped. An
+    /// outage is not an error.
     pub async fn next(&mut self) -> Result<Event> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
-        next.await.unwrap_or(Err(Error::Stopped))
+        next.await.unwrap_or_else(|| Err(self.answers.why_ended()))
     }
 }
 
@@ -204,13 +249,13 @@ impl Watch {
 impl Stream for Watch {
     type Item = Result<Event>;
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            if let Some(event) = self.events.next() {
-                return Poll::Ready(Some(Ok(event)));
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { events, answers } = self.get_mut();
+        answers.poll_next(context, |delivered| {
+            if let Some(delivered) = delivered {
+                *events = delivered.into_iter();
             }
-            let Some(events) = ready!(self.answers.poll_recv(context)) else { return Poll::Ready(None) };
-            self.events = events?.into_iter();
-        }
+            events.next()
+        })
     }
 }

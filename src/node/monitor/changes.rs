@@ -32,6 +32,10 @@ impl ClusterChanges {
         Self(Some(after(views)))
     }
 
+    pub(super) fn ended() -> Self {
+        Self(None)
+    }
+
     /// The next view; `None` once the node has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<ClusterView> {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 pub use self::changes::{ClusterChanges, ClusterView};
 use super::io::local::LocalClients;
 use super::shared::Shared;
+use super::stop::StopReason;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::wire::client::{Answer, Ask, NodeStatus};
@@ -37,7 +38,6 @@ const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Monitor {
     pub(super) clerk: Clerk,
     pub(super) clients: LocalClients,
-    #[cfg_attr(not(feature = "metrics"), expect(dead_code))]
     pub(crate) shared: Arc<Shared>,
     pub(super) ended: watch::Receiver<bool>,
     pub(super) views: watch::Receiver<ClusterView>,
@@ -82,12 +82,26 @@ impl Monitor {
 
     /// A stream of the leader and the members: as they are now, and after each change.
     pub fn changes(&self) -> ClusterChanges {
+        if self.clerk.is_forked() {
+            return ClusterChanges::ended();
+        }
         ClusterChanges::new(self.views.clone())
     }
 
     /// Whether the node has stopped.
     pub fn has_stopped(&self) -> bool {
-        *self.ended.borrow() || self.ended.has_changed().is_err()
+        self.clerk.is_forked() || *self.ended.borrow() || self.ended.has_changed().is_err()
+    }
+
+    /// As [`Node::stop_reason`](crate::Node::stop_reason).
+    pub(crate) async fn stop_reason(&self) -> Option<StopReason> {
+        if self.clerk.is_forked() {
+            return Some(StopReason::Forked);
+        }
+        let mut ended = self.ended.clone();
+        // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
+        let _gone = ended.wait_for(|ended| *ended).await;
+        self.shared.fault()
     }
 
     pub(crate) async fn status(&self) -> Result<NodeStatus> {
@@ -98,6 +112,7 @@ impl Monitor {
     }
 
     pub(super) async fn ask(&self, body: Ask) -> Result<Answer> {
+        self.clerk.check_usable()?;
         let mut ended = self.ended.clone();
         tokio::select! {
             answer = self.clients.ask(body) => answer,

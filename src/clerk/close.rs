@@ -1,0 +1,61 @@
+//! The end of a client, for all its handles at once.
+//!
+//! | step | afterwards |
+//! |---|---|
+//! | [`Clerk::wind_down`] | new calls, reads and unsent writes have failed; sent writes have had time to end; the session is closed |
+//! | [`Clerk::close`] | the remaining writes are unknown; nothing is sent any more, and the connections are dropped |
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::Clerk;
+use super::error::{Error, Result};
+
+/// Between two looks at the writes that are still in flight.
+const PAUSE: Duration = Duration::from_millis(1);
+
+impl Clerk {
+    /// Fails if this client is closed, or was inherited through a fork. Takes no lock.
+    #[inline]
+    pub(crate) fn check_usable(&self) -> Result<()> {
+        if self.is_forked() {
+            return Err(Error::Forked);
+        }
+        if self.shared.is_closed() { Err(Error::Stopped) } else { Ok(()) }
+    }
+
+    #[inline]
+    pub(crate) fn is_forked(&self) -> bool {
+        self.shared.is_forked()
+    }
+
+    /// Why a call or a task of this client has ended without a result.
+    pub(super) fn why_gone(&self) -> Error {
+        self.check_usable().err().unwrap_or(Error::RuntimeEnded)
+    }
+
+    /// Refuses new calls, lets the writes that were sent end, and closes the session. Gives up after `timeout`.
+    pub(crate) async fn wind_down(&self, timeout: Duration) {
+        self.shared.refuse_calls();
+        let leave = async {
+            while self.shared.act(|state, _| state.machine.has_writes_in_flight()) {
+                tokio::time::sleep(PAUSE).await;
+            }
+            let (sender, closed) = oneshot::channel();
+            self.shared.act(|state, now| {
+                if state.machine.session().is_some() {
+                    let id = state.machine.close_session(now, now.saturating_add(timeout));
+                    state.callers.insert(id, sender);
+                }
+            });
+            closed.await
+        };
+        let _expires_otherwise = tokio::time::timeout(timeout, leave).await;
+    }
+
+    /// Ends every call of every handle at once, and all later ones.
+    pub(crate) fn close(&self) {
+        self.shared.close();
+    }
+}

@@ -1,0 +1,28 @@
+//! Ends the calls of a client that is being closed.
+
+use std::time::Duration;
+
+use super::calls::Call;
+use super::{CallId, Ending, Machine};
+use crate::wire::client::Refusal;
+
+impl Machine {
+    /// Ends every call that has certainly had no effect. The writes that may have been executed go on.
+    pub fn stop_calls(&mut self, now: Duration) {
+        self.pass_to(now);
+        let harmless = self.calls.iter().filter(|(_, call)| !may_be_executed(call));
+        for id in harmless.map(|(id, _)| id).collect::<Vec<CallId>>() {
+            self.finish(id, Ending::NotDone(Refusal::Stopping));
+        }
+    }
+
+    /// Whether a caller waits for a write that may have been executed.
+    pub fn has_writes_in_flight(&self) -> bool {
+        self.batches.writes() > 0
+            || self.calls.iter().any(|(_, call)| may_be_executed(call) && !call.is_parked())
+    }
+}
+
+fn may_be_executed(call: &Call) -> bool {
+    call.is_parked() || call.is_numbered_write() && (call.doubtful || call.is_sent())
+}
