@@ -1,6 +1,9 @@
 //! Observes who holds a lock, or leads an election, without taking part.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use tokio::sync::Notify;
 
 use super::queue::Line;
 use crate::clerk::error::Result;
@@ -52,8 +55,19 @@ impl Election {
     /// # Errors
     /// As [`Watch::next`](crate::Watch::next). An outage is not an error.
     pub async fn changed(&mut self) -> Result<Option<Versioned>> {
+        self.change(&Notify::new()).await
+    }
+
+    /// As [`changed`](Self::changed), but waits at most `timeout` after a first look. Returns whether the holder has changed.
+    pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
+        let (clerk, waits) = (self.clerk.clone(), Notify::new());
+        Ok(clerk.look_then_wait(timeout, &waits, self.change(&waits)).await?.is_some())
+    }
+
+    /// Notifies `waits` when the holder turns out to be the same.
+    async fn change(&mut self, waits: &Notify) -> Result<Option<Versioned>> {
         loop {
-            match self.next_holder().await {
+            match self.next_holder(waits).await {
                 Ok(holder) => {
                     self.holder.clone_from(&holder);
                     return Ok(holder);
@@ -69,7 +83,7 @@ impl Election {
         }
     }
 
-    async fn next_holder(&self) -> Result<Option<Versioned>> {
+    async fn next_holder(&self, waits: &Notify) -> Result<Option<Versioned>> {
         let clerk = self.clerk.with_one_cluster();
         loop {
             // The index comes first, so that no change falls between the read and the watch.
@@ -77,6 +91,7 @@ impl Election {
             if holder != self.holder {
                 return Ok(holder);
             }
+            waits.notify_one();
             clerk.changes_after(Cursor { keys: Line::of(&self.name).keys(), after }).await?;
         }
     }

@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, oneshot, watch};
+use tokio::task::JoinHandle;
 
 use super::queue::{Line, Place, sure_until};
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
+use crate::clerk::fork::ProcessBound;
 use crate::clerk::watch::cursor::Cursor;
 use crate::clerk::watch::stream::{PAUSE, Task, WAIT_MS};
 use crate::clerk::{Clerk, Reads};
@@ -55,25 +57,34 @@ pub(in crate::clerk) struct Keeper {
     under_way: Arc<RwLock<()>>,
     /// How often [`Lease::release_all`] was called.
     releases: AtomicU64,
+    renewal: ProcessBound<OnceLock<Task>>,
 }
 
 /// A lock key, with the client's count of cluster changes when it was inserted: two clusters may assign the same key and version.
 type Kept = (u64, Place);
 
-/// Until when a key is guaranteed to exist, by [`clock::now`]. `None`: it is gone or released, which is final.
+/// What is known about a key, for all who wait for its end.
 #[derive(Debug)]
-struct Sure(watch::Sender<Option<Duration>>);
+struct Sure(ProcessBound<watch::Sender<Validity>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Validity {
+    /// The key does not expire before this time, by [`clock::now`]. Zero once this lease has removed it.
+    until: Duration,
+    /// The key is gone, changed or released, which is final.
+    has_ended: bool,
+}
 
 /// A key that the lease renews. Dropping this removes the key.
 #[derive(Debug)]
 pub(in crate::clerk) struct Held {
-    keeper: Arc<Keeper>,
+    pub(super) keeper: Arc<Keeper>,
     /// Bound to the cluster that has the key.
     pub(in crate::clerk) clerk: Clerk,
     pub(in crate::clerk) place: Place,
     sure: Arc<Sure>,
     /// Watches the key, from the first call of [`Held::lost`] on.
-    watch: OnceLock<Task>,
+    watch: ProcessBound<OnceLock<Task>>,
 }
 
 impl Clerk {
@@ -94,8 +105,9 @@ impl Clerk {
             kept: Mutex::default(),
             under_way: Arc::default(),
             releases: AtomicU64::new(0),
+            renewal: ProcessBound::new(OnceLock::new()),
         });
-        tokio::spawn(renew(Arc::downgrade(&keeper), ttl));
+        keeper.renewal.get_or_init(|| Task(tokio::spawn(renew(Arc::downgrade(&keeper), ttl))));
         Ok(Lease { keeper })
     }
 }
@@ -112,7 +124,9 @@ async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
     let mut pause = ttl / 4;
     loop {
         tokio::time::sleep(pause).await;
-        let Some(keeper) = keeper.upgrade() else { return };
+        let Some(keeper) = keeper.upgrade().filter(|keeper| keeper.clerk.check_usable().is_ok()) else {
+            return;
+        };
         pause = match keeper.renew().await {
             Ok(()) => ttl / 4,
             Err(error) if keeper.clerk.outlives(&error) || !keeper.clerk.is_final(&error) => {
@@ -137,21 +151,28 @@ impl Lease {
     /// # Errors
     /// As [`Lock::release`](crate::Lock::release). The locks that were not released expire after the TTL.
     pub async fn release_all(&self) -> Result<()> {
+        self.keeper.clerk.check_usable()?;
         self.keeper.releases.fetch_add(1, Ordering::Relaxed);
         self.settled().await;
         let (clerk, kept) = self.keeper.in_present_cluster();
         kept.iter().for_each(|(_, sure)| sure.end());
         let held = |(place, sure)| Held::new(self.keeper.clone(), clerk.clone(), place, sure);
         let all: Vec<Held> = kept.into_iter().map(held).collect();
+        let mut outcome = Ok(());
         for held in &all {
-            held.release().await?;
+            match held.release().await {
+                lost @ Err(Error::ClaimLost { .. }) => outcome = lost,
+                released => released?,
+            }
         }
-        Ok(())
+        outcome
     }
 
     /// Waits for the inserts and removals that run in the background.
     pub(crate) async fn settled(&self) {
-        drop(self.keeper.under_way.write().await);
+        if self.keeper.clerk.check_usable().is_ok() {
+            drop(self.keeper.under_way.write().await);
+        }
     }
 }
 
@@ -179,6 +200,7 @@ impl Keeper {
         insert: Transaction,
         place: impl FnOnce(u64) -> Place + Send + 'static,
     ) -> Result<Option<Held>> {
+        self.clerk.check_usable()?;
         if self.kept().len() >= KEYS_MAX {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }
@@ -187,11 +209,11 @@ impl Keeper {
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
             if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(insert, place).await) {
-                let _goes_by_itself = unwanted.release().await;
+                let _goes_by_itself = unwanted.remove().await;
             }
             drop(under_way);
         });
-        waiting.await.unwrap_or(Err(Error::RuntimeEnded))
+        waiting.await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
     }
 
     async fn take_place(
@@ -211,7 +233,8 @@ impl Keeper {
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
         let place = place(version);
-        let sure = Arc::new(Sure(watch::Sender::new(Some(sure_until(sent, self.ttl)))));
+        let validity = Validity { until: sure_until(sent, self.ttl), has_ended: false };
+        let sure = Arc::new(Sure(ProcessBound::new(watch::Sender::new(validity))));
         self.kept().insert((clerk.cluster_changes(), place.clone()), sure.clone());
         Ok(Some(Held::new(self.clone(), clerk, place, sure)))
     }
@@ -265,18 +288,30 @@ impl Sure {
     /// Extends the validity of a key that is not gone. A late response never shortens it.
     fn renewed(&self, sent: Duration, ttl: Duration) {
         // No wake-up is needed: waiters check again when the previous validity ends.
-        self.0.send_if_modified(|until| {
-            *until = until.map(|until| until.max(sure_until(sent, ttl)));
+        self.0.send_if_modified(|validity| {
+            if !validity.has_ended {
+                validity.until = validity.until.max(sure_until(sent, ttl));
+            }
             false
         });
     }
 
     fn end(&self) {
-        self.0.send_replace(None);
+        self.0.send_modify(|validity| validity.has_ended = true);
+    }
+
+    fn removed(&self) {
+        self.0.send_replace(Validity { until: Duration::ZERO, has_ended: true });
     }
 
     fn left(&self) -> Duration {
-        self.0.borrow().unwrap_or_default().saturating_sub(clock::now())
+        let Validity { until, has_ended } = *self.0.borrow();
+        if has_ended { Duration::ZERO } else { until.saturating_sub(clock::now()) }
+    }
+
+    /// Whether the key may have expired or was removed, so that a later holder may have stored it again.
+    fn has_run_out(&self) -> bool {
+        self.0.borrow().until <= clock::now()
     }
 
     /// Marks the key as lost as soon as another client removes or replaces it.
@@ -309,7 +344,7 @@ impl Clerk {
 
 impl Held {
     fn new(keeper: Arc<Keeper>, clerk: Clerk, place: Place, sure: Arc<Sure>) -> Self {
-        Self { keeper, clerk, place, sure, watch: OnceLock::new() }
+        Self { keeper, clerk, place, sure, watch: ProcessBound::new(OnceLock::new()) }
     }
 
     pub(in crate::clerk) fn is_sure(&self) -> bool {
@@ -323,17 +358,27 @@ impl Held {
 
     /// How much longer the key is guaranteed to exist.
     pub(in crate::clerk) fn left(&self) -> Duration {
-        if self.is_left_behind() { Duration::ZERO } else { self.sure.left() }
+        if self.clerk.check_usable().is_err() || self.is_left_behind() {
+            Duration::ZERO
+        } else {
+            self.sure.left()
+        }
     }
 
-    /// Stops renewing the key. Returns false if that had stopped already.
+    /// Stops renewing the key. Returns false if that had stopped already, as it has for all keys of a closed client.
     pub(super) fn forget(&self) -> bool {
+        if self.clerk.check_usable().is_err() {
+            return false;
+        }
         let kept = (self.clerk.cluster_changes(), self.place.clone());
         self.keeper.kept().remove(&kept).is_some()
     }
 
     /// Returns when the key may be gone.
     pub(in crate::clerk) async fn lost(&self) {
+        if !self.is_sure() {
+            return;
+        }
         let watch = || self.sure.clone().watch(self.clerk.clone(), self.place.clone());
         self.watch.get_or_init(|| Task(self.keeper.runtime.spawn(watch())));
         self.expired().await;
@@ -347,21 +392,50 @@ impl Held {
             if left.is_zero() {
                 return;
             }
-            let _or_ended =
-                tokio::time::timeout(left.min(self.keeper.ttl / 20).min(LOOK), sure.changed()).await;
+            tokio::select! {
+                _ended = sure.changed() => {}
+                () = self.clerk.shared.closed() => {}
+                () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(LOOK)) => {}
+            }
         }
     }
 
-    /// Removes the key, and returns once it is gone.
+    /// Removes the key, and returns once it is gone. The removal goes on if this future is dropped.
     pub(in crate::clerk) async fn release(&self) -> Result<()> {
+        self.clerk.check_usable()?;
+        let runtime = Handle::try_current().unwrap_or_else(|_| self.keeper.runtime.clone());
+        self.remove_on(&runtime).await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
+    }
+
+    fn remove_on(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
+        let (removal, under_way) = (self.remove(), self.keeper.under_way.clone().try_read_owned());
+        runtime.spawn(async move {
+            let removed = removal.await;
+            drop(under_way);
+            removed
+        })
+    }
+
+    /// Stops renewing the key at once. The future removes it.
+    fn remove(&self) -> impl Future<Output = Result<()>> + use<> {
         self.forget();
         self.sure.end();
-        let remove = self.place.leave();
-        match self.clerk.commit(remove).await {
-            // Unmet: the key was already gone.
-            Ok(Transacted::Done { .. } | Transacted::Unmet { .. }) => Ok(()),
-            Err(Error::Unknown(pending)) => pending.transacted(self.keeper.ttl).await.map(drop),
-            Err(error) => Err(error),
+        let (clerk, place, sure, ttl) =
+            (self.clerk.clone(), self.place.clone(), self.sure.clone(), self.keeper.ttl);
+        async move {
+            let transacted = match clerk.commit(place.leave()).await {
+                Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,
+                transacted => transacted?,
+            };
+            // A put takes a key over, and clears its TTL. Any other write leaves behind a key that nobody holds.
+            if let Transacted::Unmet { current: current @ 1.., .. } = transacted
+                && !sure.has_run_out()
+                && clerk.get_with_ttl([&place.key]).await?.iter().flatten().any(|found| found.left.is_some())
+            {
+                return Err(Error::ClaimLost { current });
+            }
+            sure.removed();
+            Ok(())
         }
     }
 }
@@ -369,16 +443,10 @@ impl Held {
 impl Drop for Held {
     /// Removes the key in the background. If that request is lost, the key expires.
     fn drop(&mut self) {
-        if !self.forget() {
-            return;
+        if self.forget() {
+            // Nobody waits, so the removal may take as long as it is of any use.
+            self.clerk = self.clerk.with_deadline(self.keeper.ttl);
+            drop(self.remove_on(&self.keeper.runtime));
         }
-        self.sure.end();
-        let remove = self.place.leave();
-        let clerk = self.clerk.with_deadline(self.keeper.ttl);
-        let under_way = self.keeper.under_way.clone().try_read_owned();
-        self.keeper.runtime.spawn(async move {
-            let _goes_by_itself = clerk.commit(remove).await;
-            drop(under_way);
-        });
     }
 }

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use tokio::sync::Notify;
+
 use super::keeper::{Held, Lease};
 use super::queue::{Line, Place, Turn};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::Cursor;
 use crate::clerk::watch::stream::PAUSE;
-use crate::clerk::{Clerk, Reads, copy, unexpected};
+use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy, unexpected};
 use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Transaction, Versioned};
 use crate::wire::client::{Answer, Query};
 
@@ -45,6 +47,8 @@ const PERMITS_MAX: u32 = 1_000;
 #[derive(Debug)]
 pub struct Lock {
     held: Held,
+    /// The key is the caller's own, and not a place in a queue.
+    is_claim: bool,
 }
 
 impl Lease {
@@ -55,7 +59,22 @@ impl Lease {
     /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent refusal is.
     /// [`Error::Released`]: see [`release_all`](Self::release_all).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
-        self.stand_in_line(name.as_ref(), b"", 1).await
+        self.stand_in_line(name.as_ref(), b"", 1, &Notify::new()).await
+    }
+
+    /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired however
+    /// short the timeout is: it limits only the wait for other holders.
+    ///
+    /// # Errors
+    /// As [`lock`](Self::lock).
+    pub async fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
+        let waits = Notify::new();
+        let lock = self.stand_in_line(name.as_ref(), b"", 1, &waits);
+        let lock = self.keeper.clerk.look_then_wait(timeout, &waits, lock).await?;
+        if lock.is_none() {
+            let _expires_otherwise = tokio::time::timeout(DEFAULT_DEADLINE, self.settled()).await;
+        }
+        Ok(lock)
     }
 
     /// Acquires the lock without waiting. `None` if the lock is held or has waiters.
@@ -66,7 +85,7 @@ impl Lease {
         let line = Line::of(name.as_ref());
         let nobody = Condition::Count { keys: line.keys(), pairs: 0..=0, since: u64::MAX };
         if let Some(held) = self.keeper.insert(&line, b"", Some(nobody)).await? {
-            return Ok(Some(Lock { held }));
+            return Ok(Some(Lock { held, is_claim: false }));
         }
         if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
             return Ok(None);
@@ -74,7 +93,7 @@ impl Lease {
         // The keys that failed the condition are not the lock's own: they only share its prefix.
         let Some(held) = self.keeper.insert(&line, b"", None).await? else { return Ok(None) };
         match held.turn(&line, 1).await?.1 {
-            Turn::Holds => Ok(Some(Lock { held })),
+            Turn::Holds => Ok(Some(Lock { held, is_claim: false })),
             Turn::Waits(_) | Turn::Gone => held.release().await.map(|()| None),
         }
     }
@@ -88,7 +107,7 @@ impl Lease {
         if permits == 0 || permits > PERMITS_MAX {
             return Err(Error::TooLarge(format!("{permits} permits are outside of 1 to {PERMITS_MAX}")));
         }
-        self.stand_in_line(name.as_ref(), b"", permits).await
+        self.stand_in_line(name.as_ref(), b"", permits, &Notify::new()).await
     }
 
     /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the winner's
@@ -97,12 +116,12 @@ impl Lease {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock> {
-        self.stand_in_line(name.as_ref(), value.as_ref(), 1).await
+        self.stand_in_line(name.as_ref(), value.as_ref(), 1, &Notify::new()).await
     }
 
     /// Stores `value` under `key` if that is absent, and ties the key to this lease. `None`: the key exists. The key is held
-    /// like a lock, and removed when the lock is released or the lease expires. A put or delete of the key loses the
-    /// lock, and only the lease may change its TTL.
+    /// like a lock, and removed when the lock is released or the lease expires. [`Lock::set_value`] changes the value.
+    /// Every other write of the key loses the claim, also `replace`, `append` and `add`. Only the lease may change its TTL.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -122,15 +141,20 @@ impl Lease {
     pub async fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let key = copy(key);
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
-        Ok(self.keeper.store(store, |version| Place { key, version }).await?.map(|held| Lock { held }))
+        Ok(self
+            .keeper
+            .store(store, |version| Place { key, version })
+            .await?
+            .map(|held| Lock { held, is_claim: true }))
     }
 
-    async fn stand_in_line(&self, name: &[u8], value: &[u8], permits: u32) -> Result<Lock> {
+    /// Notifies `waits` when the lock turns out to have another holder.
+    async fn stand_in_line(&self, name: &[u8], value: &[u8], permits: u32, waits: &Notify) -> Result<Lock> {
         let (line, releases) = (Line::of(name), self.keeper.releases());
         while self.keeper.releases() == releases {
             let Some(held) = self.keeper.insert(&line, value, None).await? else { continue };
-            if self.keeper.releases() == releases && held.awaits_turn(&line, permits).await? {
-                return Ok(Lock { held });
+            if self.keeper.releases() == releases && held.awaits_turn(&line, permits, waits).await? {
+                return Ok(Lock { held, is_claim: false });
             }
             // An outage outlasted the lease: join the queue again, at its end.
         }
@@ -140,11 +164,12 @@ impl Lease {
 
 impl Held {
     /// Waits for this key's turn. Returns false if the key may have expired first.
-    async fn awaits_turn(&self, line: &Line, permits: u32) -> Result<bool> {
+    async fn awaits_turn(&self, line: &Line, permits: u32, waits: &Notify) -> Result<bool> {
         let look = async || match self.turn(line, permits).await? {
             (_, Turn::Holds) => Ok(Some(self.is_sure())),
             (_, Turn::Gone) => Ok(Some(false)),
             (after, Turn::Waits(keys)) => {
+                waits.notify_one();
                 self.clerk.changes_after(Cursor { keys, after }).await.map(|()| None)
             }
         };
@@ -214,11 +239,46 @@ impl Lock {
         self.held.is_sure()
     }
 
+    /// Stores another value under the key of a [claim](Lease::claim), and keeps the claim. The [token](Self::token) rises to the
+    /// key's new version, so conditions from [`held`](Self::held) must be taken again. Dropping the future may lose the claim.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let lease = map.lease(std::time::Duration::from_secs(60)).await?;
+    /// let mut claim = lease.claim("shards/7", "loading").await?.ok_or("taken")?;
+    /// claim.set_value("serving").await?;
+    /// assert_eq!(map.get("shards/7").await?.ok_or("absent")?.version, claim.token());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Clerk::commit`]. [`Error::Unmet`]: the claim is lost. [`Error::Protocol`]: this lock is no claim.
+    pub async fn set_value(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
+        if !self.is_claim {
+            return Err(Error::Protocol("only the value of a claim can be set, not that of a lock".into()));
+        }
+        let (keeper, key) = (self.held.keeper.clone(), self.held.place.key.clone());
+        let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
+        let Some(held) = keeper.store(store, |version| Place { key, version }).await? else {
+            let found = keeper.clerk.get(&self.held.place.key).await?;
+            return Err(Error::Unmet { condition: 0, current: found.map_or(0, |found| found.version) });
+        };
+        std::mem::replace(&mut self.held, held).forget();
+        Ok(())
+    }
+
     /// Releases the lock, and returns once other clients can acquire it. Dropping the lock does the same in the background.
     ///
     /// # Errors
-    /// As [`Clerk::commit`]. The lock then becomes free when the lease's TTL runs out.
+    /// As [`Clerk::commit`]. The lock then becomes free when the lease's TTL runs out. [`Error::ClaimLost`]: a write that
+    /// kept or set a TTL has changed the claimed key, which therefore stays.
     pub async fn release(self) -> Result<()> {
+        self.held.release().await
+    }
+
+    /// As [`release`](Self::release), for an owner that cannot give the lock away.
+    pub(crate) async fn release_in_place(&self) -> Result<()> {
         self.held.release().await
     }
 

@@ -8,7 +8,8 @@ use tokio::task::JoinHandle;
 
 use super::keeper::check_ttl;
 use super::queue::Place;
-use crate::clerk::error::{Error, Result};
+use crate::clerk::error::Result;
+use crate::clerk::fork::ProcessBound;
 use crate::clerk::{Clerk, copy};
 use crate::kv::{Condition, Transacted, Transaction};
 
@@ -16,8 +17,9 @@ use crate::kv::{Condition, Transacted, Transaction};
 #[derive(Debug)]
 #[must_use = "dropping it removes the key"]
 pub struct Registration {
-    kept: oneshot::Sender<()>,
-    task: JoinHandle<Result<()>>,
+    clerk: Clerk,
+    /// The task removes the key when the sender is dropped. `None` once it has ended.
+    keeper: ProcessBound<Option<(oneshot::Sender<()>, JoinHandle<Result<()>>)>>,
 }
 
 struct Registered {
@@ -52,22 +54,33 @@ impl Clerk {
         ttl: Duration,
     ) -> Result<Registration> {
         check_ttl(ttl)?;
-        let (key, value) = (copy(key), copy(value));
-        let version = self.put_for(&key, &value, ttl).await?;
-        let registered = Registered { clerk: self.clone(), place: Place { key, version }, value, ttl };
-        let (kept, dropped) = oneshot::channel();
-        Ok(Registration { kept, task: tokio::spawn(registered.keep(dropped)) })
+        self.check_usable()?;
+        let (clerk, key, value) = (self.clone(), copy(key), copy(value));
+        let ((stored, storing), (kept, dropped)) = (oneshot::channel(), oneshot::channel());
+        // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
+        let task = tokio::spawn(async move {
+            let version = match clerk.put_for(&key, &value, ttl).await {
+                Ok(version) => version,
+                Err(error) => return stored.send(Err(error)).or(Ok(())),
+            };
+            let _cancelled = stored.send(Ok(()));
+            Registered { clerk, place: Place { key, version }, value, ttl }.keep(dropped).await
+        });
+        storing.await.unwrap_or_else(|_| Err(self.why_gone()))?;
+        Ok(Registration { clerk: self.clone(), keeper: ProcessBound::new(Some((kept, task))) })
     }
 }
 
 impl Registration {
-    /// Removes the key, and returns once it is gone.
+    /// Removes the key, and returns once it is gone. A key that another write has changed is left alone.
     ///
     /// # Errors
     /// As [`Clerk::commit`]. The key then expires after its TTL.
-    pub async fn end(self) -> Result<()> {
-        drop(self.kept);
-        self.task.await.unwrap_or(Err(Error::RuntimeEnded))
+    pub async fn end(mut self) -> Result<()> {
+        self.clerk.check_usable()?;
+        let Some((kept, task)) = self.keeper.take() else { return Ok(()) };
+        drop(kept);
+        task.await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
     }
 }
 
@@ -77,6 +90,7 @@ impl Registered {
         while tokio::time::timeout(pause, &mut dropped).await.is_err() {
             pause = match self.renew().await {
                 Ok(()) => self.ttl / 4,
+                Err(error) if self.clerk.check_usable().is_err() => return Err(error),
                 Err(error) if !self.clerk.outlives(&error) && self.clerk.is_final(&error) => {
                     tracing::warn!(%error, "a registration cannot be renewed: its key will expire");
                     return Err(error);
