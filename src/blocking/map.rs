@@ -1,139 +1,49 @@
-//! Opening a map, its calls, and its transactions.
+//! The calls of a map.
 
-use std::path::PathBuf;
-use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::runtime::{Owned, Runtime};
 use super::{Election, Lease, Mirror, Pairs, Registration, Snapshot, Watch};
-use crate::cluster::{ClusterUuid, Fault, Members, Quota};
-use crate::errors::{ConnectError, MemberError, Pending, PutManyError, StartError};
-use crate::results::{Command, Compared, InsertedKey, Page, Scan, WithTtl, Written};
+use crate::cluster::{ClusterUuid, Members, Quota};
+use crate::errors::{MemberError, Pending, PutManyError};
+use crate::results::{Command, Compared, Page, Scan, WithTtl, Written};
 use crate::settings::{Limits, Reads};
-use crate::{
-    Address, Clerk, Condition, ConnectOptions, Error, Keys, Node, NodeOptions, OpenOptions, Pair, Result,
-    Transacted, Transaction, Versioned,
-};
+use crate::{Clerk, Keys, Result, Transacted, Transaction, Versioned};
 
 wrapper! {
     /// A durable map with blocking calls. Cheap to clone, and shared freely between threads.
     ///
     /// The map stays open while any clone, lock, snapshot or iterator of it exists. Dropping the last one closes it, and unlocks
-    /// the data directory.
+    /// the data directory; [`close`](Self::close) does so at once. A write returns once it is on disk, in a cluster on a majority
+    /// of the disks.
+    ///
+    /// Handles may be used and dropped on any thread, also in an async task or in the destructor of a thread-local. They do not
+    /// survive a `fork`: in the child their calls fail with [`Error::Forked`](crate::Error::Forked), and their drops do nothing.
     #[doc(alias("Database", "Db"))]
     #[derive(Clone)]
     Map(Clerk)
 }
 
-wrapper! {
-    /// As [`crate::Attempt`].
-    #[derive(Clone)]
-    Attempt(crate::Attempt)
-}
-
 impl Map {
-    /// Opens or creates a map that only this process can use, as [`Node::open`].
-    ///
-    /// # Errors
-    /// As [`Node::open`].
-    pub fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
-        Self::open_with(dir, OpenOptions::new())
-    }
-
-    /// As [`open`](Self::open), with options.
-    ///
-    /// # Errors
-    /// As [`Node::open_with`].
-    pub fn open_with(dir: impl Into<PathBuf>, options: OpenOptions) -> Result<Self, StartError> {
-        let dir = dir.into();
-        Self::embed(dir.clone(), pin!(Node::open_with(dir, options)))
-    }
-
-    /// Runs a member of a cluster in this process, as [`Node::start`].
-    ///
-    /// # Errors
-    /// As [`Node::start`].
-    pub fn start(options: impl Into<NodeOptions>) -> Result<Self, StartError> {
-        let options = options.into();
-        Self::embed(options.config.dir.clone(), pin!(Node::start(options)))
-    }
-
-    fn embed(
-        path: PathBuf,
-        node: Pin<&mut dyn Future<Output = Result<Node, StartError>>>,
-    ) -> Result<Self, StartError> {
-        let runtime = Runtime::start().map_err(|source| StartError::Io { path, source })?;
-        let node = runtime.wait(node)?;
-        let map = runtime.wrap(node.clerk());
-        runtime.own(Owned::Node(node.into()));
-        Ok(map)
-    }
-
-    /// A client of a cluster that runs elsewhere, as [`Clerk::connect_by_name`].
-    ///
-    /// # Errors
-    /// As [`Clerk::connect_by_name`]. [`ConnectError::Runtime`]: the system is out of threads or file descriptors.
-    pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let runtime = Runtime::start().map_err(ConnectError::Runtime)?;
-        let clerk = runtime.wait(async { Clerk::connect_by_name(servers, options) })?;
-        runtime.own(Owned::Client(clerk.clone()));
-        Ok(runtime.wrap(clerk))
-    }
-
-    /// Closes the session and shuts an embedded node down, as [`Node::shutdown`], even if other handles still exist. Locks
-    /// that are still held then expire after their TTL.
-    ///
-    /// # Errors
-    /// The node had stopped by itself, for this reason.
-    pub fn close(self) -> Result<(), Fault> {
-        self.runtime.close()
-    }
-
-    /// The async client behind this map.
+    /// The async client behind this map, with the same prefix and deadline. It does not keep the map open.
     pub fn clerk(&self) -> &Clerk {
         &self.inner
     }
 
-    /// Waits for an async call that has no blocking form, such as [`admin::init`](crate::admin::init).
+    /// Waits for an async call that has no blocking form, such as [`admin::init`](crate::admin::init). Tasks that it
+    /// spawns run on the map's background thread, and end when the map is closed.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        self.runtime.wait(future)
+        self.runtime.block_on(future)
     }
 
-    /// As [`Pending::resolve`].
+    /// Learns the outcome of a write that ended as [`Error::Unknown`](crate::Error::Unknown), and waits up to `deadline` for it.
+    /// The write is executed now if it was not yet, and never twice.
     ///
     /// # Errors
     /// As [`Pending::resolve`].
     pub fn resolve(&self, pending: Pending, deadline: Duration) -> Result<Written> {
-        self.runtime.wait(pending.resolve(deadline))
-    }
-
-    /// As [`Clerk::transact`].
-    ///
-    /// ```
-    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::blocking::Map::open(dir.path())?;
-    /// let is_new = map.transact(|t| {
-    ///     let is_new = t.get("user/ada")?.is_none();
-    ///     if is_new {
-    ///         t.put("user/ada", "admin");
-    ///         t.add("users", 1);
-    ///     }
-    ///     Ok::<_, raftmap::Error>(is_new)
-    /// });
-    /// assert!(is_new?);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`Clerk::transact`].
-    pub fn transact<T, E: From<Error>>(
-        &self,
-        mut body: impl FnMut(&Attempt) -> Result<T, E>,
-    ) -> Result<T, E> {
-        self.runtime
-            .wait(self.inner.transact(|attempt| std::future::ready(body(&self.runtime.wrap(attempt)))))
+        self.runtime.wait_timed(pending.resolve(deadline))
     }
 
     /// Whether the map has no pair.
@@ -144,7 +54,17 @@ impl Map {
         Ok(self.scan(Scan { limit: 1, ..Scan::prefix("") })?.pairs.is_empty())
     }
 
-    /// As [`Clerk::typed`].
+    /// The map from `K` to `V` whose keys lie under `name` and a slash, with values as JSON. Sends no request. Needs the feature
+    /// `json`.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::blocking::Map::open(dir.path())?;
+    /// let tags = map.typed::<u64, Vec<String>>("tags");
+    /// tags.put(&7, &vec!["green".into()])?;
+    /// assert_eq!(tags.range(..10, 100)?, [(7, vec!["green".to_owned()])]);
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "json")]
     pub fn typed<K, V>(&self, name: &str) -> super::TypedMap<K, V>
     where
@@ -154,83 +74,216 @@ impl Map {
         self.runtime.wrap(self.inner.typed(name))
     }
 
+    /// Stores `value` under `key`, and renews its TTL in the background until the result is dropped. The key expires `ttl` after
+    /// this process dies: for service discovery.
+    ///
+    /// # Errors
+    /// As [`Clerk::register`].
+    pub fn register(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+    ) -> Result<Registration> {
+        forward!(@open self.runtime, self.inner.register(key.as_ref(), value.as_ref(), ttl))
+    }
+
+    /// Reads who holds the lock or leads the election `name`, and returns an iterator over the changes of that.
+    ///
+    /// # Errors
+    /// As [`Clerk::observe`].
+    pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Election> {
+        forward!(@open self.runtime, self.inner.observe(name.as_ref()))
+    }
+
     forward! { Clerk;
+        /// Stores `value` under `key`, and returns its version once it is on disk. Any old value and TTL are replaced.
+        ///
+        /// ```
+        /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+        /// # let map = raftmap::blocking::Map::open(dir.path())?;
+        /// let first = map.put("color", "red")?;
+        /// let second = map.put("color", "green")?;
+        /// assert!(first < second); // versions increase
+        /// assert_eq!(map.get("color")?.ok_or("absent")?.value, "green");
+        /// # Ok(()) }
+        /// ```
         wait fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64>;
+        /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
         wait fn put_for(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<u64>;
+        /// Stores many pairs, hundreds to a sync, and returns their versions once all are on disk. The puts are not atomic
+        /// together: after a failure the error has the outcome of each.
         wait fn put_many(pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Vec<u64>, PutManyError>;
+        /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version once it is on disk.
         wait fn append(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64>;
+        /// Stores `value` under a new key that sorts last among those made with `prefix`, as in a queue, and returns that key.
+        /// [`put`](Self::put) stores under a given key.
         wait fn insert(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes>;
+        /// Stores `value` only if `key` is at `version`, where 0 means absent. Returns the new version, or the current one if it
+        /// differs.
+        ///
+        /// ```
+        /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+        /// # let map = raftmap::blocking::Map::open(dir.path())?;
+        /// use raftmap::results::Compared;
+        ///
+        /// let version = map.put("count", "1")?;
+        /// assert!(matches!(map.compare_and_put("count", version, "2")?, Compared::Swapped { .. }));
+        /// assert!(matches!(map.compare_and_put("count", version, "3")?, Compared::Mismatch { .. }));
+        /// # Ok(()) }
+        /// ```
         wait fn compare_and_put(key: impl AsRef<[u8]>, version: u64, value: impl AsRef<[u8]>) -> Result<Compared>;
+        /// Adds `by` to the decimal number under `key`, and returns the sum once it is on disk. An absent key counts as 0.
         wait fn add(key: impl AsRef<[u8]>, by: i64) -> Result<i64>;
+        /// Adds `by` to the number under `key`, and returns the sum. If that creates the key, it expires after `ttl`, so the sum
+        /// counts the events of one time window.
         wait fn add_for(key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Result<i64>;
+        /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version do not change.
         wait fn touch(key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool>;
+        /// Removes `key`, and returns whether it existed, once the removal is on disk.
         wait fn delete(key: impl AsRef<[u8]>) -> Result<bool>;
+        /// Removes all keys of a range, however many, and returns their number. Not atomic: they are removed up to 1,024 at a
+        /// time.
         wait fn delete_all(keys: Keys) -> Result<u64>;
+        /// Executes a single-key write that is given as a value, and returns its log index and its result.
         wait fn write(command: Command) -> Result<Written>;
+        /// Applies all steps of a transaction if its conditions are met, and otherwise none. Returns which of the two happened,
+        /// once that is on disk.
         wait fn commit(transaction: Transaction) -> Result<Transacted>;
+        /// Applies all steps of a transaction or none, and returns the version of the keys that it stores. Unlike in
+        /// [`commit`](Self::commit), an unmet condition is an error.
+        ///
+        /// ```
+        /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+        /// # let map = raftmap::blocking::Map::open(dir.path())?;
+        /// use raftmap::{Condition, Transaction};
+        ///
+        /// let version = map.put("draft", "a text")?;
+        /// map.apply(Transaction::new().when(Condition::at("draft", version)).put("paper", "a text").delete("draft"))?;
+        /// assert!(map.get("draft")?.is_none());
+        /// # Ok(()) }
+        /// ```
         wait fn apply(transaction: Transaction) -> Result<u64>;
 
+        /// The value of `key` and its version, or `None` if it is absent. Sees every write that had returned before the call,
+        /// unless [`with_reads`](Self::with_reads) asks for less.
         wait fn get(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
+        /// The value of `key` as the nearest member has it, which may be out of date. Works without a quorum.
         wait fn get_stale(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
+        /// The log index of the state that was read, and the value of `key` in it. A [watch](Self::watch) after that index misses
+        /// no change.
         wait fn get_with_index(key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)>;
+        /// Reads up to 1,024 keys at one point in time. Returns the log index of that state, and the values in the order of
+        /// `keys`.
         wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<(u64, Vec<Option<Versioned>>)>;
+        /// Reads up to 1,024 keys at one point in time, each with the time until it expires.
         wait fn get_with_ttl(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<WithTtl>>>;
+        /// Reads one page of pairs in key order. [`Scan::next`] continues after it; [`pairs`](Self::pairs) does the paging for
+        /// you.
         wait fn scan(scan: Scan) -> Result<Page>;
+        /// An iterator over the pairs of a range in ascending key order. It reads page by page, so it may see writes that happen
+        /// meanwhile; a [`snapshot`](Self::snapshot) does not.
+        ///
+        /// ```
+        /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+        /// # let map = raftmap::blocking::Map::open(dir.path())?;
+        /// map.put_many([("user/ada", "1"), ("user/bob", "2"), ("zone", "3")])?;
+        /// let users = map.pairs(raftmap::Keys::prefix("user/")).collect::<Result<Vec<_>, _>>()?;
+        /// assert_eq!(users.len(), 2);
+        /// # Ok(()) }
+        /// ```
         wrap fn pairs(keys: Keys) -> Pairs;
+        /// Opens a read snapshot: all its reads see the map as it is now. Nothing is copied, and writers do not wait for it.
+        ///
+        /// ```
+        /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+        /// # let map = raftmap::blocking::Map::open(dir.path())?;
+        /// map.put("color", "green")?;
+        /// let before = map.snapshot()?;
+        /// map.delete("color")?;
+        /// assert!(before.get("color")?.is_some());
+        /// # Ok(()) }
+        /// ```
         open fn snapshot() -> Result<Snapshot>;
-        wait fn count(keys: Keys) -> Result<u64>;
+        /// The number of pairs in a range, at one point in time. No pair is copied.
+        timed fn count(keys: Keys) -> Result<u64>;
+        /// The number of pairs. A handle from [`within`](Self::within) reads its pairs to count them.
         wait fn len() -> Result<u64>;
+        /// A log index that covers every write that had returned before this call. Reads no key.
         wait fn read_index() -> Result<u64>;
 
+        /// Starts to watch `keys`, and returns an iterator over their changes after the log index `after`, or from now on with
+        /// `None`. Changes arrive in order, and never twice.
+        ///
+        /// ```
+        /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+        /// # let map = raftmap::blocking::Map::open(dir.path())?;
+        /// use raftmap::{Keys, results::Event};
+        ///
+        /// let mut orders = map.watch(Keys::prefix("order/"), None)?;
+        /// map.put("order/1", "tea")?;
+        /// let Event::Changes { changes, .. } = orders.next().ok_or("ended")?? else { panic!("a gap") };
+        /// assert_eq!(changes[0].key, "order/1");
+        /// # Ok(()) }
+        /// ```
         open fn watch(keys: Keys, after: Option<u64>) -> Result<Watch>;
+        /// Copies `keys` into this process, and keeps the copy up to date in the background. Returns once it is complete.
         open fn mirror(keys: Keys) -> Result<Mirror>;
+        /// Creates a lease, which acquires locks and renews them in the background. They expire at most `ttl` after this process
+        /// dies; `ttl` is between a second and a day.
+        ///
+        /// ```
+        /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+        /// # let map = raftmap::blocking::Map::open(dir.path())?;
+        /// let lease = map.lease(std::time::Duration::from_secs(60))?;
+        /// let lock = lease.lock("jobs/report")?; // waits for its turn
+        /// map.apply(raftmap::Transaction::new().when(lock.held()).put("report", "done"))?;
+        /// lock.release()?;
+        /// # Ok(()) }
+        /// ```
         open fn lease(ttl: Duration) -> Result<Lease>;
-        open fn register(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<Registration>;
+        /// The value that the holder of the lock or election `name` has published, with its fencing token as the version. `None`:
+        /// there is no holder.
         wait fn holder(name: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
-        open fn observe(name: impl AsRef<[u8]>) -> Result<Election>;
 
+        /// A handle to the same map whose calls give up after `deadline`. A write may then end with an unknown outcome: see
+        /// [`resolve`](Self::resolve).
         wrap fn with_deadline(deadline: Duration) -> Self;
+        /// A handle to the same map whose reads have the consistency level `reads`, so that any member may serve them.
         wrap fn with_reads(reads: Reads) -> Self;
+        /// A handle to the same map whose calls fail once the cluster has been restored or bootstrapped again, so that its
+        /// versions stay comparable.
         wrap fn with_one_cluster() -> Self;
+        /// A handle to the same map that prepends `prefix` to all keys, and returns keys without it.
         wrap fn within(prefix: impl AsRef<[u8]>) -> Self;
+        /// A handle to the same map that retries a write of unknown outcome by itself, for up to `timeout` after the deadline.
+        /// The write is still applied once.
         wrap fn resolving(timeout: Duration) -> Self;
+        /// The highest log index that this map and its clones have seen. Pass it to another client's [`saw`](Self::saw), and that
+        /// client reads nothing older.
         direct fn seen() -> u64;
+        /// From now on [`Reads::Own`] reads no state older than `index`, which another client has [`seen`](Self::seen).
         direct fn saw(index: u64);
+        /// The id of the cluster that this map talks to, or `None` if that is not known yet. Sends no request.
         direct fn cluster_id() -> Option<ClusterUuid>;
+        /// Closes the session that deduplicates this client's writes, and waits for that. The map stays open, and the next write
+        /// opens another session.
         wait fn close_session() -> Result<()>;
 
-        wait fn limits() -> Result<Limits>;
-        wait fn quota() -> Result<Quota>;
-        wait fn set_quota(bytes: Option<u64>) -> Result<(), MemberError>;
-        wait fn members() -> Result<Members>;
-        wait fn remove_member(id: u64) -> Result<Members, MemberError>;
-        wait fn allow_member(id: u64) -> Result<Members, MemberError>;
-        wait fn transfer_leadership(to: Option<u64>) -> Result<u64, MemberError>;
-    }
-}
-
-impl Attempt {
-    #[cfg(feature = "json")]
-    pub(super) fn inner(&self) -> &crate::Attempt {
-        &self.inner
-    }
-
-    forward! { crate::Attempt;
-        wait fn get(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
-        wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Versioned>>>;
-        wait fn scan(keys: Keys) -> Result<Vec<Pair>>;
-        direct fn when(condition: Condition);
-        direct fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>);
-        direct fn put_for(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration);
-        direct fn replace(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>);
-        direct fn append(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>);
-        direct fn add(key: impl AsRef<[u8]>, by: i64);
-        direct fn add_for(key: impl AsRef<[u8]>, by: i64, ttl: Duration);
-        direct fn touch(key: impl AsRef<[u8]>, ttl: Duration);
-        direct fn keep(key: impl AsRef<[u8]>);
-        direct fn delete(key: impl AsRef<[u8]>);
-        direct fn clear(keys: Keys);
-        direct fn insert(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> InsertedKey;
-        direct fn insert_for(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> InsertedKey;
+        /// The longest key and value that the map accepts.
+        timed fn limits() -> Result<Limits>;
+        /// How large the map is, and the size at which writes that grow it are refused.
+        timed fn quota() -> Result<Quota>;
+        /// Sets the quota in bytes, and returns once that is on disk. `None` restores the default, which follows from the memory.
+        timed fn set_quota(bytes: Option<u64>) -> Result<(), MemberError>;
+        /// The members of the cluster and their state, as the leader knows them.
+        timed fn members() -> Result<Members>;
+        /// Removes the member `id` from the cluster, and returns the remaining members once that is final.
+        timed fn remove_member(id: u64) -> Result<Members, MemberError>;
+        /// Allows a removed node to rejoin with an empty data directory, and returns the members once that is final.
+        timed fn allow_member(id: u64) -> Result<Members, MemberError>;
+        /// Makes the member `to` the leader, or with `None` the most up-to-date other voter. Returns the new leader's id once it
+        /// leads.
+        timed fn transfer_leadership(to: Option<u64>) -> Result<u64, MemberError>;
     }
 }

@@ -1,4 +1,4 @@
-//! The map for programs without async. Each call blocks its thread, and otherwise works and fails like the async call that it
+//! The map for programs without async: start with [`Map`]. Each call blocks its thread, and fails like the async call that it
 //! names. A background thread renews leases, and keeps watches and mirrors up to date, between calls.
 //!
 //! ```
@@ -11,23 +11,34 @@
 //! # Ok(()) }
 //! ```
 
-/// Defines methods that forward to those of the same name of `self.inner`, which is a `$target`. The first word says how:
+#![deny(missing_docs)]
+
+/// Defines methods that forward to those of the same name of `self.inner`, which is a `$target`. Each needs a doc comment, to
+/// which the link to the async method is added. The first word says how:
 ///
 /// | word     | the async type's method                  | this method                        |
 /// |----------|------------------------------------------|------------------------------------|
-/// | `wait`   | is async                                 | waits for its result               |
-/// | `open`   | is async, and returns an async type      | waits, and wraps the result        |
+/// | `wait`   | is async, without timers or tasks        | waits for its result               |
+/// | `timed`  | is async, with timers or tasks           | the same; the future must be `Send` |
+/// | `open`   | as `timed`, and returns an async type    | waits, and wraps the result        |
 /// | `wrap`   | returns an async type                    | wraps the result                   |
 /// | `direct` | returns at once                          | returns its result                 |
 macro_rules! forward {
-    ($target:path; $($how:ident fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
-        #[doc = concat!("As [`", stringify!($name), "`](", stringify!($target), "::", stringify!($name), ").")]
+    ($target:path; $(
+        #[doc = $summary:literal] $(#[$attribute:meta])*
+        $how:ident fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;
+    )*) => {$(
+        #[doc = $summary]
+        $(#[$attribute])*
+        #[doc = ""]
+        #[doc = concat!(" See also the async type's [`", stringify!($name), "`](", stringify!($target), "::", stringify!($name), ").")]
         pub fn $name(&self, $($argument: $type),*) $(-> $result)? {
             forward!(@$how self.runtime, self.inner.$name($($argument),*))
         }
     )*};
     (@wait $runtime:expr, $call:expr) => { $runtime.wait($call) };
-    (@open $runtime:expr, $call:expr) => { $runtime.wait($call).map(|inner| $runtime.wrap(inner)) };
+    (@timed $runtime:expr, $call:expr) => { $runtime.wait_timed($call) };
+    (@open $runtime:expr, $call:expr) => { $runtime.wait_timed($call).map(|inner| $runtime.wrap(inner)) };
     (@wrap $runtime:expr, $call:expr) => { $runtime.wrap($call) };
     (@direct $runtime:expr, $call:expr) => { $call };
 }
@@ -38,8 +49,8 @@ macro_rules! wrapper {
         $(#[$attribute])*
         #[derive(Debug)]
         pub struct $name $(<$($parameter),*>)? {
-            inner: $inner,
-            runtime: $crate::blocking::runtime::Runtime,
+            pub(super) inner: $inner,
+            pub(super) runtime: $crate::blocking::runtime::Runtime,
         }
 
         impl $(<$($parameter),*>)? $crate::blocking::runtime::Wraps<$inner> for $name $(<$($parameter),*>)? {
@@ -50,15 +61,21 @@ macro_rules! wrapper {
     };
 }
 
+mod executor;
 mod lease;
 mod map;
+mod node;
+mod open;
 mod reads;
 mod runtime;
+mod transact;
 #[cfg(feature = "json")]
 mod typed;
 
 pub use self::lease::{Election, Lease, Lock, Registration};
-pub use self::map::{Attempt, Map};
+pub use self::map::Map;
+pub use self::node::{ClusterChanges, Node};
 pub use self::reads::{Mirror, Pairs, Snapshot, Watch};
+pub use self::transact::Attempt;
 #[cfg(feature = "json")]
 pub use self::typed::{TypedAttempt, TypedMap, TypedMirror, TypedPairs, TypedSnapshot};

@@ -6,24 +6,27 @@ use crate::results::{self, Event, Update, View};
 use crate::{Keys, Pair, Result, Versioned};
 
 wrapper! {
-    /// As [`crate::Snapshot`].
+    /// The map at one point in time: see [`Map::snapshot`](super::Map::snapshot). Cheap to clone. Dropping the last clone
+    /// releases the state. [`crate::Snapshot`] says when it expires.
     #[derive(Clone)]
     Snapshot(crate::Snapshot)
 }
 
 wrapper! {
-    /// An iterator over the pairs of a range, as [`results::Pairs`]. Ends after the first error.
+    /// An iterator over the pairs of a range, which reads them page by page as they are needed. Ends after the first error.
     #[must_use = "nothing is read until the iterator is used"]
     Pairs(results::Pairs)
 }
 
 wrapper! {
-    /// An iterator over changes, as [`crate::Watch`]. `next` waits without a time limit. Ends after the first error.
+    /// An iterator over all changes of some keys, in log order: see [`Map::watch`](super::Map::watch). `next` waits without a
+    /// time limit. Ends after the first error.
     Watch(crate::Watch)
 }
 
 wrapper! {
-    /// A local copy of some keys, as [`crate::Mirror`], and an iterator over its updates. Ends after the first error.
+    /// A local copy of some keys that stays up to date: see [`Map::mirror`](super::Map::mirror). As an iterator it waits without
+    /// a time limit for each update. Ends after the first error.
     Mirror(crate::Mirror)
 }
 
@@ -34,11 +37,17 @@ impl Snapshot {
     }
 
     forward! { crate::Snapshot;
+        /// The log index of the snapshot's state. A watch after this index continues from the snapshot without a gap.
         direct fn index() -> u64;
+        /// The value that `key` had and its version, or `None` if it was absent.
         wait fn get(key: impl AsRef<[u8]>) -> Result<Option<Versioned>>;
+        /// The values that up to 1,024 keys had, in their order, read in one request.
         wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Versioned>>>;
+        /// An iterator over the pairs of a range in ascending key order.
         wrap fn range(keys: Keys) -> Pairs;
+        /// An iterator over the pairs of a range in descending key order.
         wrap fn range_back(keys: Keys) -> Pairs;
+        /// The number of pairs in a range. No pair is copied.
         wait fn count(keys: Keys) -> Result<u64>;
     }
 }
@@ -71,9 +80,12 @@ impl Iterator for Watch {
 
 impl Mirror {
     forward! { crate::Mirror;
+        /// All mirrored keys at one log index. Sends no request, and copies nothing. After a close it is the last view.
         direct fn view() -> View;
+        /// How long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
         direct fn age() -> Duration;
-        wait fn reached(index: u64) -> Result<()>;
+        /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's own write.
+        timed fn reached(index: u64) -> Result<()>;
     }
 
     /// The next update, or `None` if there is none within `timeout`.

@@ -1,72 +1,153 @@
-//! The runtime behind the blocking calls, and the embedded node, which lives as long as it.
+//! What all handles of one map share: the client's thread and the embedded node, and their end.
 
 use std::io;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_core::Stream;
-use tokio::runtime::{Builder, Handle};
+use tokio::sync::OnceCell;
 
-use crate::cluster::Fault;
-use crate::{Node, Result};
+use super::executor::{Executor, with_context};
+use crate::clerk::fork::ProcessBound;
+use crate::cluster::{Fault, Monitor, StopReason};
+use crate::settings::DEFAULT_DEADLINE;
+use crate::{Clerk, Error, Node, Result};
 
-/// How long the last handle of a client waits for its session to be closed.
-const CLOSE_SESSION: Duration = Duration::from_secs(1);
+/// How long a close waits for a cluster to answer the last writes and to close the session.
+const WIND_DOWN: Duration = Duration::from_secs(1);
 
-/// Shared by all handles of one map. Dropping the last clone shuts the node down, and waits for that.
+/// Shared by all handles of one map.
 #[derive(Clone, Debug)]
-pub(super) struct Runtime(Arc<Inner>);
+pub(super) struct Runtime {
+    inner: ProcessBound<Arc<Inner>>,
+    /// `None` in a handle that does not keep the map open.
+    _open: Option<Arc<CloseOnDrop>>,
+}
 
 #[derive(Debug)]
 struct Inner {
-    /// `None` only during the drop.
-    runtime: Option<tokio::runtime::Runtime>,
-    handle: Handle,
-    owned: Mutex<Option<Owned>>,
+    clerk: Clerk,
+    /// `None` once the map is closed. Calls in progress hold their own references, and the last of them ends the threads.
+    running: Mutex<Option<(Option<Arc<Node>>, Arc<Executor>)>>,
+    /// `None` for a client of a cluster.
+    node: Option<(Weak<Node>, Monitor)>,
+    executor: Weak<Executor>,
+    closed: OnceCell<Result<(), Fault>>,
+    /// For [`Runtime::block_on`] after the close.
+    spare: OnceLock<Executor>,
 }
 
-/// What a map was opened with.
+// A panic of the caller leaves nothing here half done.
+impl UnwindSafe for Inner {}
+impl RefUnwindSafe for Inner {}
+
 #[derive(Debug)]
-pub(super) enum Owned {
-    Node(Box<Node>),
-    Client(crate::Clerk),
-}
+struct CloseOnDrop(Runtime);
 
 /// The blocking form of the async type `T`.
 pub(super) trait Wraps<T> {
     fn new(inner: T, runtime: Runtime) -> Self;
 }
 
+/// How a map ends.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Stop {
+    Gracefully,
+    AtOnce,
+}
+
 impl Runtime {
-    pub(super) fn start() -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("raftmap-client")
-            .enable_all()
-            .build()?;
-        Ok(Self(Arc::new(Inner {
-            handle: runtime.handle().clone(),
-            runtime: Some(runtime),
-            owned: Mutex::default(),
-        })))
+    /// Starts the client's thread, and makes a client with it, and perhaps its node.
+    pub(super) fn start<E: Send>(
+        open: Pin<&mut (dyn Future<Output = Result<(Clerk, Option<Node>), E>> + Send)>,
+    ) -> io::Result<Result<Self, E>> {
+        with_context(|| {
+            let executor = Arc::new(Executor::start()?);
+            Ok(executor.wait(open).map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
+        })
     }
 
-    pub(super) fn own(&self, owned: Owned) {
-        *self.0.owned.lock().unwrap_or_else(PoisonError::into_inner) = Some(owned);
+    fn new(clerk: Clerk, node: Option<Arc<Node>>, executor: Arc<Executor>) -> Self {
+        let inner = ProcessBound::new(Arc::new(Inner {
+            clerk,
+            node: node.as_ref().map(|node| (Arc::downgrade(node), node.monitor())),
+            executor: Arc::downgrade(&executor),
+            running: Mutex::new(Some((node, executor))),
+            closed: OnceCell::new(),
+            spare: OnceLock::new(),
+        }));
+        let observer = Self { inner: inner.clone(), _open: None };
+        Self { inner, _open: Some(Arc::new(CloseOnDrop(observer))) }
     }
 
-    pub(super) fn close(&self) -> Result<(), Fault> {
-        self.0.close()
+    /// The client as it was made, without a prefix.
+    pub(super) fn clerk(&self) -> &Clerk {
+        &self.inner.clerk
     }
 
+    /// The node in this process. Hold it for one call only: its threads end with the last reference.
+    pub(super) fn node(&self) -> Result<Arc<Node>> {
+        self.clerk().check_usable()?;
+        let no_node =
+            || Error::Protocol("this call needs a map from `open` or `start`, not from `connect`".into());
+        self.inner.node.as_ref().ok_or_else(no_node)?.0.upgrade().ok_or(Error::Stopped)
+    }
+
+    /// `None` for a client of a cluster.
+    pub(super) fn monitor(&self) -> Option<Monitor> {
+        self.inner.node.as_ref().map(|(_, monitor)| monitor.clone())
+    }
+
+    /// A handle that does not keep the map open.
+    pub(super) fn observer(&self) -> Self {
+        Self { inner: self.inner.clone(), _open: None }
+    }
+
+    /// Returns once the map is closed, also if another thread is closing it.
+    pub(super) fn close(&self, stop: Stop) -> Result<(), Fault> {
+        if self.inner.is_forked() {
+            return Err(StopReason::Forked.into());
+        }
+        if let Some(closed) = self.inner.closed.get() {
+            return closed.clone();
+        }
+        self.wait_timed(self.inner.closed.get_or_init(|| self.inner.close(stop))).clone()
+    }
+
+    /// Waits for a future that uses no timer and spawns no task.
     pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> T {
-        self.0.wait(future)
+        self.inner.wait(pin!(future))
     }
 
-    /// As [`wait`](Self::wait). `None`: the timeout passed first.
-    pub(super) fn wait_for<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
-        self.wait(async { tokio::time::timeout(timeout, future).await.ok() })
+    /// Waits for any future of this crate, also in the destructor of a thread-local.
+    pub(super) fn wait_timed<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        with_context(|| self.wait(future))
+    }
+
+    /// As [`wait_timed`](Self::wait_timed). `None`: the timeout passed first.
+    pub(super) fn wait_for<T: Send>(
+        &self,
+        timeout: Duration,
+        future: impl Future<Output = T> + Send,
+    ) -> Option<T> {
+        self.wait_timed(async { tokio::time::timeout(timeout, future).await.ok() })
+    }
+
+    /// Waits for a future of the application, which needs a running thread even if the map is closed.
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        let start = || with_context(Executor::start).unwrap_or_else(|_| Executor::idle());
+        match self.inner.executor() {
+            Some(_running) => self.wait(future),
+            None if self.inner.is_forked() => start().wait(pin!(future)),
+            None => self.inner.spare.get_or_init(start).wait(pin!(future)),
+        }
+    }
+
+    /// Keeps the client's thread running, for a call that waits several times.
+    pub(super) fn keep_running(&self) -> impl Sized + use<> {
+        ProcessBound::new(self.inner.executor())
     }
 
     pub(super) fn next<S: Stream + Unpin>(&self, stream: &mut S) -> Option<S::Item> {
@@ -79,31 +160,43 @@ impl Runtime {
 }
 
 impl Inner {
-    /// Unlike tokio's `block_on`, this works within an async task, and within itself, as `transact` needs. Such a task's
-    /// cooperative budget is never refilled while it blocks, so it must not apply.
-    fn wait<T>(&self, future: impl Future<Output = T>) -> T {
-        let _context = self.handle.enter();
-        pollster::block_on(tokio::task::unconstrained(future))
+    /// Every blocking call waits here.
+    fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
+        match self.executor() {
+            Some(executor) => executor.wait(future),
+            None => Executor::idle().wait(future),
+        }
     }
 
-    fn close(&self) -> Result<(), Fault> {
-        let Some(owned) = self.owned.lock().unwrap_or_else(PoisonError::into_inner).take() else {
-            return Ok(());
-        };
-        match owned {
-            Owned::Node(node) => self.wait(node.shutdown()),
-            Owned::Client(clerk) => {
-                let _expires_otherwise = self.wait(clerk.with_deadline(CLOSE_SESSION).close_session());
-                Ok(())
+    /// `None`: the client's thread has ended, or exists only in the parent of this process.
+    fn executor(&self) -> Option<Arc<Executor>> {
+        if self.clerk.is_forked() { None } else { self.executor.upgrade() }
+    }
+
+    async fn close(&self, stop: Stop) -> Result<(), Fault> {
+        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some((node, _executor)) = running else { return Ok(()) };
+        let stopped = match (stop, node) {
+            (Stop::Gracefully, node) => {
+                self.clerk
+                    .wind_down(if self.clerk.is_private() { DEFAULT_DEADLINE } else { WIND_DOWN })
+                    .await;
+                if let Some(node) = node { node.stop().await } else { Ok(()) }
             }
-        }
+            (Stop::AtOnce, Some(node)) => {
+                self.clerk.close();
+                node.stop_at_once();
+                node.stopped().await.map_or(Ok(()), Err)
+            }
+            (Stop::AtOnce, None) => Ok(()),
+        };
+        self.clerk.close();
+        stopped
     }
 }
 
-impl Drop for Inner {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        let _logged_already = self.close();
-        // The drop may happen inside another runtime, which forbids waiting for this one's threads.
-        self.runtime.take().into_iter().for_each(tokio::runtime::Runtime::shutdown_background);
+        let _logged_already = self.0.close(Stop::Gracefully);
     }
 }

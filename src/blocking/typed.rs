@@ -14,28 +14,31 @@ use crate::{Condition, Error, Keys};
 type Result<T, E = TypedError> = std::result::Result<T, E>;
 
 wrapper! {
-    /// As [`typed::TypedMap`].
+    /// A named map from `K` to `V`, with ordered keys and JSON values: see [`Map::typed`](super::Map::typed). Cheap to clone.
+    /// Data that does not match the types gives a [`TypedError`] that names its key.
     TypedMap<K, V>(typed::TypedMap<K, V>)
 }
 
 wrapper! {
-    /// As [`typed::TypedAttempt`].
+    /// A [`TypedMap`] as one run of a transaction's closure reads and writes it. Writes are buffered until the commit.
     TypedAttempt<K, V>(typed::TypedAttempt<K, V>)
 }
 
 wrapper! {
-    /// As [`typed::TypedSnapshot`].
+    /// A [`TypedMap`] at one point in time: see [`TypedMap::snapshot`].
     TypedSnapshot<K, V>(typed::TypedSnapshot<K, V>)
 }
 
 wrapper! {
-    /// An iterator over the pairs of a range, as [`typed::TypedPairs`].
+    /// An iterator over the pairs of a range, read page by page. A pair that does not match the types yields an error, and the
+    /// iterator continues. Any other error ends it.
     #[must_use = "nothing is read until the iterator is used"]
     TypedPairs<K, V>(typed::TypedPairs<K, V>)
 }
 
 wrapper! {
-    /// As [`typed::TypedMirror`], and an iterator over its changes.
+    /// A local copy of a [`TypedMap`] that stays up to date. As an iterator it waits without a time limit for each set of
+    /// changes, and ends after the first error.
     TypedMirror<K, V>(typed::TypedMirror<K, V>)
 }
 
@@ -47,20 +50,32 @@ impl<K, V> Clone for TypedMap<K, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     forward! { typed::TypedMap;
+        /// The value of `key`, or `None` if it is absent.
         wait fn get(key: &K) -> Result<Option<V>>;
+        /// The value of `key` and its version, or `None` if it is absent.
         wait fn get_versioned(key: &K) -> Result<Option<(V, u64)>>;
+        /// Stores `value` under `key`, and returns its version once it is on disk.
         wait fn put(key: &K, value: &V) -> Result<u64>;
+        /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
         wait fn put_for(key: &K, value: &V, ttl: Duration) -> Result<u64>;
+        /// Removes `key`, and returns whether it existed, once the removal is on disk.
         wait fn delete(key: &K) -> Result<bool>;
+        /// The first `limit` pairs of a range, in ascending key order.
         wait fn range(range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>>;
+        /// An iterator over the pairs of a range in ascending key order. It may see writes that happen meanwhile.
         wrap fn pairs(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
+        /// Opens a read snapshot: all its reads see this map as it is now.
         open fn snapshot() -> Result<TypedSnapshot<K, V>>;
+        /// Copies this map into the process, and keeps the copy up to date in the background. Returns once it is complete.
         open fn mirror() -> Result<TypedMirror<K, V>>;
+        /// The bytes under which `key` is stored, for untyped calls and transactions.
         direct fn key(key: &K) -> Bytes;
+        /// The stored keys of a range, for untyped calls such as a watch.
         direct fn keys(range: impl RangeBounds<K>) -> Keys;
     }
 
-    /// As [`typed::TypedMap::transact`].
+    /// Runs `body` as an optimistic transaction on this map, and returns its result once its writes are on disk. After a conflict
+    /// `body` runs again, as in [`Map::transact`](super::Map::transact).
     ///
     /// # Errors
     /// As [`Clerk::transact`](crate::Clerk::transact).
@@ -69,15 +84,15 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         mut body: impl FnMut(&TypedAttempt<K, V>) -> Result<T, E>,
     ) -> Result<T, E> {
         self.runtime
-            .wait(self.inner.transact(|attempt| std::future::ready(body(&self.runtime.wrap(attempt)))))
+            .transact(self.inner.clerk(), |attempt| body(&self.runtime.wrap(self.inner.during(&attempt))))
     }
 
-    /// As [`typed::TypedMap::during`].
+    /// This map within `attempt`, for a transaction over several typed maps of one [`Map`](super::Map).
     pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
         self.runtime.wrap(self.inner.during(attempt.inner()))
     }
 
-    /// As [`typed::TypedMap::at`].
+    /// This map in `snapshot`, to read several typed maps of one [`Map`](super::Map) at one point in time.
     pub fn at(&self, snapshot: &Snapshot) -> TypedSnapshot<K, V> {
         self.runtime.wrap(self.inner.at(snapshot.inner()))
     }
@@ -85,25 +100,40 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     forward! { typed::TypedAttempt;
+        /// The value of `key`, or `None` if it is absent. A later change of the key makes the closure run again.
         wait fn get(key: &K) -> Result<Option<V>>;
+        /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
         wait fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
+        /// Commits only if `condition` is met. Otherwise the transaction ends with [`Error::Unmet`], and is not retried.
         direct fn when(condition: Condition);
+        /// Stores `value` under `key` at the commit, and clears the key's TTL. Fails at once if the value does not fit into JSON.
         direct fn put(key: &K, value: &V) -> Result<()>;
+        /// Stores `value` under `key` at the commit. The key expires after `ttl`.
         direct fn put_for(key: &K, value: &V, ttl: Duration) -> Result<()>;
+        /// Stores `value` under `key` at the commit, and keeps the key's TTL.
         direct fn replace(key: &K, value: &V) -> Result<()>;
+        /// Sets `key`, if it exists, to expire `ttl` after the commit.
         direct fn touch(key: &K, ttl: Duration);
+        /// Removes the TTL of `key` at the commit, so that it never expires.
         direct fn keep(key: &K);
+        /// Removes `key` at the commit, if it exists.
         direct fn delete(key: &K);
+        /// Removes all keys of a range at the commit. The range may hold at most 1,024.
         direct fn clear(range: impl RangeBounds<K>);
     }
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     forward! { typed::TypedSnapshot;
+        /// The log index of the snapshot's state.
         direct fn index() -> u64;
+        /// The value that `key` had, or `None` if it was absent.
         wait fn get(key: &K) -> Result<Option<V>>;
+        /// An iterator over the pairs of a range in ascending key order.
         wrap fn range(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
+        /// An iterator over the pairs of a range in descending key order.
         wrap fn range_back(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
+        /// The number of pairs in a range. No pair is copied.
         wait fn count(range: impl RangeBounds<K>) -> Result<u64>;
     }
 }
@@ -118,7 +148,9 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedPairs<K, V> {
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
     forward! { typed::TypedMirror;
+        /// The value of `key` in the local copy. Sends no request.
         direct fn get(key: &K) -> Result<Option<V>>;
+        /// The pairs of a range in the local copy, all at one log index. Sends no request.
         direct fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
     }
 }

@@ -135,6 +135,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Keys::Range { start, end: Some(end) }
     }
 
+    pub(crate) fn clerk(&self) -> &Clerk {
+        &self.clerk
+    }
+
     fn read_key(&self, key: &Bytes) -> Result<K> {
         key.strip_prefix(&self.prefix[..])
             .and_then(K::read_last)

@@ -359,7 +359,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
     (&["imbl"], &["src/kv", "src/clerk/watch/cursor.rs"]),
     (&["smallvec"], &["src/kv", "src/clerk"]),
     (&["forkguard"], &["src/clerk/fork.rs"]),
-    (&["pollster"], &["src/blocking/runtime.rs"]),
+    (&["pollster"], &["src/blocking/executor.rs"]),
     (&["csv", "dotenvy"], &["src/cli/commands/import"]),
     (&["hyper", "hyper_util", "http_body_util"], &["src/http"]),
     (&["mlua", "sha1_smol"], &["src/redis/scripts"]),

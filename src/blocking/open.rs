@@ -1,0 +1,98 @@
+//! Opening and closing a map.
+
+use std::path::PathBuf;
+use std::pin::{Pin, pin};
+
+use super::Map;
+use super::runtime::{Runtime, Stop};
+use crate::cluster::Fault;
+use crate::errors::{ConnectError, StartError};
+use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
+
+impl Map {
+    /// Opens the map in `dir`, or creates it, and returns once it serves. Only this process can use the map: it has no socket,
+    /// and the directory is locked. [`Node::open`] has the details.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// use raftmap::blocking::Map;
+    ///
+    /// let map = Map::open(dir.path())?;
+    /// map.put("color", "green")?;
+    /// map.close()?;
+    ///
+    /// let map = Map::open(dir.path())?;
+    /// assert_eq!(map.get("color")?.ok_or("lost")?.value, "green");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Node::open`].
+    pub fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
+        Self::open_with(dir, OpenOptions::new())
+    }
+
+    /// Opens or creates the map in `dir` as [`open`](Self::open) does, with other settings than the defaults.
+    ///
+    /// # Errors
+    /// As [`Node::open_with`].
+    pub fn open_with(dir: impl Into<PathBuf>, options: OpenOptions) -> Result<Self, StartError> {
+        Self::open_private(dir.into(), options)
+    }
+
+    fn open_private(dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
+        Self::embed(dir.clone(), pin!(Node::open_with(dir, options)))
+    }
+
+    /// Runs a member of a cluster in this process, and returns once it runs, perhaps before it has a leader or has caught up.
+    /// [`node`](Self::node) tells when it is ready, and if it stops. [`Node::start`] has the details.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub fn start(options: impl Into<NodeOptions>) -> Result<Self, StartError> {
+        Self::start_member(options.into())
+    }
+
+    fn start_member(options: NodeOptions) -> Result<Self, StartError> {
+        Self::embed(options.config.dir.clone(), pin!(Node::start(options)))
+    }
+
+    fn embed(
+        path: PathBuf,
+        node: Pin<&mut (dyn Future<Output = Result<Node, StartError>> + Send)>,
+    ) -> Result<Self, StartError> {
+        let open = async { node.await.map(|node| (node.clerk(), Some(node))) };
+        let runtime = Runtime::start(pin!(open)).map_err(|source| StartError::Io { path, source })??;
+        Ok(runtime.wrap(runtime.clerk().clone()))
+    }
+
+    /// Creates a client of a cluster that runs elsewhere, and returns at once: the first call connects. One server is enough, but
+    /// it is better to list all. [`Clerk::connect_by_name`] has the details.
+    ///
+    /// # Errors
+    /// As [`Clerk::connect_by_name`]. [`ConnectError::Runtime`]: the system is out of threads or file descriptors.
+    pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
+        let connect = async { Clerk::connect_by_name(servers, options).map(|clerk| (clerk, None)) };
+        let runtime = Runtime::start(pin!(connect)).map_err(ConnectError::Runtime)??;
+        Ok(runtime.wrap(runtime.clerk().clone()))
+    }
+
+    /// Closes the map for all its handles, and returns once an embedded node has [shut down](Node::shutdown) and its directory is
+    /// unlocked. Of several concurrent calls each waits for that.
+    ///
+    /// Writes that were already sent get their result, unless a cluster takes more than a second for it. Every other call, waiting
+    /// or later, fails with [`Error::Stopped`](crate::Error::Stopped), and iterators end after that error. Locks and
+    /// registrations are no longer renewed, and expire after their TTL.
+    ///
+    /// # Errors
+    /// The node had stopped by itself, for this reason. Or this process is a forked child, which leaves the map open.
+    pub fn close(self) -> Result<(), Fault> {
+        self.runtime.close(Stop::Gracefully)
+    }
+
+    /// Ends the map at once, as SIGKILL would: nothing is flushed, and the session stays open. Returns once the directory is
+    /// unlocked. Other handles fail as after [`close`](Self::close). For testing code that uses the map: see [`Node::crash`].
+    pub fn crash(self) {
+        let _logged_already = self.runtime.close(Stop::AtOnce);
+    }
+}
