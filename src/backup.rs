@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_storage::fs::{Claim, Fs, LOCK};
-use raftmap_storage::os::OsFs;
+use raftmap_storage::os::{OsFs, anchored};
 use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name, parse_file_name};
 use raftmap_storage::types::Index;
 use tokio::time::Instant;
@@ -345,6 +345,7 @@ impl Output {
                 io::Error::other("a backup goes to a plain file, not to a link, pipe or device"),
             ));
         }
+        let file = anchored(&file);
         name.push(".part-");
         clear_dead(parent(&file), &name);
         let random = OsFs.entropy().map_err(|source| failed(&file, source))?;
@@ -377,7 +378,8 @@ fn parent(file: &Path) -> &Path {
 fn clear_dead(parent: &Path, prefix: &OsStr) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let folder = entry.path();
-        if entry.file_name().as_encoded_bytes().starts_with(prefix.as_encoded_bytes())
+        let is_random = |rest: &[u8]| rest.len() == 32 && rest.iter().all(u8::is_ascii_hexdigit);
+        if entry.file_name().as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes()).is_some_and(is_random)
             && folder.join(LOCK).exists()
             && let Ok(_lock) = OsFs.claim(&folder, Claim::Look)
         {
@@ -517,12 +519,13 @@ mod tests {
             folder
         };
         let snapshot = file_name(raftmap_storage::types::Position::new(7, 1));
-        let dead = folder("map.part-1", &[LOCK, "tmp-1", &snapshot]);
+        let dead = folder(&format!("map.part-{:032x}", 1), &[LOCK, "tmp-1", &snapshot]);
         let others = [
+            folder("map.part-old", &[LOCK, "tmp-1", &snapshot]),
             folder("map.part", &["tmp-1", &snapshot]),
-            folder("map.part-2", &["tmp-1", &snapshot]),
-            folder("map.part-3", &[LOCK, "notes", &snapshot]),
-            folder("map2.part-1", &[LOCK, &snapshot]),
+            folder(&format!("map.part-{:032x}", 2), &["tmp-1", &snapshot]),
+            folder(&format!("map.part-{:032x}", 3), &[LOCK, "notes", &snapshot]),
+            folder(&format!("map2.part-{:032x}", 1), &[LOCK, &snapshot]),
         ];
         let first = Output::create(file.clone()).unwrap();
         std::fs::write(first.folder.join("tmp-1"), "x").unwrap();

@@ -176,6 +176,9 @@ pub enum Error {
         /// The key's version now.
         current: u64,
     },
+    /// The map was opened [read-only](crate::OpenOptions::read_only). Nothing has changed.
+    #[error("the map is read-only: open it without `OpenOptions::read_only` to change it")]
+    ReadOnly,
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.

@@ -27,6 +27,7 @@ mod cluster;
 pub mod id_map;
 mod links;
 mod members;
+mod read_only;
 mod read_snapshots;
 mod reads;
 pub mod sequences;
@@ -118,6 +119,8 @@ pub enum Ending {
     Full(Limit),
     /// Definitely not done: the call belongs to a cluster that this client has left.
     ClusterChanged,
+    /// Definitely not done: the map is read-only.
+    ReadOnly,
     /// The call may have been executed. It stays known until it is resumed or forgotten.
     Unknown,
     /// The session expired while the call was doubtful, so no server can tell any more whether it was done.
@@ -152,6 +155,7 @@ pub struct Machine {
     looked_in_vain: bool,
     /// Every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
+    is_read_only: bool,
     next_call: u64,
     next_request: u64,
     outputs: Vec<Output>,
@@ -190,6 +194,7 @@ impl Machine {
             confirmed: None,
             looked_in_vain: false,
             is_refused_by_all: false,
+            is_read_only: false,
             next_call: 1,
             next_request: 1,
             outputs: Vec::new(),
@@ -315,6 +320,10 @@ impl Machine {
         self.pass_to(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
+        if self.is_read_only && call.what.changes_map() {
+            self.outputs.push(Output::Finish(id, Ending::ReadOnly));
+            return id;
+        }
         if self.calls.len() + self.batches.writes() >= CALLS_MAX && !call.is_urgent() {
             self.outputs.push(Output::Finish(id, Ending::Full(Limit::Calls)));
             return id;

@@ -137,6 +137,11 @@ impl Clerk {
         self.deadline != NEVER
     }
 
+    /// Makes every write of this client fail with [`Error::ReadOnly`].
+    pub(crate) fn refuse_writes(&self) {
+        self.shared.act(|state, _| state.machine.refuse_writes());
+    }
+
     /// Has the node's own runtime flush the write batches that go to the in-process node.
     pub(crate) fn flush_in_process_on(&self, runtime: &Handle) {
         flush::start(&self.shared, Route::InProcess, runtime);
@@ -230,6 +235,7 @@ impl Ending {
             Self::LeaderUnreached { leader, address, why } => Error::LeaderUnreached { leader, address, why },
             Self::Full(limit) => Error::busy(limit),
             Self::ClusterChanged => Error::ClusterChanged,
+            Self::ReadOnly => Error::ReadOnly,
             Self::Expired => Error::SessionExpired,
         })
     }

@@ -262,6 +262,7 @@ impl World {
             | Ending::Unreached(_)
             | Ending::LeaderUnreached { .. }
             | Ending::ClusterChanged
+            | Ending::ReadOnly
             | Ending::Full(_) => {
                 self.fates.not_done.push(token);
             }

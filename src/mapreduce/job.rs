@@ -90,7 +90,9 @@ impl Job {
 
     /// Whether the total size of the input files has changed since the job was created.
     pub(super) fn has_changed(&self, record: &Record) -> bool {
-        let size = |file: &Path| fs::metadata(file).ok().map(|metadata| metadata.len());
+        let size = |file: &Path| {
+            fs::metadata(Path::new(&record.words.dir).join(file)).ok().map(|metadata| metadata.len())
+        };
         let bytes: Option<u64> = self.inputs().map(size).sum();
         bytes.is_some_and(|bytes| bytes != record.bytes)
     }

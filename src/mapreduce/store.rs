@@ -171,6 +171,7 @@ fn passes(error: &crate::Error) -> bool {
         | crate::Error::ClaimLost { .. }
         | crate::Error::Protocol(_)
         | crate::Error::PermissionDenied { .. }
+        | crate::Error::ReadOnly
         | crate::Error::NotAllowed => false,
     }
 }

@@ -133,6 +133,20 @@ pub enum StartError {
         "internal error while opening the data directory: leave the directory as it is, and report this bug"
     )]
     Panicked(#[source] JoinError),
+    /// The directory holds no map yet, and another program's file has a name that a map needs. Nothing was touched.
+    #[error("{} is not raftmap's, which needs that name: move it, or give the map a directory of its own", path.display())]
+    #[non_exhaustive]
+    ForeignFile {
+        /// The file.
+        path: PathBuf,
+    },
+    /// A [read-only](crate::OpenOptions::read_only) open found no map. Nothing was created.
+    #[error("there is no map in {}, and a read-only open creates none: check the path", dir.display())]
+    #[non_exhaustive]
+    NoMap {
+        /// The directory.
+        dir: PathBuf,
+    },
 }
 
 impl StartError {
@@ -148,6 +162,8 @@ impl StartError {
             | Self::OtherTerms { .. }
             | Self::Io { .. }
             | Self::Core(_)
+            | Self::ForeignFile { .. }
+            | Self::NoMap { .. }
             | Self::Panicked(_) => true,
             Self::Config(_)
             | Self::Options(_)

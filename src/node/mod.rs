@@ -33,7 +33,6 @@ use std::time::Duration;
 
 use raftmap_net::{IdentityError, Peers};
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::OsFs;
 use raftmap_storage::types::{ClusterId, Index};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -50,6 +49,7 @@ use self::replica::Input;
 use self::shared::{Shared, lock};
 use self::start::assemble;
 use self::start::assemble::Network;
+use self::start::directory;
 use self::start::open;
 use self::start::open::Opened;
 use self::start::preflight;
@@ -93,6 +93,9 @@ impl Node {
     /// the caller's. If the address or the directory is still in use, waits up to ten seconds for each. A single node that other
     /// machines can reach listens for three seconds before it bootstraps: its directory may have been wiped.
     ///
+    /// Relative paths start at the current directory of the moment of this call. The node stays in the directory that it has opened,
+    /// whatever becomes of the path.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// use raftmap::{Node, NodeConfig};
@@ -108,13 +111,13 @@ impl Node {
     ///
     /// # Panics
     /// If the runtime was built without its time or I/O driver (`enable_all`), before anything is touched.
-    pub async fn start(options: impl Into<NodeOptions>) -> Result<Self, StartError> {
-        Self::starting(options.into()).await
+    pub fn start(options: impl Into<NodeOptions>) -> impl Future<Output = Result<Self, StartError>> {
+        Self::starting(options.into())
     }
 
     #[inline(never)]
     fn starting(options: NodeOptions) -> Starting {
-        Box::pin(Self::start_on(OsFs, options))
+        directory::hold(options, Self::start_on)
     }
 
     /// As [`start`](Self::start), on another file system than the operating system's.
@@ -349,6 +352,7 @@ impl Node {
         if self.is_forked() {
             return Err(StopReason::Forked.into());
         }
+        self.shared.leaves.store(true, Ordering::Release);
         if self.is_offline {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
             let _expires_otherwise = self.clerk.close_session().await;

@@ -1,5 +1,9 @@
 //! The options of a private map.
 
+use std::time::Duration;
+
+use super::NodeOptions;
+
 /// The options of [`Node::open_with`](crate::Node::open_with) and [`Map::open_with`](crate::blocking::Map::open_with). None is
 /// stored in the data directory, so each open may have other ones.
 ///
@@ -15,6 +19,8 @@
 pub struct OpenOptions {
     pub(super) memory: Option<u64>,
     pub(super) max_raft_state: Option<u64>,
+    pub(super) lock_timeout: Option<Duration>,
+    is_read_only: bool,
 }
 
 impl OpenOptions {
@@ -36,5 +42,51 @@ impl OpenOptions {
     #[must_use]
     pub fn max_raft_state(self, bytes: u64) -> Self {
         Self { max_raft_state: Some(bytes), ..self }
+    }
+
+    /// How long the open waits for another process to release the directory: ten seconds by default, because a killed process
+    /// first frees its memory. Zero does not wait, and [`Duration::MAX`] waits without a limit. A map that is open in this
+    /// process is waited for only while it closes.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{OpenOptions, blocking::Map};
+    /// let options = OpenOptions::new().lock_timeout(std::time::Duration::ZERO);
+    /// let map = Map::open_with(dir.path(), options.clone())?;
+    /// assert!(Map::open_with(dir.path(), options).is_err());
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("busy_timeout"))]
+    #[must_use]
+    pub fn lock_timeout(self, timeout: Duration) -> Self {
+        Self { lock_timeout: Some(timeout), ..self }
+    }
+
+    /// Opens an existing map without changing its directory, which may be on a read-only mount, or as a kill left it. Every write
+    /// fails with [`Error::ReadOnly`](crate::Error::ReadOnly). Without a map in the directory, the open fails with
+    /// [`StartError::NoMap`](crate::errors::StartError::NoMap).
+    ///
+    /// Read-only opens share the directory with each other, and exclude a writer. Keys expire as usual, but only for this open.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{Error, OpenOptions, blocking::Map};
+    /// Map::open(dir.path())?.put("color", "green")?;
+    ///
+    /// let map = Map::open_with(dir.path(), OpenOptions::new().read_only())?;
+    /// assert!(map.get("color")?.is_some());
+    /// assert!(matches!(map.put("color", "red"), Err(Error::ReadOnly)));
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn read_only(self) -> Self {
+        Self { is_read_only: true, ..self }
+    }
+}
+
+impl NodeOptions {
+    /// Whether these are the options of a read-only private map.
+    pub(super) fn is_read_only(&self) -> bool {
+        self.private.as_ref().is_some_and(|private| private.is_read_only)
     }
 }

@@ -26,6 +26,8 @@ pub struct Shared {
     pub members: Mutex<BTreeMap<NodeId, Connected>>,
     /// The node must end as if killed: nothing is flushed, and no peer or client is notified.
     pub crashed: AtomicBool,
+    /// A graceful stop has begun.
+    pub leaves: AtomicBool,
     /// Why this start quarantined the log.
     pub node_info: Mutex<NodeInfo>,
     /// The latencies that the replica has recorded.

@@ -225,6 +225,7 @@ impl From<Error> for Refusal {
             | Error::Unsupported(_)
             | Error::Protocol(_)
             | Error::NoSpace
+            | Error::ReadOnly
             | Error::NotAllowed
             | Error::PermissionDenied { .. }
             | Error::Connect(_)

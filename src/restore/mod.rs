@@ -50,7 +50,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::OsFs;
+use raftmap_storage::names::is_of_node;
+use raftmap_storage::os::{OsFs, anchored};
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
 use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
@@ -226,7 +227,8 @@ pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreErr
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
 /// log there, which may hold writes that no source has.
 pub fn unlisted_damaged(sources: &[PathBuf]) -> Vec<PathBuf> {
-    let has_files = |folder: &PathBuf| OsFs.list(folder).is_ok_and(|names| !names.is_empty());
+    let has_files =
+        |folder: &PathBuf| OsFs.list(folder).is_ok_and(|names| names.iter().any(|name| is_of_node(name)));
     let is_listed = |folder: &PathBuf| sources.iter().any(|source| resolved(source) == resolved(folder));
     sources.iter().map(|source| source.join(DAMAGED)).filter(|it| has_files(it) && !is_listed(it)).collect()
 }
@@ -278,13 +280,16 @@ impl<F: Fs> Found<F> {
         _consent: AcceptLostWrites,
     ) -> Result<Restored, RestoreError> {
         let (Self(left, fs), address, config) = (self, address(options)?, &options.config);
-        let (dir, node) = (&config.dir, NodeId(config.id));
+        let (dir, node) = (&anchored(&config.dir), NodeId(config.id));
         let identity = Identity { cluster: left.cluster, node };
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
         if left.sources.iter().any(|source| resolved(&source.path) == resolved(dir)) {
             return Err(not_empty());
+        }
+        if let Some(path) = raftmap_storage::foreign_file(&fs, dir)? {
+            return Err(StartError::ForeignFile { path }.into());
         }
         let (mut wal, recovered, _) =
             match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {

@@ -13,13 +13,13 @@ use std::path::Path;
 
 use crate::error::OpenError;
 use crate::fs::{Claim, File, Fs};
+use crate::names;
 use crate::recover::take_lock;
-use crate::{boots, forgot, names, node_file, segment, snapshot};
 
 /// The subdirectory of the data directory that holds quarantined files.
 pub const DAMAGED: &str = "damaged";
 /// The staging directory of a quarantine in progress.
-const PART: &str = "damaged.part";
+pub(crate) const PART: &str = "damaged.part";
 /// Marks a quarantine in progress: while it exists, the other files must not be opened as a log.
 pub(crate) const MARK: &str = "ASIDE";
 
@@ -55,10 +55,11 @@ pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 /// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
 pub(crate) fn go_on<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let (part, damaged) = (dir.join(PART), dir.join(DAMAGED));
-    if list(fs, dir)?.iter().any(|name| name == MARK) {
+    // Without staged files, the marker is somebody else's file.
+    if list(fs, dir)?.iter().any(|name| name == MARK) && !ours(fs, &part)?.is_empty() {
         remove_all(fs, dir, &ours(fs, dir)?)?;
         clear(fs, &damaged)?;
-        link_all(fs, &part, &damaged, &list(fs, &part)?)?;
+        link_all(fs, &part, &damaged, &ours(fs, &part)?)?;
         remove_all(fs, dir, &[MARK.to_owned()])?;
         tracing::warn!(to = %damaged.display(), "quarantined the files of a damaged log");
     }
@@ -83,30 +84,29 @@ fn remove_all<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenErr
     fs.sync_dir(dir).map_err(OpenError::io("sync", dir))
 }
 
-/// Removes a directory and its files, if it exists.
+/// Removes a log's files from a directory, and then the directory if it had no others.
 fn clear<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    match fs.list(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        names => {
-            remove_all(fs, dir, &names.map_err(OpenError::io("list", dir))?)?;
-            fs.remove_dir(dir).map_err(OpenError::io("remove", dir))
-        }
+    let names = ours(fs, dir)?;
+    if names.is_empty() {
+        return Ok(());
     }
+    remove_all(fs, dir, &names)?;
+    fs.remove_dir(dir).map_err(OpenError::io("remove", dir))
 }
 
 fn list<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     fs.list(dir).map_err(OpenError::io("list", dir))
 }
 
-/// The names of the log's files, and of the files that a node keeps beside the log.
+/// The names of the log's files, and of the files that a node keeps beside the log. None if the directory does not exist.
 fn ours<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
-    let is_ours = |name: &String| {
-        [node_file::NAME, boots::FILE_NAME, forgot::NAME].contains(&name.as_str())
-            || names::ALL.contains(&name.as_str())
-            || segment::parse_file_name(name).is_some()
-            || snapshot::parse_file_name(name).is_some()
-    };
-    Ok(list(fs, dir)?.into_iter().filter(is_ours).collect())
+    match fs.list(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => {
+            let listed = listed.map_err(OpenError::io("list", dir))?;
+            Ok(listed.into_iter().filter(|name| names::is_of_node(name)).collect())
+        }
+    }
 }
 
 #[cfg(test)]

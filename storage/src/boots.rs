@@ -49,7 +49,7 @@ fn write<F: Fs>(fs: &F, dir: &Path, path: &Path, boots: u64) -> io::Result<()> {
     fs.sync_dir(dir)
 }
 
-fn read<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
+pub(crate) fn read<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
     let file = fs.open(path, false).ok()?;
     let (mut count, mut crc) = ([0; 8], [0; 4]);
     read_exact_at(&file, &mut count, 0).ok()?;

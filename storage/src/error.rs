@@ -38,11 +38,11 @@ impl fmt::Display for Damage {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another open store holds the directory, in this process or another.
-    #[error("{} is in use by {}, which may run in another container; stop that process first", path.display(), holder(*pid))]
+    #[error("{} is in use by {}", path.display(), holder(*pid))]
     InUse {
         /// The directory.
         path: PathBuf,
-        /// The lock holder's process id, if it could be read.
+        /// The lock holder's process id, if it is known. It is this process's id only if this process holds the lock.
         pid: Option<u32>,
     },
     /// Synced data is corrupt. The files are left unchanged.
@@ -189,9 +189,13 @@ pub enum ReadError {
 }
 
 fn holder(pid: Option<u32>) -> String {
+    const ADVICE: &str = "which may run in another container; stop that process first";
     match pid {
-        Some(pid) => format!("process {pid}"),
-        None => "another process".to_owned(),
+        Some(pid) if pid == std::process::id() => {
+            format!("this process ({pid}): share the handle that is open, or close it first")
+        }
+        Some(pid) => format!("process {pid}, {ADVICE}"),
+        None => format!("another process, {ADVICE}"),
     }
 }
 

@@ -111,7 +111,8 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Opens an existing file; `writable` or read-only.
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File>;
 
-    /// A new empty temporary file in `dir`, mode 0600, named `tmp-…`.
+    /// A new empty temporary file in `dir`, mode 0600, named `tmp-…`. Recovery deletes a leftover only if it has a name as
+    /// [`crate::os`] gives them.
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp>;
 
     /// Renames `temp` to `to`, replacing any existing file. The caller must sync the file before and the directory after.

@@ -220,7 +220,7 @@ fn name(number: u8) -> PathBuf {
         1..=6 => segment::file_name(SegmentId(u64::from(number % 12))),
         7 => snapshot::file_name(Position::new(8, 1)),
         8 => snapshot::file_name(Position::new(3, 1)),
-        9 => "tmp-000001".to_owned(),
+        9 => crate::temp_names::name(1),
         10 => "LOCK".to_owned(),
         _ => "seg-1.wal".to_owned(),
     })

@@ -34,11 +34,13 @@ pub mod boots;
 #[macro_use]
 pub mod marks;
 mod error;
+mod foreign;
 pub mod forgot;
 pub mod fs;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 pub mod fuzz_targets;
+mod lock_file;
 mod lsn;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
@@ -57,6 +59,7 @@ mod sealed;
 mod segment;
 pub mod snapshot;
 mod state;
+mod temp_names;
 #[cfg(test)]
 mod tests;
 pub mod types;
@@ -65,6 +68,7 @@ mod wal;
 
 pub use aside::{DAMAGED, clear_aside, set_aside};
 pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError};
+pub use foreign::{foreign_file, has_log};
 pub use lsn::Lsn;
 pub use node_file::{Identity, disk_of};
 pub use options::{Options, segment_bytes};

@@ -1,6 +1,8 @@
 //! The names of the files that a node keeps beside its log. This crate does not read them, but treats them as part of the data
 //! directory and quarantines them with the log.
 
+use crate::{boots, forgot, node_file, segment, snapshot};
+
 /// The cluster id.
 pub const CLUSTER: &str = "CLUSTER";
 /// The last entry that the node knew to be committed.
@@ -11,3 +13,13 @@ pub const FENCED: &str = "FENCED";
 pub const PEERS: &str = "PEERS";
 
 pub(crate) const ALL: [&str; 4] = [CLUSTER, COMMIT, FENCED, PEERS];
+/// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
+pub(crate) const OF_LOG: [&str; 3] = [node_file::NAME, boots::FILE_NAME, forgot::NAME];
+
+/// Whether `name` is that of a file of the log, or of one that a node keeps beside it.
+pub fn is_of_node(name: &str) -> bool {
+    OF_LOG.contains(&name)
+        || ALL.contains(&name)
+        || segment::parse_file_name(name).is_some()
+        || snapshot::parse_file_name(name).is_some()
+}

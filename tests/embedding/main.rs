@@ -10,4 +10,7 @@
 )]
 
 mod child;
+mod directory;
+mod lock;
 mod options;
+mod read_only;

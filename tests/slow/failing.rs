@@ -6,13 +6,14 @@ use std::process::Command;
 
 use support::{Cluster, Ended, raftmap};
 
-/// Without privileges a disk fails in one way only: it is gone.
+/// Without privileges a disk fails in one way only: a file is gone.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     let mut cluster = Cluster::start(&["--max-raft-state", "256KiB", "--limit-value", "8KiB"]).await;
     let clerk = cluster.clerk();
     let (dir, gone) = (cluster.node_dir(3), cluster.dir.path().join("gone"));
-    fs::rename(&dir, &gone).unwrap();
+    fs::create_dir(&gone).unwrap();
+    fs::rename(dir.join("NODE"), gone.join("NODE")).unwrap();
     for number in 0..75 {
         clerk.put(format!("key-{number}"), [b'v'; 8_192]).await.unwrap();
     }
@@ -23,7 +24,7 @@ async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     clerk.put("still", "here").await.unwrap();
 
     // On a disk that works, it is one of them again.
-    fs::rename(&gone, &dir).unwrap();
+    fs::rename(gone.join("NODE"), dir.join("NODE")).unwrap();
     cluster.spawn(3);
     cluster.wait_all_applied().await;
     cluster.wait_equal().await;

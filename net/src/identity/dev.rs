@@ -20,6 +20,8 @@ const DIR_MODE: u32 = 0o700;
 const AUTHORITY: &str = "authority";
 /// The name of the identity's directory when it is stored next to the data directory.
 const BESIDE: &str = "dev-identity";
+/// Where a directory is filled before its rename. It is deleted unseen, so its name is none that a user would choose.
+const STAGING: &str = ".raftmap-new";
 
 /// Whether `addr` is a loopback address, the only kind for which the development identity is valid.
 pub fn is_loopback(addr: SocketAddr) -> bool {
@@ -113,7 +115,7 @@ fn make_once(
     if place.exists() {
         return Ok(());
     }
-    let new = dir.join("new");
+    let new = dir.join(STAGING);
     if new.exists() {
         fs::remove_dir_all(&new).map_err(|source| io("remove", &new, source))?;
     }
@@ -213,8 +215,8 @@ mod tests {
     fn a_node_keeps_its_key_and_half_made_directories_do_not_matter() {
         let dir = own_dir();
         let first = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
-        fs::create_dir(dir.path().join("new")).unwrap();
-        fs::write(dir.path().join("new/key.pem"), "half").unwrap();
+        fs::create_dir(dir.path().join(STAGING)).unwrap();
+        fs::write(dir.path().join(STAGING).join("key.pem"), "half").unwrap();
         dev_identity_in(dir.path(), &Role::Node(2)).unwrap();
         let again = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
         assert_eq!(first.derived_secret("x"), again.derived_secret("x"));

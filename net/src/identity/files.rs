@@ -37,7 +37,8 @@ pub(super) fn write_new(path: &Path, mode: u32, content: &str) -> Result<(), Ide
 
 /// Replaces a file atomically and durably.
 pub(super) fn replace(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
-    let new = path.with_extension("new");
+    // Not `new`, which may be the user's own next certificate.
+    let new = path.with_extension("raftmap-new");
     match fs::remove_file(&new) {
         Err(source) if source.kind() != ErrorKind::NotFound => return Err(io("remove", &new, source)),
         // The temporary file did not exist, or was left by a killed process.

@@ -53,6 +53,7 @@ async fn the_messages_are_as_in_their_snapshot() {
         Error::Released,
         Error::Unreachable { server, why: why() },
         Error::NotAllowed,
+        Error::ReadOnly,
         Error::PermissionDenied { key: "k\n".into(), is_range: false, is_write: true },
         Error::PermissionDenied { key: "k".into(), is_range: true, is_write: false },
         Error::Stopped,

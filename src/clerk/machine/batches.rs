@@ -79,7 +79,7 @@ impl Machine {
     /// [`unflushed`](Self::unflushed) is not 0.
     pub fn use_batches(&mut self, is_enabled: bool) {
         self.flush();
-        self.batches.is_enabled = is_enabled;
+        self.batches.is_enabled = is_enabled && !self.is_read_only;
     }
 
     /// The number of writes in the open batch.

@@ -206,6 +206,7 @@ impl Clerk {
             | Error::TooLarge(_)
             | Error::Unsupported(_)
             | Error::Undone(_)
+            | Error::ReadOnly
             | Error::NotAllowed
             | Error::PermissionDenied { .. }
             | Error::Connect(_)

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::net::IdentityError;
-use raftmap::storage::os::OsFs;
+use raftmap::storage::os::{OsDir, OsFs};
 use raftmap::storage::quota::Quota;
 use raftmap::{Address, Fault, Node, NodeConfig, NodeOptions, Repair, StartError, StopReason, http, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -296,7 +296,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
     loop {
         http.iter().for_each(|http| http.show(None));
         let node = tokio::select! {
-            node = start(options.clone(), disk_quota) => node.map_err(refused)?,
+            node = start(options.clone(), &config.dir, disk_quota) => node.map_err(refused)?,
             // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
             signal = &mut asked => {
                 tell(&format!("stops at {signal}, before it served"));
@@ -381,9 +381,9 @@ async fn stop(node: Node, tell: impl Fn(&str)) -> Outcome {
     }
 }
 
-async fn start(options: NodeOptions, disk_quota: Option<u64>) -> Result<Node, StartError> {
+async fn start(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Result<Node, StartError> {
     match disk_quota {
-        Some(bytes) => Node::start_on(Quota::new(OsFs, bytes), options).await,
+        Some(bytes) => Node::start_on(Quota::new(OsDir::new(dir), bytes), options).await,
         None => Node::start(options).await,
     }
 }

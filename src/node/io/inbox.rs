@@ -192,6 +192,11 @@ impl Inbox {
     }
 
     /// Ignores poisoning: each change is a single step, so a panic leaves the queue consistent.
+    /// Whether [`close`](Self::close) was called.
+    pub fn is_closed(&self) -> bool {
+        self.lock().closed
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

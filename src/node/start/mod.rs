@@ -1,6 +1,7 @@
 //! Starting a node: preflight checks, recovery of the data directory, and the assembly of its threads.
 
 pub(super) mod assemble;
+pub(super) mod directory;
 pub(super) mod memory;
 mod offline;
 pub mod open;

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use raftmap_net::{Authority, Port, Role};
 use raftmap_storage::OpenError;
-use raftmap_storage::os::OsFs;
+use raftmap_storage::os::OsDir;
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
 
 use super::assemble::{self, Network};
+use super::directory;
 use super::open::Opened;
 use crate::config::NodeConfig;
 use crate::node::replica::LogGrowth;
@@ -40,8 +41,8 @@ impl Node {
     ///
     /// # Panics
     /// If the runtime was built without its time driver, before anything is touched.
-    pub async fn open(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
-        Self::open_with(dir, OpenOptions::new()).await
+    pub fn open(dir: impl Into<PathBuf>) -> impl Future<Output = Result<Self, StartError>> {
+        Self::open_with(dir, OpenOptions::new())
     }
 
     /// As [`open`](Self::open), with options.
@@ -51,16 +52,15 @@ impl Node {
     ///
     /// # Panics
     /// As [`open`](Self::open).
-    pub async fn open_with(dir: impl Into<PathBuf>, options: OpenOptions) -> Result<Self, StartError> {
-        Self::opening(dir.into(), options).await
+    pub fn open_with(
+        dir: impl Into<PathBuf>,
+        options: OpenOptions,
+    ) -> impl Future<Output = Result<Self, StartError>> {
+        Self::opening(dir.into(), options)
     }
 
     #[inline(never)]
-    fn opening(dir: PathBuf, options: OpenOptions) -> Starting {
-        Box::pin(Self::open_private(dir, options))
-    }
-
-    async fn open_private(dir: PathBuf, private: OpenOptions) -> Result<Self, StartError> {
+    fn opening(dir: PathBuf, private: OpenOptions) -> Starting {
         let mut config = NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into());
         config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
         let mut options = NodeOptions::of(config);
@@ -68,22 +68,30 @@ impl Node {
             if private.max_raft_state.is_some() { LogGrowth::Fixed } else { LogGrowth::Long };
         options.memory = private.memory;
         options.private = Some(private);
+        directory::hold(options, Self::open_private)
+    }
+
+    async fn open_private(fs: OsDir, options: NodeOptions) -> Result<Self, StartError> {
+        let (dir, is_read_only) = (options.config.dir.clone(), options.is_read_only());
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         drop(tokio::time::sleep(Duration::ZERO));
         let identity = Authority::new()?.issue(&Role::Node(ID))?;
-        let is_alone = |opened: &Opened<OsFs>| {
+        let is_alone = |opened: &Opened<OsDir>| {
             opened.replica.raft().configuration().named().map(|(id, _)| *id).eq([NodeId(ID)])
         };
-        let opened = match open_off_the_runtime(&OsFs, &options, ClusterId(identity.cluster().0)).await {
+        let opened = match open_off_the_runtime(&fs, &options, ClusterId(identity.cluster().0)).await {
             Ok(opened) if is_alone(&opened) => opened,
             Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
                 return Err(StartError::NotAlone { dir });
             }
             Err(error) => return Err(error),
         };
-        let mut node = assemble::run(OsFs, options, Network { port: Port::offline(), identity }, opened)?;
+        let mut node = assemble::run(fs, options, Network { port: Port::offline(), identity }, opened)?;
         node.is_offline = true;
+        if is_read_only {
+            node.clerk.refuse_writes();
+        }
         let ready = node.wait_ready(Duration::MAX).await;
         ready.map_err(|error| {
             StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))

@@ -14,7 +14,7 @@ use raftmap_storage::types::{
 };
 use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
 
-use super::{memory, repair};
+use super::{directory, memory, repair};
 use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{Limits, ReadSnapshotLimits, StateMachine};
 use crate::node::StartError;
@@ -125,6 +125,9 @@ pub struct Opened<F: Fs> {
 /// # Errors
 /// See [`StartError`]. Nothing acknowledged is touched.
 pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<Opened<F>, StartError> {
+    directory::check(fs, options)?;
+    let for_reading = options.is_read_only().then(|| directory::for_reading(fs, options));
+    let options = for_reading.as_ref().unwrap_or(options);
     let config = &options.config;
     let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
     let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));

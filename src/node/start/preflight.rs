@@ -7,6 +7,7 @@ use std::time::Duration;
 use raftmap_net::{Identity, Port, Role, dev_identity_beside, is_loopback};
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
+use raftmap_storage::os::stays_open_here;
 use raftmap_storage::types::NodeId;
 use tokio::sync::watch;
 
@@ -48,6 +49,10 @@ pub(in crate::node) async fn hold_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
             holder(fs, config).await
         }
         bound => return Ok(bound?),
+    };
+    let in_use = match in_use {
+        Some(in_use) if stays_open_here(&config.dir) => return Err(in_use.into()),
+        in_use => in_use,
     };
     let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());
     tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {ENDING:?} for it to be released");

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity};
 use raftmap_storage::fs::Fs;
+use raftmap_storage::names::is_of_node;
 use raftmap_storage::snapshot::Reader;
 use raftmap_storage::types::NodeId;
 use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, salvage};
@@ -132,5 +133,5 @@ pub(in crate::node) fn quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Optio
     // Version 0.2.0 wrote no `CLUSTER`.
     let logged = || configurations_left(fs, &damaged).iter().find_map(Configuration::cluster_id);
     let cluster_id = || disk_of(fs, &damaged).and_then(|_| cluster_id_of(fs, &damaged).or_else(logged));
-    Ok((!names.is_empty()).then(|| Quarantine { cluster_id: cluster_id() }))
+    Ok(names.iter().any(|name| is_of_node(name)).then(|| Quarantine { cluster_id: cluster_id() }))
 }

@@ -150,7 +150,7 @@ impl Drop for ModelLock {
 fn temp_name(state: &mut State, dir: &Path) -> PathBuf {
     loop {
         state.temps += 1;
-        let path = dir.join(format!("tmp-{:06}", state.temps));
+        let path = dir.join(crate::temp_names::name(state.temps));
         if state.disk.find(&path).is_none() {
             return path;
         }
@@ -284,7 +284,7 @@ impl Fs for ModelFs {
                     None => state.disk.create(&path),
                 };
                 if state.inode(inode)?.cached.is_empty() {
-                    state.inode(inode)?.write(b"1\n", 0);
+                    state.inode(inode)?.write(crate::lock_file::encode(1).as_bytes(), 0);
                 }
             }
             Ok(!fresh)

@@ -4,118 +4,246 @@
 //! Locking the file as well gives mutual exclusion with programs that lock only the file.
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
-use crate::fs::{Claim, LOCK, LockError};
+use super::OsFile;
+use super::base::{self, Base};
+use super::holders::{self, Here, Listed, Stays};
+use crate::fs::{Claim, LOCK, LockError, write_all_at};
+use crate::lock_file::{self, Content};
+use crate::node_file;
 
 /// How long a start waits for the lock. A killed process releases its locks after its memory, which takes a second at 4 GiB. This
 /// crate's tests hold the lock on purpose, so they use a shorter timeout.
 const LOCK_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(2) } else { Duration::from_secs(10) };
 /// How long a read-only command waits for the lock. It is short because the user can repeat the command.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a holder in this process has to begin its stop, which another thread or task may just have been told to do.
+const STOP_BEGINS: Duration = Duration::from_millis(100);
 const POLL: Duration = Duration::from_millis(10);
 
 /// The lock on a directory. The OS releases it when the process exits, however it exits.
 #[derive(Debug)]
-pub struct OsLock(#[expect(dead_code, reason = "held for its drop, which unlocks")] Vec<fs::File>);
+pub struct OsLock {
+    /// Released before the directory, so that whoever gets that finds this one free.
+    _file: Option<Locked>,
+    _directory: Option<Locked>,
+    _listed: Listed,
+}
 
-/// Locks the directory, then the `LOCK` file in it.
-pub(super) fn directory(dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
-    let until = Instant::now()
-        + match claim {
-            Claim::Write => LOCK_TIMEOUT,
-            Claim::Look => INSPECT_TIMEOUT,
-        };
-    // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
-    let directory = fs::File::open(dir).map_err(LockError::Io)?;
-    let path = dir.join(LOCK);
-    match wait_for(&directory, &path, until) {
-        Err(LockError::Io(error)) => {
-            tracing::warn!(dir = %dir.display(), %error, "this file system does not lock directories: LOCK alone guards it");
+#[derive(Debug)]
+struct Locked {
+    file: fs::File,
+    /// The process that took the lock.
+    pid: u32,
+}
+
+/// A child process shares the open file from its fork until its exec or exit. So a close alone may not release the lock, and an
+/// unlock in the child would release the parent's.
+impl Drop for Locked {
+    fn drop(&mut self) {
+        if self.pid == std::process::id() {
+            let _ends_with_the_close = flock(&self.file, FlockOperation::Unlock);
         }
-        locked => locked?,
     }
-    let Some(file) = lock_file(&path, claim).map_err(LockError::Io)? else {
-        return Ok(OsLock(vec![directory]));
+}
+
+/// How a lock is to be taken.
+pub(super) struct Request {
+    /// Whether `LOCK` is created and written.
+    writes: bool,
+    operation: FlockOperation,
+    began: Instant,
+    timeout: Duration,
+    pub(super) stays: Option<Stays>,
+}
+
+impl Request {
+    /// `timeout` replaces the usual wait of a writer.
+    pub(super) fn new(claim: Claim, timeout: Option<Duration>) -> Self {
+        let (writes, timeout) = match claim {
+            Claim::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT)),
+            Claim::Look => (false, INSPECT_TIMEOUT),
+        };
+        let operation = FlockOperation::NonBlockingLockExclusive;
+        Self { writes, operation, began: Instant::now(), timeout, stays: None }
+    }
+
+    /// Beside other readers, and without a write.
+    pub(super) fn shared(self) -> Self {
+        Self { writes: false, operation: FlockOperation::NonBlockingLockShared, ..self }
+    }
+}
+
+/// Locks the directory, then the `LOCK` file in it. The directory is `dir` below `base`, and `named` in messages.
+pub(super) fn directory(
+    base: &Base,
+    named: &Path,
+    dir: &Path,
+    request: Request,
+) -> Result<OsLock, LockError> {
+    // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
+    let directory = base.open_dir(dir).map_err(LockError::Io)?;
+    let inode = directory.metadata().map_err(LockError::Io)?;
+    let wait = Wait { base, named, lock_file: &dir.join(LOCK), inode: &inode, request: &request };
+    let directory = match wait.lock(directory) {
+        Err(LockError::Io(error)) => {
+            tracing::warn!(dir = %named.display(), %error, "this file system does not lock directories: LOCK alone guards it");
+            None
+        }
+        locked => Some(locked?),
     };
-    wait_for(&file, &path, until)?;
-    if claim == Claim::Write {
-        name_holder(&file, &path);
-    }
-    Ok(OsLock(vec![directory, file]))
+    let opened = LockFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
+    let file = opened.map(|opened| wait.lock_and_name(opened)).transpose()?;
+    Ok(OsLock { _file: file, _directory: directory, _listed: Listed::new(&inode, request.stays) })
 }
 
 /// Locks only a lock file.
 pub(super) fn file(path: &Path) -> Result<OsLock, LockError> {
-    let file = writable(path).map_err(LockError::Io)?;
-    wait_for(&file, path, Instant::now() + INSPECT_TIMEOUT)?;
-    name_holder(&file, path);
-    Ok(OsLock(vec![file]))
+    let (base, request) = (&Base::CURRENT, &Request::new(Claim::Write, Some(INSPECT_TIMEOUT)));
+    let opened = LockFile::open_or_create(base, path).map_err(LockError::Io)?;
+    let inode = opened.file.metadata().map_err(LockError::Io)?;
+    let file = Wait { base, named: base::parent(path), lock_file: path, inode: &inode, request }
+        .lock_and_name(opened)?;
+    Ok(OsLock { _file: Some(file), _directory: None, _listed: Listed::new(&inode, None) })
 }
 
-/// Writes the process id into the lock file, for information only: on a full disk the lock holds without it.
-fn name_holder(mut file: &fs::File, path: &Path) {
-    let named = super::within_limit(0).and_then(|()| file.set_len(0));
-    if let Err(error) = named.and_then(|()| writeln!(file, "{}", std::process::id())) {
-        tracing::warn!(path = %path.display(), %error, "cannot write the process id into the lock file");
-    }
+struct LockFile {
+    file: fs::File,
+    /// The file is certainly raftmap's, and open for writing. Any other is locked, and not written.
+    takes_pid: bool,
 }
 
-fn writable(path: &Path) -> io::Result<fs::File> {
-    fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
-}
-
-/// Opens the lock file, and creates it for a writer. `None` if a reader finds none.
-fn lock_file(path: &Path, claim: Claim) -> io::Result<Option<fs::File>> {
-    match claim {
-        Claim::Write => writable(path).map(Some),
-        Claim::Look => match fs::File::open(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+impl LockFile {
+    /// `None` if a reader finds no file.
+    fn open(base: &Base, path: &Path, writes: bool) -> io::Result<Option<Self>> {
+        match if writes { Self::open_or_create(base, path) } else { Self::read_only(base, path) } {
+            Err(error) if !writes && error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
-        },
+        }
+    }
+
+    fn read_only(base: &Base, path: &Path) -> io::Result<Self> {
+        Ok(Self { file: base.open(path, false)?.0, takes_pid: false })
+    }
+
+    fn open_or_create(base: &Base, path: &Path) -> io::Result<Self> {
+        let create = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
+        match base.open_with(path, create, Mode::from_raw_mode(0o666)) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => return Ok(Self { file: created?, takes_pid: true }),
+        }
+        let file = match base.open_with(path, OFlags::RDWR | OFlags::NOFOLLOW, Mode::empty()) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::LOOP) => {
+                return Self::read_only(base, path);
+            }
+            file => file?,
+        };
+        let takes_pid = match content(&file) {
+            Content::Padded(_) => true,
+            Content::Plain(_) => base.open(&base::parent(path).join(node_file::NAME), false).is_ok(),
+            Content::Blank | Content::Other => false,
+        };
+        Ok(Self { file, takes_pid })
     }
 }
 
-/// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
-fn wait_for(file: &fs::File, names_holder: &Path, until: Instant) -> Result<(), LockError> {
-    let mut told = false;
-    while let Err(error) = flock(file, FlockOperation::NonBlockingLockExclusive) {
-        if error != Errno::WOULDBLOCK && error != Errno::INTR {
-            return Err(LockError::Io(error.into()));
-        }
-        let pid = holder(names_holder);
-        let left = until.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(LockError::Held { pid });
-        }
-        if !std::mem::replace(&mut told, true) {
-            tracing::info!(lock = %names_holder.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
-        }
-        std::thread::sleep(POLL);
-    }
-    Ok(())
+struct Wait<'a> {
+    base: &'a Base,
+    named: &'a Path,
+    lock_file: &'a Path,
+    /// By which holders in this process are listed.
+    inode: &'a fs::Metadata,
+    request: &'a Request,
 }
 
-/// The process that last locked `dir`, according to the lock file. It may have exited, or have another id in this PID namespace:
-/// use this only for diagnostics and tests.
+impl Wait<'_> {
+    /// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
+    fn lock(&self, file: fs::File) -> Result<Locked, LockError> {
+        let Request { operation, began, timeout, .. } = *self.request;
+        let mut told = false;
+        while let Err(error) = flock(&file, operation) {
+            if error != Errno::WOULDBLOCK && error != Errno::INTR {
+                return Err(LockError::Io(error.into()));
+            }
+            let here = holders::here(self.inode);
+            let timeout = if here == Here::Stays { timeout.min(STOP_BEGINS) } else { timeout };
+            let left = timeout.saturating_sub(began.elapsed());
+            if left.is_zero() {
+                let pid = if here == Here::No { self.other_process(file) } else { Some(std::process::id()) };
+                return Err(LockError::Held { pid });
+            }
+            if here == Here::No && !std::mem::replace(&mut told, true) {
+                let pid = holder(self.base, self.lock_file);
+                tracing::info!(dir = %self.named.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
+            }
+            std::thread::sleep(POLL.min(left));
+        }
+        Ok(Locked { file, pid: std::process::id() })
+    }
+
+    /// The id in the lock file, unless it would mislead: readers do not write theirs, and this process's own id stands for a
+    /// process in another PID namespace.
+    fn other_process(&self, file: fs::File) -> Option<u32> {
+        if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
+            drop(Locked { file, pid: std::process::id() });
+            return None;
+        }
+        holder(self.base, self.lock_file).filter(|pid| *pid != std::process::id())
+    }
+
+    /// Also writes the process id, for information only: on a full disk the lock holds without it.
+    fn lock_and_name(&self, opened: LockFile) -> Result<Locked, LockError> {
+        let locked = self.lock(opened.file)?;
+        let name = |file| write_all_at(&OsFile(file), lock_file::encode(locked.pid).as_bytes(), 0);
+        if opened.takes_pid
+            && let Err(error) = locked.file.try_clone().and_then(name)
+        {
+            tracing::warn!(dir = %self.named.display(), %error, "cannot write the process id into the lock file");
+        }
+        Ok(locked)
+    }
+}
+
+/// The process that last locked `dir` for writing, according to the lock file. It may have exited, or have another id in this PID
+/// namespace: use this only for diagnostics and tests.
 pub fn lock_holder(dir: &Path) -> Option<u32> {
-    holder(&dir.join(LOCK))
+    holder(&Base::CURRENT, &dir.join(LOCK))
 }
 
-fn holder(path: &Path) -> Option<u32> {
-    let mut text = String::new();
-    fs::File::open(path).ok()?.take(16).read_to_string(&mut text).ok()?;
-    text.trim().parse().ok()
+/// Whether a node of this process has `dir` open, and is not stopping.
+#[doc(hidden)]
+pub fn stays_open_here(dir: &Path) -> bool {
+    dir.metadata().is_ok_and(|inode| holders::here(&inode) == Here::Stays)
+}
+
+fn holder(base: &Base, path: &Path) -> Option<u32> {
+    match content(&base.open(path, false).ok()?.0) {
+        Content::Padded(pid) | Content::Plain(pid) => Some(pid),
+        Content::Blank | Content::Other => None,
+    }
+}
+
+fn content(file: &fs::File) -> Content {
+    let mut bytes = [0; lock_file::LEN + 1];
+    file.read_at(&mut bytes, 0).map_or(Content::Other, |read| Content::of(&bytes[..read]))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fs::Fs;
+    use crate::os::{OsDir, OsFs};
+
+    fn at_once(dir: &Path) -> Result<OsLock, LockError> {
+        directory(&Base::CURRENT, dir, dir, Request::new(Claim::Write, Some(Duration::ZERO)))
+    }
 
     /// Older versions lock only the lock file, and still run during a rolling upgrade.
     #[test]
@@ -123,26 +251,71 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let file = fs::File::create(temp.path().join(LOCK)).unwrap();
         let theirs = || flock(&file, FlockOperation::NonBlockingLockExclusive);
-        let held = directory(temp.path(), Claim::Write).unwrap();
+        let held = at_once(temp.path()).unwrap();
         assert_eq!(theirs(), Err(Errno::WOULDBLOCK));
         drop(held);
         theirs().unwrap();
-        assert!(matches!(directory(temp.path(), Claim::Look), Err(LockError::Held { .. })));
+        assert!(matches!(OsFs.claim(temp.path(), Claim::Look), Err(LockError::Held { .. })));
     }
 
     /// A killed process releases its locks after its memory.
     #[test]
     fn a_holder_that_is_ending_is_waited_for() {
         let temp = tempfile::tempdir().unwrap();
-        let held = directory(temp.path(), Claim::Write).unwrap();
-        let (dir, path) = (fs::File::open(temp.path()).unwrap(), temp.path().join(LOCK));
-        assert!(matches!(wait_for(&dir, &path, Instant::now()), Err(LockError::Held { .. })));
+        let held = at_once(temp.path()).unwrap();
+        assert!(matches!(at_once(temp.path()), Err(LockError::Held { .. })));
         std::thread::scope(|scope| {
             scope.spawn(move || {
-                std::thread::sleep(10 * POLL);
+                std::thread::sleep(STOP_BEGINS + 10 * POLL);
                 drop(held);
             });
-            wait_for(&dir, &path, Instant::now() + Duration::from_secs(60)).unwrap();
+            OsDir::new(temp.path()).lock_timeout(Duration::MAX).claim(temp.path(), Claim::Write).unwrap();
         });
+    }
+
+    /// What a fork gives the child: other descriptors of the same open files.
+    fn forked(lock: &OsLock) -> Vec<Locked> {
+        let inherit =
+            |locked: &Locked| Locked { file: locked.file.try_clone().unwrap(), pid: locked.pid + 1 };
+        lock._file.iter().chain(&lock._directory).map(inherit).collect()
+    }
+
+    #[test]
+    fn a_forked_child_does_not_keep_the_lock() {
+        let temp = tempfile::tempdir().unwrap();
+        let _child = forked(&at_once(temp.path()).unwrap());
+        at_once(temp.path()).unwrap();
+    }
+
+    #[test]
+    fn a_forked_child_does_not_release_the_lock() {
+        let temp = tempfile::tempdir().unwrap();
+        let parent = at_once(temp.path()).unwrap();
+        drop(forked(&parent));
+        assert!(matches!(at_once(temp.path()), Err(LockError::Held { .. })));
+    }
+
+    #[test]
+    fn a_holder_in_another_container_is_not_taken_for_this_process() {
+        let temp = tempfile::tempdir().unwrap();
+        drop(at_once(temp.path()).unwrap());
+        let theirs = fs::File::open(temp.path()).unwrap();
+        flock(&theirs, FlockOperation::LockExclusive).unwrap();
+        assert!(matches!(at_once(temp.path()), Err(LockError::Held { pid: None })));
+    }
+
+    #[test]
+    fn only_a_lock_file_of_raftmap_gets_the_process_id() {
+        let is_written = |content: &str, has_log: bool| {
+            let temp = tempfile::tempdir().unwrap();
+            fs::write(temp.path().join(LOCK), content).unwrap();
+            if has_log {
+                fs::write(temp.path().join(node_file::NAME), "").unwrap();
+            }
+            drop(at_once(temp.path()).unwrap());
+            fs::read_to_string(temp.path().join(LOCK)).unwrap() != content
+        };
+        assert!(is_written(&lock_file::encode(0), false) && is_written("17\n", true));
+        assert!(!is_written("17\n", false) && !is_written("", true) && !is_written("held by cron\n", true));
     }
 }

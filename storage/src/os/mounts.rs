@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 
 /// Why synced files in `dir` may be gone after a power cut; `None` where no reason is known.
-pub(super) fn fleeting(dir: &Path) -> Option<String> {
+pub(super) fn fleeting(dir: &File) -> Option<String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let mount = mount_of(dir).ok()?;
     let mounts: Vec<Mount<'_>> = mounts.lines().filter_map(Mount::parse).collect();
@@ -14,8 +14,7 @@ pub(super) fn fleeting(dir: &Path) -> Option<String> {
 }
 
 /// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
-fn mount_of(dir: &Path) -> io::Result<u32> {
-    let dir = File::open(dir)?;
+fn mount_of(dir: &File) -> io::Result<u32> {
     let told = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()))?;
     let id = told.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
     id.ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -123,10 +122,9 @@ garbage
     fn the_mount_of_a_directory_is_found() {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         let of = |dir: &str| {
-            let id = mount_of(Path::new(dir)).unwrap();
+            let id = mount_of(&File::open(dir).unwrap()).unwrap();
             mounts.lines().filter_map(Mount::parse).find(|mount| mount.id == id).map(|mount| mount.kind)
         };
         assert_eq!(of("/proc"), Some("proc"));
-        assert!(mount_of(Path::new("/proc/nonexistent")).is_err());
     }
 }

@@ -11,7 +11,7 @@ use crate::record::{self, Found, Open, Record, Seed};
 use crate::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::snapshot;
 use crate::types::{Position, SnapshotId};
-use crate::{aside, forgot};
+use crate::{aside, forgot, temp_names};
 
 /// Known files that are neither segments nor snapshots.
 const BESIDE_THE_LOG: [&str; 5] = [node_file::NAME, LOCK, crate::boots::FILE_NAME, aside::MARK, forgot::NAME];
@@ -54,7 +54,7 @@ pub(crate) fn survey<F: Fs>(fs: &F, dir: &Path) -> Result<Survey, OpenError> {
             segments.insert(id, look_at(fs, dir.join(name), id, &node)?);
         } else if let Some(position) = snapshot::parse_file_name(&name) {
             snapshots.push(position);
-        } else if name.starts_with("tmp-") {
+        } else if temp_names::is_leftover(fs, dir, &name, node.disk) {
             unfinished.push(name);
         } else if !BESIDE_THE_LOG.iter().chain(&crate::names::ALL).any(|known| *known == name) {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");

@@ -52,14 +52,14 @@ pub const ROSTER_MAX: usize = 32 * 1024;
 pub(super) const CHUNK_CRC: usize = 4;
 /// Bytes of a full chunk in the file.
 pub(super) const CHUNK_STEP: usize = CHUNK_CRC + CHUNK;
-pub(super) const TRAILER: usize = 64;
+pub(crate) const TRAILER: usize = 64;
 pub(super) const HEADER_MIN: usize = FIXED + TAIL;
 const HEADER_MAX: usize = HEADER_MIN + 8 * MEMBERS_MAX;
 /// From version 2 on.
 const HEADER_MAX_LATER: usize = HEADER_MIN + ROSTER_MAX;
 
-const MAGIC: [u8; 8] = *b"RAFTSNP\x01";
-const TRAILER_MAGIC: [u8; 8] = *b"SNAPEND\x01";
+pub(crate) const MAGIC: [u8; 8] = *b"RAFTSNP\x01";
+pub(crate) const TRAILER_MAGIC: [u8; 8] = *b"SNAPEND\x01";
 /// The header lists voters.
 const VERSION: u32 = 1;
 /// The header holds a configuration.

@@ -27,6 +27,7 @@ use crate::error::lacks_descriptors;
 use crate::types::{ClusterId, Index, Membership, Position, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
+pub(crate) use format::{MAGIC, TRAILER, TRAILER_MAGIC};
 pub(crate) use read::verify_recorded;
 pub use read::{Content, Reader, read_header, verify, verify_file};
 pub use write::{Receiver, SYNC_STEP, Writer};

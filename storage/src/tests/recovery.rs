@@ -296,7 +296,7 @@ fn unfinished_files_go_and_unknown_ones_stay() {
     log.settle();
     drop(log);
     let foreign = ["notes.txt", "seg-1.wal", "seg-0000000000000001.wal.bak", "snap-1.snap", "lost+found"];
-    for name in foreign.iter().chain(&["tmp-abc"]) {
+    for name in foreign.iter().chain(&[&*crate::temp_names::name(99)]) {
         fs.put(&Path::new(DIR).join(name), b"something".to_vec());
     }
     let log = open_model(&fs).unwrap();
@@ -362,7 +362,7 @@ fn what_recovery_cannot_unlink_goes_with_the_first_purge() {
 fn an_unfinished_file_that_cannot_be_unlinked_is_no_reason_not_to_start() {
     let fs = ModelFs::new(1);
     drop(open_model(&fs).unwrap());
-    let unfinished = Path::new(DIR).join("tmp-abc");
+    let unfinished = Path::new(DIR).join(crate::temp_names::name(99));
     fs.put(&unfinished, b"something".to_vec());
     fs.fail(Fault { on: Some(Op::Remove), after: 0, effect: Effect::Enospc, lasting: false });
     drop(open_model(&fs).unwrap());
@@ -497,7 +497,7 @@ fn a_snapshot_with_a_roster_is_announced_before_it_has_its_name() {
 /// Only lack of space is a reason to leave such a file.
 #[test]
 fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
-    for name in ["tmp-abc".to_owned(), snapshot::file_name(Position::new(2, 1))] {
+    for name in [crate::temp_names::name(99), snapshot::file_name(Position::new(2, 1))] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);

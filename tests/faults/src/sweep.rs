@@ -195,7 +195,7 @@ impl Inject<'_> {
     /// A lack of space may be waited for. A segment that was kept for reuse is a temporary file, which the next start removes if
     /// its unlink fails. Any other failure is final.
     fn is_harmless(&self, part: &Part) -> bool {
-        let is_temporary = || self.failed_call().is_some_and(|line| line.contains("/tmp-"));
+        let is_temporary = || self.failed_call().is_some_and(|line| line.contains("tmp-"));
         self.fault == NO_SPACE || self.call == UNLINK && part.name == "rotate" && is_temporary()
     }
 }

@@ -347,6 +347,7 @@ impl World {
             | Ending::Unreached(_)
             | Ending::LeaderUnreached { .. }
             | Ending::ClusterChanged
+            | Ending::ReadOnly
             | Ending::Full(_) => End::NotDone,
             Ending::Expired => {
                 self.trace.sometimes("a session expired under a doubtful write");

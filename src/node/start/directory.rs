@@ -1,0 +1,67 @@
+//! A node's hold on its data directory: which directory the path means, whether the node may use it, and for how long.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raftmap_storage::fs::{File, Fs};
+use raftmap_storage::os::{OsDir, anchored};
+use raftmap_storage::{foreign_file, has_log};
+
+use crate::node::options::NodeOptions;
+use crate::node::{Node, StartError, Starting};
+
+/// Resolves the paths in `options` now, and runs `start` on the directory. Until the node begins to stop, or the future is dropped,
+/// a second open in this process does not wait for the lock.
+pub(in crate::node) fn hold<S>(
+    mut options: NodeOptions,
+    start: impl FnOnce(OsDir, NodeOptions) -> S + Send + 'static,
+) -> Starting
+where
+    S: Future<Output = Result<Node, StartError>> + Send,
+{
+    let config = &mut options.config;
+    // The identity is not held by a descriptor: its files are renewed by replacing the directory, or a link to it.
+    (config.dir, config.identity) = (anchored(&config.dir), config.identity.as_deref().map(anchored));
+    let mut dir = OsDir::new(&config.dir);
+    if let Some(timeout) = options.private.as_ref().and_then(|private| private.lock_timeout) {
+        dir = dir.lock_timeout(timeout);
+    }
+    if options.is_read_only() {
+        dir = dir.read_only();
+    }
+    Box::pin(async move {
+        let starting = Arc::new(());
+        let is_starting = Arc::downgrade(&starting);
+        dir.stays_while(move || is_starting.strong_count() > 0);
+        let node = start(dir.clone(), options).await?;
+        let shared = Arc::downgrade(&node.shared);
+        dir.stays_while(move || {
+            shared.upgrade().is_some_and(|it| !it.leaves.load(Ordering::Acquire) && !it.inbox.is_closed())
+        });
+        Ok(node)
+    })
+}
+
+/// Refuses a directory that the node must not open, before anything in it is touched.
+pub(super) fn check<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
+    let dir = &options.config.dir;
+    if let Some(path) = foreign_file(fs, dir)? {
+        return Err(StartError::ForeignFile { path });
+    }
+    if options.is_read_only() && !has_log(fs, dir)? {
+        return Err(StartError::NoMap { dir: dir.clone() });
+    }
+    Ok(())
+}
+
+/// The options for the log of a read-only map, whose new entries and snapshots stay in memory. Its bound counts only the new
+/// entries: a long log on the disk must not cause a snapshot.
+pub(super) fn for_reading<F: Fs>(fs: &F, options: &NodeOptions) -> NodeOptions {
+    let (mut options, dir) = (options.clone(), &options.config.dir);
+    let length = |name: &String| fs.open(&dir.join(name), false).and_then(|file| file.len()).unwrap_or(0);
+    let names = fs.list(dir).unwrap_or_default();
+    let stored: u64 = names.iter().filter(|name| raftmap_storage::names::is_of_node(name)).map(length).sum();
+    let bound = &mut options.config.max_raft_state;
+    *bound = bound.map(|bound| bound.saturating_add(stored.saturating_mul(2)));
+    options
+}

@@ -1,0 +1,182 @@
+//! The system calls that take a path, each relative to a directory descriptor.
+
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, fstatvfs, linkat, mkdirat, openat, renameat, statat, statvfs,
+    unlinkat,
+};
+use rustix::io::{Errno, retry_on_intr};
+
+use super::{OsFile, OsFs, OsTemp, sync};
+use crate::fs::Fs;
+use crate::temp_names;
+
+/// Where relative paths start: in an open directory, or in the current one.
+#[derive(Clone, Debug)]
+pub(super) struct Base(Option<Arc<OwnedFd>>);
+
+/// The name of a temporary file, which is unlinked when this is dropped.
+#[derive(Debug)]
+pub(super) struct TempName {
+    base: Base,
+    path: PathBuf,
+    is_renamed: bool,
+}
+
+impl Drop for TempName {
+    fn drop(&mut self) {
+        if !self.is_renamed {
+            let _left_to_the_next_open = self.base.remove(&self.path);
+        }
+    }
+}
+
+impl Base {
+    pub(super) const CURRENT: Self = Self(None);
+
+    pub(super) fn of(dir: &Path) -> io::Result<Self> {
+        Ok(Self(Some(Arc::new(Self::CURRENT.open_dir(dir)?.into()))))
+    }
+
+    fn fd(&self) -> BorrowedFd<'_> {
+        self.0.as_ref().map_or(CWD, |dir| dir.as_fd())
+    }
+
+    /// `mode` is for a file that the call creates. With `NONBLOCK`, a named pipe cannot hold the call up.
+    pub(super) fn open_with(&self, path: &Path, flags: OFlags, mode: Mode) -> io::Result<fs::File> {
+        let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
+        Ok(retry_on_intr(|| openat(self.fd(), path, flags, mode))?.into())
+    }
+
+    pub(super) fn open(&self, path: &Path, writable: bool) -> io::Result<OsFile> {
+        self.open_with(path, if writable { OFlags::RDWR } else { OFlags::RDONLY }, Mode::empty()).map(OsFile)
+    }
+
+    pub(super) fn open_dir(&self, dir: &Path) -> io::Result<fs::File> {
+        self.open_with(dir, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
+    }
+
+    pub(super) fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        let is_dir = statat(self.fd(), dir, AtFlags::empty())
+            .is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Directory);
+        if !is_dir {
+            // The current directory may have been deleted.
+            if parent(dir) != dir {
+                self.create_dir_all(parent(dir))?;
+            }
+            match mkdirat(self.fd(), dir, Mode::from_raw_mode(0o777)) {
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        // Sync even if the directory existed: the process that created it may have been killed before this sync.
+        self.sync_parent(dir)
+    }
+
+    /// Makes the name of `dir` durable.
+    pub(super) fn sync_parent(&self, dir: &Path) -> io::Result<()> {
+        let parent = match self.open_dir(parent(dir)) {
+            // An unreadable parent was not created by this program.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+            parent => parent?,
+        };
+        match sync::all(&parent) {
+            // Nor was a read-only one.
+            Err(error) if sync::is_needless(&parent, &error) => Ok(()),
+            synced => synced,
+        }
+    }
+
+    pub(super) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let (mut entries, mut names) = (Dir::new(self.open_dir(dir)?)?, Vec::new());
+        while let Some(entry) = entries.read().transpose()? {
+            let kind = match entry.file_type() {
+                // Some file systems need a stat for the file type, and the file may be gone by then.
+                FileType::Unknown => {
+                    match statat(entries.fd()?, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW) {
+                        Err(Errno::NOENT) => continue,
+                        found => FileType::from_raw_mode(found?.st_mode),
+                    }
+                }
+                kind => kind,
+            };
+            // Skip directories: a file system's root has `lost+found`.
+            if matches!(kind, FileType::RegularFile | FileType::Symlink) {
+                names.push(entry.file_name().to_string_lossy().into_owned());
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    pub(super) fn temp(&self, dir: &Path) -> io::Result<OsTemp> {
+        let path = unused_name(dir)?;
+        let file =
+            self.open_with(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, Mode::RUSR | Mode::WUSR)?;
+        Ok(OsTemp { file: OsFile(file), name: TempName { base: self.clone(), path, is_renamed: false } })
+    }
+
+    pub(super) fn persist(&self, temp: OsTemp, to: &Path) -> io::Result<OsFile> {
+        let OsTemp { file, mut name } = temp;
+        renameat(name.base.fd(), &name.path, self.fd(), to)?;
+        name.is_renamed = true;
+        Ok(file)
+    }
+
+    pub(super) fn retire(&self, from: &Path) -> io::Result<OsTemp> {
+        let file = self.open(from, true)?;
+        // Another name belongs to somebody's copy, which must not change.
+        if file.0.metadata()?.nlink() > 1 {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let path = unused_name(parent(from))?;
+        renameat(self.fd(), from, self.fd(), &path)?;
+        Ok(OsTemp { file, name: TempName { base: self.clone(), path, is_renamed: false } })
+    }
+
+    pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
+        Ok(unlinkat(self.fd(), path, AtFlags::empty())?)
+    }
+
+    pub(super) fn link(&self, from: &Path, to_base: &Self, to: &Path) -> io::Result<()> {
+        Ok(linkat(self.fd(), from, to_base.fd(), to, AtFlags::empty())?)
+    }
+
+    pub(super) fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        match unlinkat(self.fd(), dir, AtFlags::REMOVEDIR) {
+            // The directory has foreign content: leave it.
+            Err(Errno::NOTEMPTY) => Ok(()),
+            removed => Ok(removed?),
+        }
+    }
+
+    /// Opens the directory anew: a failure is reported once to each open file, and threads must not take it from each other.
+    pub(super) fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        sync::all(&self.open_dir(dir)?)
+    }
+
+    /// Needs no free descriptor. An open directory answers for all that is below it.
+    pub(super) fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        let told = self.0.as_ref().map_or_else(|| statvfs(dir), fstatvfs)?;
+        // ramfs, and tmpfs without a limit, report no blocks at all: a write will find out.
+        match told.f_blocks {
+            0 => Ok(u64::MAX),
+            _ => Ok(told.f_bavail.saturating_mul(told.f_frsize)),
+        }
+    }
+}
+
+pub(super) fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn unused_name(dir: &Path) -> io::Result<PathBuf> {
+    let [a, b, c, d, e, f, g, h, ..] = OsFs.entropy()?;
+    Ok(dir.join(temp_names::name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
+}

@@ -1,0 +1,264 @@
+//! The file system of a node: the operating system's, with the data directory held by a descriptor.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::base::Base;
+use super::holders::Stays;
+use super::lock::{self, Request};
+use super::overlay::{Overlay, Shadow};
+use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
+use crate::fs::{Claim, File, Fs, LockError, Mapped};
+
+/// As [`OsFs`], but one directory is opened by the first call that finds it. From then on, every path that begins with its path
+/// leads into that directory, whatever is renamed, and wherever a symbolic link or the current directory points.
+#[derive(Clone)]
+pub struct OsDir {
+    path: Arc<Path>,
+    opened: Arc<OnceLock<Base>>,
+    lock_timeout: Option<Duration>,
+    /// Only for a read-only directory.
+    overlay: Option<Arc<Overlay>>,
+    stays: Arc<Mutex<Option<Stays>>>,
+}
+
+/// Where a path leads.
+struct Place<'a> {
+    base: &'a Base,
+    path: &'a Path,
+    overlay: Option<&'a Overlay>,
+}
+
+impl OsDir {
+    /// Holds the directory at `path`, which need not exist yet.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        let path = path.into().into();
+        Self { path, opened: Arc::default(), lock_timeout: None, overlay: None, stays: Arc::default() }
+    }
+
+    /// How long [`Claim::Write`] waits for another holder, instead of ten seconds.
+    #[must_use]
+    pub fn lock_timeout(self, timeout: Duration) -> Self {
+        Self { lock_timeout: Some(timeout), ..self }
+    }
+
+    /// Never creates or changes the directory: writes to it succeed, but stay in memory. Its lock is shared with other readers.
+    #[must_use]
+    pub fn read_only(self) -> Self {
+        Self { overlay: Some(Arc::default()), ..self }
+    }
+
+    /// While `stays` returns true, another claim of the directory in this process fails without waiting for the lock.
+    #[doc(hidden)]
+    pub fn stays_while(&self, stays: impl Fn() -> bool + Send + Sync + 'static) {
+        *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
+    }
+
+    fn base(&self) -> io::Result<&Base> {
+        match self.opened.get() {
+            Some(base) => Ok(base),
+            None => Base::of(&self.path).map(|base| self.opened.get_or_init(|| base)),
+        }
+    }
+
+    fn place<'a>(&'a self, path: &'a Path) -> io::Result<Place<'a>> {
+        let Ok(below) = path.strip_prefix(&self.path) else {
+            return Ok(Place { base: &Base::CURRENT, path, overlay: None });
+        };
+        let path = if below.as_os_str().is_empty() { Path::new(".") } else { below };
+        Ok(Place { base: self.base()?, path, overlay: self.overlay.as_deref() })
+    }
+
+    /// Creates the held directory, and makes its name durable.
+    fn create(&self) -> io::Result<()> {
+        match (self.opened.get(), &self.overlay) {
+            (_, Some(_)) => {}
+            (None, None) => Base::CURRENT.create_dir_all(&self.path)?,
+            (Some(_), None) => match Base::CURRENT.sync_parent(&self.path) {
+                // Whoever has moved it answers for its name.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                synced => synced?,
+            },
+        }
+        self.base().map(drop)
+    }
+}
+
+impl std::fmt::Debug for OsDir {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OsDir").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+impl Fs for OsDir {
+    type File = DirFile<OsFile>;
+    type Temp = DirFile<OsTemp>;
+    type Lock = OsLock;
+
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        if *dir == *self.path {
+            return self.create();
+        }
+        let Place { base, path, overlay } = self.place(dir)?;
+        overlay.map_or_else(|| base.create_dir_all(path), |_| Err(io::ErrorKind::ReadOnlyFilesystem.into()))
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let Place { base, path, overlay } = self.place(dir)?;
+        overlay.map_or_else(|| base.list(path), |overlay| overlay.list(base, path))
+    }
+
+    fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
+        let Place { base, path, overlay } = self.place(path)?;
+        Ok(DirFile(match overlay {
+            Some(overlay) => Kept::InMemory(overlay.open(base, path, writable)?),
+            None => Kept::OnDisk(base.open(path, writable)?),
+        }))
+    }
+
+    fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
+        let Place { base, path, overlay } = self.place(dir)?;
+        Ok(DirFile(match overlay {
+            Some(_) => Kept::InMemory(Shadow::default()),
+            None => Kept::OnDisk(base.temp(path)?),
+        }))
+    }
+
+    fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
+        let Place { base, path, overlay } = self.place(to)?;
+        Ok(DirFile(match (temp.0, overlay) {
+            (Kept::OnDisk(temp), None) => Kept::OnDisk(base.persist(temp, path)?),
+            (Kept::InMemory(temp), Some(overlay)) => {
+                overlay.persist(&temp, path);
+                Kept::InMemory(temp)
+            }
+            (Kept::OnDisk(_), Some(_)) | (Kept::InMemory(_), None) => {
+                return Err(io::ErrorKind::CrossesDevices.into());
+            }
+        }))
+    }
+
+    fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
+        match self.place(path)? {
+            Place { base, path, overlay: None } => Ok(DirFile(Kept::OnDisk(base.retire(path)?))),
+            Place { overlay: Some(_), .. } => Err(io::ErrorKind::Unsupported.into()),
+        }
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        let Place { base, path, overlay } = self.place(path)?;
+        overlay.map_or_else(|| base.remove(path), |overlay| overlay.remove(base, path))
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let (from, to) = (self.place(from)?, self.place(to)?);
+        match from.overlay.or(to.overlay) {
+            Some(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+            None => from.base.link(from.path, to.base, to.path),
+        }
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        let Place { base, path, overlay } = self.place(dir)?;
+        overlay.map_or_else(|| base.remove_dir(path), |_| Ok(()))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let Place { base, path, overlay } = self.place(dir)?;
+        overlay.map_or_else(|| base.sync_dir(path), |_| Ok(()))
+    }
+
+    fn lock(&self, path: &Path) -> Result<OsLock, LockError> {
+        match self.overlay {
+            Some(_) => Err(LockError::Io(io::ErrorKind::ReadOnlyFilesystem.into())),
+            None => OsFs.lock(path),
+        }
+    }
+
+    fn claim(&self, dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
+        let Place { base, path, overlay } = self.place(dir).map_err(LockError::Io)?;
+        let (mut request, stays) = (Request::new(claim, self.lock_timeout), self.stays.clone());
+        if claim == Claim::Write {
+            request.stays = Some(Arc::new(move || {
+                let stays = stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                stays.is_some_and(|stays| stays())
+            }));
+        }
+        lock::directory(base, dir, path, if overlay.is_some() { request.shared() } else { request })
+    }
+
+    fn fleeting(&self, dir: &Path) -> Option<String> {
+        let Place { base, path, .. } = self.place(dir).ok().filter(|place| place.overlay.is_none())?;
+        mounts::fleeting(&base.open_dir(path).ok()?)
+    }
+
+    fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        let Place { base, path, overlay } = self.place(dir)?;
+        overlay.map_or_else(|| base.available_space(path), |_| Ok(u64::MAX))
+    }
+
+    fn entropy(&self) -> io::Result<[u8; 16]> {
+        OsFs.entropy()
+    }
+}
+
+/// An open file of an [`OsDir`].
+#[derive(Debug)]
+pub struct DirFile<T>(Kept<T>);
+
+#[derive(Debug)]
+enum Kept<T> {
+    OnDisk(T),
+    InMemory(Shadow),
+}
+
+impl<T: File> DirFile<T> {
+    fn file(&self) -> &dyn File {
+        match &self.0 {
+            Kept::OnDisk(file) => file,
+            Kept::InMemory(file) => file,
+        }
+    }
+}
+
+impl<T: File> File for DirFile<T> {
+    fn len(&self) -> io::Result<u64> {
+        self.file().len()
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.file().read_at(buf, offset)
+    }
+
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
+        self.file().write_at(buf, offset)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file().sync_data()
+    }
+
+    fn map(&self) -> io::Result<Bytes> {
+        self.file().map()
+    }
+
+    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
+        match self.0 {
+            Kept::OnDisk(file) => file.mapped(),
+            Kept::InMemory(file) => file.mapped(),
+        }
+    }
+}
+
+/// A path that names the same file after a change of the current directory. It stays relative if the directories above the current
+/// one cannot be searched, as after `sudo -u`.
+#[doc(hidden)]
+pub fn anchored(path: &Path) -> PathBuf {
+    let is_reachable = || std::env::current_dir().is_ok_and(|current| current.exists());
+    let absolute = (path.is_relative() && is_reachable()).then(|| std::path::absolute(path).ok());
+    absolute.flatten().unwrap_or_else(|| path.into())
+}

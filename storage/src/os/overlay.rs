@@ -1,0 +1,195 @@
+//! The changes to a read-only directory, kept in memory. Recovery and the log run over them as over a disk, so a reader sees
+//! exactly the state that a writer would recover.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use super::base::{Base, parent};
+use super::{OsFile, map, sync};
+use crate::fs::{File, Mapped, read_exact_at};
+
+const PAGE: usize = 4096;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The files that differ from the disk's, by their paths below the directory. `None`: removed.
+#[derive(Debug, Default)]
+pub(super) struct Overlay(Mutex<BTreeMap<PathBuf, Option<Shadow>>>);
+
+impl Overlay {
+    pub(super) fn list(&self, base: &Base, dir: &Path) -> io::Result<Vec<String>> {
+        let mut names = base.list(dir)?;
+        for (path, file) in lock(&self.0).iter().filter(|(path, _)| parent(path) == dir) {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            names.retain(|other| *other != name);
+            names.extend(file.as_ref().map(|_| name.into_owned()));
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    pub(super) fn open(&self, base: &Base, path: &Path, writable: bool) -> io::Result<Shadow> {
+        let mut files = lock(&self.0);
+        if let Some(changed) = files.get(path) {
+            return Ok(changed.clone().ok_or(io::ErrorKind::NotFound)?);
+        }
+        let file = base.open(path, false)?;
+        let len = file.len()?;
+        let shadow =
+            Shadow(Arc::new(Mutex::new(Content { below: Some((file, len)), len, ..Content::default() })));
+        if writable {
+            files.insert(path.into(), Some(shadow.clone()));
+        }
+        Ok(shadow)
+    }
+
+    pub(super) fn persist(&self, temp: &Shadow, to: &Path) {
+        lock(&self.0).insert(to.into(), Some(temp.clone()));
+    }
+
+    pub(super) fn remove(&self, base: &Base, path: &Path) -> io::Result<()> {
+        self.open(base, path, false)?;
+        let mut files = lock(&self.0);
+        match base.open(path, false) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => files.remove(path),
+            Ok(_) | Err(_) => files.insert(path.into(), None),
+        };
+        Ok(())
+    }
+}
+
+/// A file whose writes stay in memory. Clones share the content.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Shadow(Arc<Mutex<Content>>);
+
+#[derive(Default)]
+struct Content {
+    /// The file on the disk, and its length.
+    below: Option<(OsFile, u64)>,
+    /// The pages that were written, by number. `None` is a page of zeros, as most of a new segment's are.
+    pages: BTreeMap<u64, Option<Box<[u8; PAGE]>>>,
+    len: u64,
+}
+
+/// Omits the pages, which may be megabytes.
+impl std::fmt::Debug for Content {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Content").field("len", &self.len).finish_non_exhaustive()
+    }
+}
+
+impl Content {
+    /// Fills `buf`, with zeros beyond the end.
+    fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        buf.fill(0);
+        if let Some((file, len)) = &self.below {
+            let there = len.saturating_sub(offset).min(buf.len() as u64) as usize;
+            read_exact_at(file, &mut buf[..there], offset)?;
+        }
+        let end = offset + buf.len() as u64;
+        for (number, page) in self.pages.range(offset / PAGE as u64..end.div_ceil(PAGE as u64)) {
+            let start = number * PAGE as u64;
+            let (from, to) = (start.max(offset), (start + PAGE as u64).min(end));
+            let page = page.as_deref().unwrap_or(&[0; PAGE]);
+            buf[(from - offset) as usize..(to - offset) as usize]
+                .copy_from_slice(&page[(from - start) as usize..(to - start) as usize]);
+        }
+        Ok(())
+    }
+
+    fn unchanged(&self) -> Option<&OsFile> {
+        self.below.as_ref().map(|(file, _)| file).filter(|_| self.pages.is_empty())
+    }
+}
+
+impl File for Shadow {
+    fn len(&self) -> io::Result<u64> {
+        Ok(lock(&self.0).len)
+    }
+
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        let content = lock(&self.0);
+        let length = content.len.saturating_sub(offset).min(buf.len() as u64) as usize;
+        content.read(&mut buf[..length], offset.min(content.len)).map(|()| length)
+    }
+
+    /// Writes up to the end of a page.
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
+        let (number, from) = (offset / PAGE as u64, (offset % PAGE as u64) as usize);
+        let (mut content, mut page, length) = (lock(&self.0), [0; PAGE], buf.len().min(PAGE - from));
+        if length < PAGE {
+            content.read(&mut page, number * PAGE as u64)?;
+        }
+        page[from..from + length].copy_from_slice(&buf[..length]);
+        content.pages.insert(number, (page != [0; PAGE]).then(|| Box::new(page)));
+        content.len = content.len.max(offset + length as u64);
+        Ok(length)
+    }
+
+    /// A killed writer leaves bytes that are not durable, and a reader must not show what a power cut can take back.
+    fn sync_data(&self) -> io::Result<()> {
+        let content = lock(&self.0);
+        let Some(OsFile(file)) = content.unchanged() else { return Ok(()) };
+        sync::data(file).or_else(|error| if sync::is_needless(file, &error) { Ok(()) } else { Err(error) })
+    }
+
+    fn map(&self) -> io::Result<Bytes> {
+        Mapped::read(self, 0, usize::MAX)
+    }
+
+    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
+        let unchanged = lock(&self.0).unchanged().map(|OsFile(file)| file.try_clone());
+        match unchanged {
+            Some(file) => map::map(file?),
+            None => Ok(Arc::new(self)),
+        }
+    }
+}
+
+impl Mapped for Shadow {
+    fn len(&self) -> usize {
+        usize::try_from(lock(&self.0).len).unwrap_or(usize::MAX)
+    }
+
+    fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
+        let mut bytes = vec![0; length.min(Mapped::len(self).saturating_sub(offset))];
+        read_exact_at(self, &mut bytes, offset as u64).map(|()| bytes.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::write_all_at;
+
+    #[test]
+    fn reads_see_every_write_and_the_disk_sees_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let on_disk: Vec<u8> = (0..10_000_u32).map(|at| (at % 251 + 1) as u8).collect();
+        std::fs::write(dir.path().join("file"), &on_disk).unwrap();
+        let (overlay, base, path) = (Overlay::default(), Base::of(dir.path()).unwrap(), Path::new("file"));
+        let (file, mut expected) = (overlay.open(&base, path, true).unwrap(), on_disk.clone());
+        for (offset, length, byte) in
+            [(5, 1, 9), (4_000, 5_000, 0), (4_095, 2, 7), (9_990, 20, 8), (20_000, 3, 6)]
+        {
+            write_all_at(&file, &vec![byte; length], offset as u64).unwrap();
+            expected.resize(expected.len().max(offset + length), 0);
+            expected[offset..offset + length].fill(byte);
+            let mapped = overlay.open(&base, path, false).unwrap().mapped().unwrap();
+            assert_eq!(file.map().unwrap(), expected);
+            assert_eq!(mapped.read(4_090, 5_000).unwrap(), expected[4_090..9_090]);
+        }
+        overlay.persist(&Shadow::default(), Path::new("new"));
+        overlay.remove(&base, path).unwrap();
+        assert_eq!(overlay.list(&base, Path::new(".")).unwrap(), ["new"]);
+        assert_eq!(overlay.remove(&base, path).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(base.list(Path::new(".")).unwrap(), ["file"]);
+        assert_eq!(std::fs::read(dir.path().join("file")).unwrap(), on_disk);
+    }
+}

@@ -1,0 +1,95 @@
+//! The names of temporary files: `tmp-`, a number in 16 hex digits, `-`, and a checksum of the number in 8. No other program's file
+//! has such a name by accident, so recovery deletes these by name.
+//!
+//! Releases up to 0.3.0 used `tmp-` and six letters or digits, which `tmp-report` has too. Their leftovers are deleted only if the
+//! content proves what they are.
+
+use std::path::Path;
+
+use crate::fs::{File, Fs, read_exact_at};
+use crate::segment::{self, HEADER_LEN, Header};
+use crate::snapshot;
+use crate::types::DiskId;
+
+const PREFIX: &str = "tmp-";
+
+pub(crate) fn name(number: u64) -> String {
+    format!("{PREFIX}{number:016x}-{:08x}", crc32fast::hash(format!("raftmap {number:016x}").as_bytes()))
+}
+
+fn is_temporary(found: &str) -> bool {
+    let number = found.strip_prefix(PREFIX).and_then(|rest| u64::from_str_radix(rest.get(..16)?, 16).ok());
+    number.is_some_and(|number| name(number) == found)
+}
+
+/// Whether the file is certainly a temporary file that was left in the data directory `dir`, whose id is `disk`.
+pub(crate) fn is_leftover(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> bool {
+    is_temporary(name) || is_of_earlier_release(fs, dir, name, disk) == Some(true)
+}
+
+/// Only large files are recognized: a purged segment, an unused one, and a snapshot without its end. A whole snapshot or a used
+/// segment may be somebody's copy.
+fn is_of_earlier_release(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Option<bool> {
+    let (random, purged) = name.strip_prefix(PREFIX)?.split_at_checked(6)?;
+    let is_purged = segment::parse_file_name(purged).is_some();
+    if !random.bytes().all(|byte| byte.is_ascii_alphanumeric()) || !is_purged && !purged.is_empty() {
+        return None;
+    }
+    let file = fs.open(&dir.join(name), false).ok()?;
+    let length = file.len().ok()?;
+    let mut head = vec![0; length.min(2 * HEADER_LEN) as usize];
+    read_exact_at(&file, &mut head, 0).ok()?;
+    if head.starts_with(&snapshot::MAGIC) {
+        let mut end = [0; snapshot::TRAILER_MAGIC.len()];
+        read_exact_at(&file, &mut end, length.saturating_sub(snapshot::TRAILER as u64)).ok()?;
+        return Some(end != snapshot::TRAILER_MAGIC);
+    }
+    let (header, frames) = head.split_at_checked(HEADER_LEN as usize)?;
+    Some(Header::decode(header).ok()?.disk == disk && (is_purged || frames.iter().all(|byte| *byte == 0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lsn::SegmentId;
+    use crate::model::ModelFs;
+
+    const DISK: DiskId = DiskId([1; 16]);
+
+    fn is_deleted(name: &str, content: &[u8]) -> bool {
+        let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
+        fs.create_dir_all(dir).unwrap();
+        fs.put(&dir.join(name), content.to_vec());
+        is_leftover(&fs, dir, name, DISK)
+    }
+
+    fn segment(disk: DiskId, frames: u8) -> Vec<u8> {
+        let mut bytes = Header { disk, id: SegmentId(2), salt: 3, capacity: 65_536 }.encode().to_vec();
+        bytes.resize(HEADER_LEN as usize, 0);
+        bytes.resize(65_536, frames);
+        bytes
+    }
+
+    #[test]
+    fn only_a_name_with_its_checksum_is_ours() {
+        assert_eq!(name(0xAB), "tmp-00000000000000ab-e15d21c1");
+        assert!(is_deleted(&name(0xAB), b""));
+        for other in ["tmp-", "tmp-report", "tmp-00000000000000ab-00000000", &format!("{}.bak", name(0xAB))] {
+            assert!(!is_deleted(other, b"") && !is_deleted(other, b"text"), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_leftover_of_an_earlier_release_is_known_by_its_content() {
+        let purged = "tmp-sdcLIOseg-0000000000000006.wal";
+        assert!(is_deleted(purged, &segment(DISK, 7)) && is_deleted("tmp-sdcLIO", &segment(DISK, 0)));
+        assert!(!is_deleted(purged, &segment(DiskId([2; 16]), 7)) && !is_deleted(purged, b"text"));
+        assert!(
+            !is_deleted("tmp-backup", &segment(DISK, 7)) && !is_deleted("tmp-backups", &segment(DISK, 0))
+        );
+
+        let unfinished = [&snapshot::MAGIC[..], &[7; 500]].concat();
+        let whole = [&unfinished[..], &snapshot::TRAILER_MAGIC, &[7; 56]].concat();
+        assert!(is_deleted("tmp-sdcLIO", &unfinished) && !is_deleted("tmp-backup", &whole));
+    }
+}

@@ -1,0 +1,127 @@
+//! A read-only open: it reads everything, changes nothing, and refuses every write.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use raftmap::errors::StartError;
+use raftmap::storage::OpenError;
+use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction};
+use support::finishes;
+
+use crate::directory::tree;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn reading() -> OpenOptions {
+    OpenOptions::new().read_only()
+}
+
+/// A map with a snapshot and a log, as a kill leaves it.
+async fn killed(dir: &Path) {
+    let node = Node::open_with(dir, OpenOptions::new().max_raft_state(1 << 20)).await.unwrap();
+    for number in 0..40 {
+        node.put(format!("key/{}", number % 4), vec![number; 100_000]).await.unwrap();
+    }
+    node.put_for("lease", "held", HOUR).await.unwrap();
+    node.crash();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_read_works_and_nothing_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    killed(dir.path()).await;
+    fs::remove_file(dir.path().join("LOCK")).unwrap();
+    // A writer would delete it.
+    fs::write(dir.path().join("snap-0000000000000001-0000000000000001.snap"), "obsolete").unwrap();
+    let set_modes = |file, folder| {
+        for path in tree(dir.path()).into_keys() {
+            fs::set_permissions(&path, fs::Permissions::from_mode(if path.is_dir() { folder } else { file }))
+                .unwrap();
+        }
+    };
+    set_modes(0o400, 0o500);
+    let before = tree(dir.path());
+
+    let map = Node::open_with(dir.path(), reading()).await.unwrap();
+    assert_eq!((map.len().await.unwrap(), map.get("key/3").await.unwrap().unwrap().value[0]), (5, 39));
+    assert_eq!(map.get_many(["lease", "none"]).await.unwrap().1.iter().flatten().count(), 1);
+    assert!(map.snapshot().await.unwrap().get("key/0").await.unwrap().is_some());
+    assert!(map.transact(|t| async move { t.get("lease").await }).await.unwrap().is_some());
+    map.apply(Transaction::new().when(Condition::present("lease"))).await.unwrap();
+    map.digest().await.unwrap();
+    map.shutdown().await.unwrap();
+
+    assert!(tree(dir.path()) == before);
+    set_modes(0o600, 0o700);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_write_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    killed(dir.path()).await;
+    let map = Node::open_with(dir.path(), reading()).await.unwrap();
+    // With a session, concurrent puts would take the way of write batches.
+    map.apply(Transaction::new().when(Condition::present("lease"))).await.unwrap();
+    let writes = async {
+        let (first, second) = tokio::join!(map.put("a", "b"), map.put("c", "d"));
+        [
+            first.err(),
+            second.err(),
+            map.within("key/").delete("0").await.err(),
+            map.resolving(HOUR).append("key/0", "more").await.err(),
+            map.add("count", 1).await.err(),
+            map.put_for("a", "b", HOUR).await.err(),
+            map.delete_all(Keys::prefix("key/")).await.err(),
+            map.transact(|t| async move {
+                t.put("a", "b");
+                Ok::<_, Error>(())
+            })
+            .await
+            .err(),
+            async { map.lease(HOUR).await?.lock("lock").await }.await.err(),
+        ]
+    };
+    for (number, refused) in finishes(writes).await.into_iter().enumerate() {
+        assert!(matches!(refused, Some(Error::ReadOnly)), "write {number}: {refused:?}");
+    }
+    let refused = map.put_many((0..100).map(|number| (format!("many/{number}"), "v"))).await.unwrap_err();
+    assert!(format!("{refused:?}").contains("ReadOnly"), "{refused:?}");
+    let refused = map.set_quota(Some(1 << 30)).await.unwrap_err();
+    assert!(format!("{refused:?}").contains("ReadOnly"), "{refused:?}");
+    assert_eq!(map.len().await.unwrap(), 5);
+}
+
+#[test]
+fn no_map_is_created() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = tree(dir.path());
+    for path in [dir.path(), &dir.path().join("absent/map")] {
+        let refused = Map::open_with(path, reading()).err();
+        assert!(matches!(refused, Some(StartError::NoMap { .. })), "{refused:?}");
+    }
+    assert!(tree(dir.path()) == before);
+}
+
+#[test]
+fn readers_share_a_directory_and_a_writer_does_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let is_in_use = |options: OpenOptions| {
+        let opened = Map::open_with(dir.path(), options.lock_timeout(Duration::ZERO));
+        matches!(opened, Err(StartError::Storage(OpenError::InUse { .. })))
+    };
+    let writer = Map::open(dir.path()).unwrap();
+    writer.put("color", "green").unwrap();
+    assert!(is_in_use(reading()));
+    writer.close().unwrap();
+
+    let readers = [(); 2].map(|()| Map::open_with(dir.path(), reading()).unwrap());
+    for reader in readers {
+        assert!(is_in_use(OpenOptions::new()));
+        assert_eq!(reader.get("color").unwrap().unwrap().value, "green");
+        reader.close().unwrap();
+    }
+    assert!(!is_in_use(OpenOptions::new()));
+}
