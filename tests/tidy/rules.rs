@@ -356,6 +356,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/cli/terminal/stderr.rs",
         ],
     ),
+    (&["sysctl"], &["src/node/start/memory.rs"]),
     (&["imbl"], &["src/kv", "src/clerk/watch/cursor.rs"]),
     (&["smallvec"], &["src/kv", "src/clerk"]),
     (&["forkguard"], &["src/clerk/fork.rs"]),

@@ -12,6 +12,8 @@ const QUEUE_SHARE: u64 = 32;
 /// The usable memory in bytes, at most `given`. `None`: no limit is known.
 pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
     let resources = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
+    #[cfg(target_os = "macos")]
+    let given = given.into_iter().chain(ram_of_macos());
     resources
         .into_iter()
         .flatten()
@@ -24,6 +26,12 @@ pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
 pub(in crate::node) fn queue_bytes(usual: usize, memory: Option<u64>) -> usize {
     let share = memory.and_then(|memory| usize::try_from(memory / QUEUE_SHARE).ok());
     share.map_or(usual, |share| usual.min(share.max(2 * REQUEST_MAX)))
+}
+
+#[cfg(target_os = "macos")]
+fn ram_of_macos() -> Option<u64> {
+    use sysctl::Sysctl;
+    sysctl::Ctl::new("hw.memsize").ok()?.value_string().ok()?.parse().ok()
 }
 
 /// The smallest limit in Linux's `/proc` and cgroup files.

@@ -3,6 +3,8 @@
 //! Touching a mapped page that is unreadable, or beyond the end of a truncated file, raises SIGBUS and kills the application. So
 //! each range is first populated, which returns an error instead, and then copied at once. No slice of the map is returned,
 //! because its holder might touch it much later.
+//!
+//! Only Linux can populate a range. Other systems use positioned reads.
 #![allow(unsafe_code)] // mmap cannot be had without it; the argument stands beside the call
 
 use std::fs::File;
@@ -11,11 +13,18 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+#[cfg(target_os = "linux")]
 use memmap2::{Advice, Mmap};
 
 use crate::fs::Mapped;
 
+#[cfg(not(target_os = "linux"))]
+pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
+    Ok(Arc::new(Positioned::new(file)?))
+}
+
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
+#[cfg(target_os = "linux")]
 pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
@@ -30,8 +39,10 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
 }
 
 /// A map of which only a range that was just populated may be touched.
+#[cfg(target_os = "linux")]
 struct Populated(Mmap);
 
+#[cfg(target_os = "linux")]
 impl Mapped for Populated {
     fn len(&self) -> usize {
         self.0.len()
