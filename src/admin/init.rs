@@ -11,6 +11,7 @@ use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
 use crate::wire::client::{Answer, Ask};
 use crate::wire::cluster::{ClusterUuid, Init};
+use crate::wire::members::Members;
 use crate::wire::members::{Address, MEMBERS_MAX};
 
 /// How long a node may take to respond to one request.
@@ -162,7 +163,12 @@ impl Run<'_> {
                     (true, format!("waiting for cluster {cluster_id} to have a quorum"));
                 let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
                     .with_deadline(REQUEST_TIMEOUT);
-                return Ok(clerk.read_index().await.ok().map(|_| cluster_id));
+                let is_read = clerk.read_index().await.is_ok();
+                // During the joint consensus that promotes the others, the cluster still depends on its first member.
+                let depends_on_one =
+                    |found: Members| found.voters() == 1 && members.len() > 1 && self.created;
+                let serves = is_read && clerk.members().await.is_ok_and(|found| !depends_on_one(found));
+                return Ok(serves.then_some(cluster_id));
             }
             Step::AwaitCluster(what) => {
                 (self.has_begun, self.waits_for) = (true, format!("waiting for {what}"))

@@ -111,7 +111,12 @@ impl Clerk {
     /// Commits the renewal of TTLs, ahead of this client's other writes. An unknown outcome is not resolved: the next renewal
     /// replaces it.
     pub(super) async fn renew(&self, transaction: Transaction) -> Result<Transacted> {
-        self.resolving(Duration::ZERO).commit_by(Machine::renew, transaction).await
+        self.resolving(Duration::ZERO).commit_by(Machine::renew, self.of_lease(transaction)).await
+    }
+
+    /// Marks a transaction that sets the TTLs of a lease or a registration: the next run of a private map removes those keys.
+    pub(super) fn of_lease(&self, transaction: Transaction) -> Transaction {
+        if self.is_private() { transaction.of_lease() } else { transaction }
     }
 
     async fn commit_by(

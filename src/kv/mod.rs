@@ -9,6 +9,7 @@
 mod batch;
 mod cached_reply;
 mod command;
+mod leftovers;
 mod limits;
 mod machine;
 mod overlay;
@@ -29,6 +30,7 @@ pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
     SessionId, Write,
 };
+pub use self::leftovers::Leased;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
 pub use self::machine::StateMachine;
 pub use self::prefix::Prefixed;

@@ -89,6 +89,9 @@ impl Pairs {
         }
         for (key, end) in ends {
             self.let_live(&key, end);
+            if end.is_some() && transaction.is_of_lease() {
+                self.ttls.lease(&key);
+            }
         }
         Ok(Transacted::Done { version, number })
     }

@@ -12,6 +12,7 @@ use super::log::evicted::ReadJob;
 use super::membership::files::{NotStored, StateFile};
 use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
 use super::monitor::ClusterView;
+use super::replica::Anchor;
 use super::stop::StopReason;
 use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::membership::configuration::Configuration;
@@ -194,7 +195,7 @@ pub enum Timed {
 }
 
 /// The replica's side effects. No method may block, except [`submit_at_once`](Self::submit_at_once), and [`store`](Self::store)
-/// for the few files that it makes durable.
+/// and [`store_anchor`](Self::store_anchor) for the few files that they make durable.
 pub trait Host {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
@@ -236,6 +237,17 @@ pub trait Host {
     /// A file that must be durable on return was not written.
     fn store(&mut self, _file: StateFile) -> Result<(), NotStored> {
         Ok(())
+    }
+    /// Makes the relation of log time to the wall clock durable. `false`: the disk is full.
+    ///
+    /// # Errors
+    /// The disk has failed.
+    fn store_anchor(&mut self, _anchor: Anchor) -> Result<bool, StopReason> {
+        Ok(true)
+    }
+    /// Milliseconds since 1970. Read only by a private map whose TTLs run by the wall clock.
+    fn wall_clock_ms(&self) -> Option<u64> {
+        None
     }
     /// Deletes the files that a repair has quarantined.
     fn delete_quarantine(&mut self) {}

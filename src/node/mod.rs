@@ -330,8 +330,9 @@ impl Node {
         self.stop_reason().await.map(Fault::from)
     }
 
-    /// Stops gracefully: a leader first transfers leadership, for half a second at most. Then the node responds to all pending
-    /// requests, syncs the log's last witness, and unlocks the data directory.
+    /// Stops gracefully: a membership change is finished first, for two seconds at most, and a leader transfers leadership, for
+    /// half a second at most. Then the node responds to all pending requests, syncs the log's last witness, and unlocks the data
+    /// directory.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

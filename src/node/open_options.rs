@@ -17,6 +17,7 @@ use super::NodeOptions;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct OpenOptions {
+    pub(super) wall_clock_ttls: bool,
     pub(super) memory: Option<u64>,
     pub(super) max_raft_state: Option<u64>,
     pub(super) lock_timeout: Option<Duration>,
@@ -27,6 +28,30 @@ impl OpenOptions {
     /// The options of [`Node::open`](crate::Node::open).
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Lets TTLs run by the wall clock, and so also while the map is closed or the machine is suspended. Keys that have expired
+    /// meanwhile are gone when the open returns, unless the disk is full. By default TTLs stand still during that time.
+    ///
+    /// The time between two runs counts only if both have this option. Setting the clock forward ages all keys. Setting it back
+    /// adds nothing to a TTL.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// use raftmap::{OpenOptions, blocking::Map};
+    /// use std::time::Duration;
+    ///
+    /// let open = || Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls());
+    /// let cache = open()?;
+    /// cache.put_for("token", "abc", Duration::from_millis(300))?;
+    /// cache.close()?;
+    /// std::thread::sleep(Duration::from_millis(400));
+    /// assert!(open()?.get("token")?.is_none());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn wall_clock_ttls(self) -> Self {
+        Self { wall_clock_ttls: true, ..self }
     }
 
     /// The bytes of memory that the map may use, as [`NodeOptions::memory`](crate::NodeOptions::memory).

@@ -3,13 +3,16 @@
 //! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
 mod apply;
+mod earlier_runs;
 mod expiry;
+mod leaving;
 mod log_growth;
 mod members;
 mod no_lead;
 mod parked;
 mod payloads;
 pub mod pending;
+mod private_time;
 mod quota;
 mod reads;
 mod requests;
@@ -30,12 +33,16 @@ use std::time::Duration;
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
+use self::earlier_runs::Cleanup;
 use self::expiry::Expiry;
+use self::leaving::Leaving;
 pub use self::log_growth::LogGrowth;
 use self::members::MemberRequests;
 use self::no_lead::NoLead;
 use self::payloads::Payloads;
 use self::pending::Waiting;
+use self::private_time::PrivateTime;
+pub use self::private_time::{Anchor, WallClock};
 use self::quota::Accounting;
 pub use self::quota::automatic_quota;
 use self::rounds::{Queued, Rounds};
@@ -86,6 +93,10 @@ pub struct Replica {
     evicted: Evicted,
     config: ReplicaConfig,
     expiry: Expiry,
+    /// `Some` in a private map.
+    private_time: Option<PrivateTime>,
+    /// `Some` while a private map removes what earlier runs have left.
+    cleanup: Option<Cleanup>,
     no_lead: NoLead,
     rounds: Rounds,
     payloads: Payloads,
@@ -110,8 +121,8 @@ pub struct Replica {
     found: Index,
     /// The latest term in which this node has proposed the cluster id.
     proposed_id_in: Term,
-    /// The node is asked to stop, and waits this many more ticks for another leader.
-    leaving: Option<u32>,
+    /// The node is asked to stop.
+    leaving: Option<Leaving>,
     /// Members that lost acknowledged entries: how many since the start, and the latest.
     regressions: (u64, Option<Regression>),
 }
@@ -144,9 +155,6 @@ pub enum Advanced {
     /// Work is left. Process new inputs and ticks first, because other members wait to hear from this node, then call again.
     Partly,
 }
-
-/// Maximum ticks that a stopping leader waits for its successor: a supervisor may give the node no more than a second.
-const LEAVE_TICKS: u32 = 50;
 
 /// The limits of a small batch: entries, and bytes per entry.
 const SMALL_ENTRIES: usize = 2;
@@ -181,6 +189,8 @@ impl Replica {
             waiting: Waiting::new(config.waiting_max),
             config,
             expiry,
+            private_time: None,
+            cleanup: None,
             snapshot: SnapshotState::new(latest),
             arrived: Vec::new(),
             disk: DiskStats { free_bytes: u64::MAX, ..DiskStats::default() },
@@ -231,8 +241,8 @@ impl Replica {
             Input::Failed(fault) => self.fault = Some(fault),
             Input::Leave => {
                 self.begin_round(now, host);
-                self.write_log_time(now);
-                self.leaving = Some(if self.raft.transfer_leadership() { LEAVE_TICKS } else { 0 });
+                self.leaving = Some(Leaving::BEGUN);
+                self.hand_over(now);
             }
             Input::Stop => {
                 self.membership.stop(&self.raft, host);
@@ -252,6 +262,7 @@ impl Replica {
     /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
     pub fn advance(&mut self, now: Duration, host: &mut impl Host) -> Result<Advanced, StopReason> {
         self.check_fault()?;
+        self.hand_over(now);
         self.answer_members(host);
         self.start_read_round(host);
         // A node that does not lead has no pending writes, and so refuses new ones at once.
@@ -272,10 +283,11 @@ impl Replica {
                 return Ok(Advanced::Partly);
             }
         }
+        let has_cleaned = self.clean_up(now, host);
         self.discard_late(host);
         self.maybe_snapshot(host);
         self.answer_reads(now, host);
-        let has_more = self.waiting.has_readable() || self.watches.has_woken();
+        let has_more = has_cleaned || self.waiting.has_readable() || self.watches.has_woken();
         Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
     }
 
@@ -420,7 +432,8 @@ impl Replica {
         self.give_up_lead(now);
         self.snapshot.tick();
         self.expiry.tick();
-        self.leaving = self.leaving.map(|ticks| ticks.saturating_sub(1));
+        self.leaving = self.leaving.map(Leaving::tick);
+        self.follow_clocks(now, host);
         self.expire(now);
     }
 
@@ -482,15 +495,6 @@ impl Replica {
         } else {
             1
         }
-    }
-
-    /// Whether this node was asked to stop and need not wait: another node leads, or the leadership transfer has failed.
-    pub fn may_leave(&self) -> bool {
-        let succeeded = match self.soft.role {
-            RoleKind::Leader => !self.raft.is_transferring_leadership(),
-            RoleKind::Follower | RoleKind::PreCandidate | RoleKind::Candidate => self.soft.leader.is_some(),
-        };
-        self.leaving.is_some_and(|ticks| ticks == 0 || succeeded)
     }
 
     /// How many requests and snapshots this replica holds. None is held forever.

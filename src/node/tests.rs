@@ -13,7 +13,10 @@ use raftmap_storage::types::{
 
 use super::membership::PeerEvent;
 use super::membership::tests::Plan;
-use super::replica::{Advanced, ClientId, Durable, Host, Input, Job, LogGrowth, Replica, ReplicaConfig};
+use super::replica::{
+    Advanced, Anchor, ClientId, Durable, Host, Input, Job, LogGrowth, Replica, ReplicaConfig,
+};
+use super::stop::StopReason;
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
@@ -30,7 +33,9 @@ mod disks;
 mod ends;
 mod following;
 mod found;
+mod leaving;
 mod members;
+mod private;
 mod quota;
 mod rounds;
 mod snapshots;
@@ -59,6 +64,9 @@ struct Tray {
     memory: Option<u64>,
     /// Notes that have not arrived yet.
     notes: Vec<(NodeId, Note)>,
+    wall_ms: Option<u64>,
+    /// Each anchor that was stored.
+    anchors: Vec<Anchor>,
 }
 
 impl Host for Tray {
@@ -90,6 +98,15 @@ impl Host for Tray {
 
     fn note(&mut self, to: NodeId, note: Note) {
         self.notes.push((to, note));
+    }
+
+    fn wall_clock_ms(&self) -> Option<u64> {
+        self.wall_ms
+    }
+
+    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason> {
+        self.anchors.push(anchor);
+        Ok(true)
     }
 
     fn reconnect(&mut self) {

@@ -164,6 +164,14 @@ impl Raft {
         self.core.cluster_id = id;
     }
 
+    /// Lets a sole member raise the cluster version up to `version` at once, because no way back to an older release is kept.
+    pub fn skip_probation(&mut self, version: Version) {
+        let core = &mut self.core;
+        if core.configuration().named().count() == 1 {
+            core.bootstrapped_with = core.bootstrapped_with.max(version.min(core.config.max_protocol));
+        }
+    }
+
     /// Defers all promotions until these members can be promoted together, in one change. An empty list lifts the restriction.
     pub fn set_initial_voters(&mut self, voters: Vec<Incarnation>) {
         self.core.initial_voters = voters;

@@ -102,6 +102,23 @@ impl Raft {
         unled || self.core.hangs_reading()
     }
 
+    /// Whether a membership change is in progress, as far as this node knows, and may still need it.
+    pub fn is_changing_members(&self) -> bool {
+        let (index, configuration) = self.core.configurations.newest();
+        let is_uncommitted = index > self.core.committed && configuration.named().count() > 1;
+        match &self.role {
+            Role::Leader(leader) => is_uncommitted || leader.has_change_due(&self.core),
+            // A restarted node does not know what is committed until it has a leader.
+            Role::Follower(follower) => {
+                !follower.timed_out
+                    && (configuration.is_joint() || is_uncommitted && follower.leader.is_some())
+            }
+            // A leader that is being removed transfers leadership in the midst of the change.
+            Role::Candidate(_) => configuration.is_joint(),
+            Role::PreCandidate(_) => false,
+        }
+    }
+
     /// Whether this node is one of the followers that the quorum can spare. Those are the voters with the lowest ids.
     pub fn may_fall_silent(&self) -> bool {
         let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };

@@ -94,7 +94,7 @@ pub enum MemberRole {
     Voter,
     /// Replicates the log, and has no vote.
     Learner,
-    /// Is promoted to voter once it has caught up.
+    /// Is promoted to voter once it has caught up. It keeps this role until that change is complete.
     Joining,
     /// Votes until the membership change in progress completes.
     Leaving,
@@ -110,7 +110,7 @@ impl Members {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The number of voters, not counting those that are leaving.
+    /// The number of voters. During a membership change, that counts only those who vote both before and after it.
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| member.role == MemberRole::Voter).count()
     }

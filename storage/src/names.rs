@@ -3,16 +3,20 @@
 
 use crate::{boots, forgot, node_file, segment, snapshot};
 
+/// How the log time of a private map relates to the wall clock.
+pub const CLOCK: &str = "CLOCK";
 /// The cluster id.
 pub const CLUSTER: &str = "CLUSTER";
 /// The last entry that the node knew to be committed.
 pub const COMMIT: &str = "COMMIT";
 /// Why the node must not start.
 pub const FENCED: &str = "FENCED";
+/// The keys in the snapshot that belong to leases of a private map.
+pub const LEASES: &str = "LEASES";
 /// The data directories of the node's peers.
 pub const PEERS: &str = "PEERS";
 
-pub(crate) const ALL: [&str; 4] = [CLUSTER, COMMIT, FENCED, PEERS];
+pub(crate) const ALL: [&str; 6] = [CLOCK, CLUSTER, COMMIT, FENCED, LEASES, PEERS];
 /// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
 pub(crate) const OF_LOG: [&str; 3] = [node_file::NAME, boots::FILE_NAME, forgot::NAME];
 

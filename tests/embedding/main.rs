@@ -10,7 +10,9 @@
 )]
 
 mod child;
+mod crashes;
 mod directory;
 mod lock;
 mod options;
 mod read_only;
+mod runs;

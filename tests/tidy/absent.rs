@@ -47,11 +47,14 @@ fn named(source: &Source, line: usize, what: &str) -> String {
 /// its tests included.
 const DATES: &[&str] = &["SystemTime", "UNIX_EPOCH", "modified"];
 const DATELESS: &[&str] = &["src/", "storage/src/", "net/src/"];
-/// Clients of Redis may name a date. It becomes a length of time before anything is written.
-const NAMES_DATES: &str = "src/redis/expiry.rs";
+/// Clients of Redis may name a date. It becomes a length of time before anything is written. A private map may ask for
+/// TTLs that run by the wall clock.
+const NAMES_DATES: &[&str] = &["src/redis/expiry.rs", "src/node/io/private_files.rs"];
 
 pub(crate) fn dates(source: &Source) -> Vec<String> {
-    if source.path == NAMES_DATES || !DATELESS.iter().any(|place| source.path.starts_with(place)) {
+    if NAMES_DATES.contains(&source.path.as_str())
+        || !DATELESS.iter().any(|place| source.path.starts_with(place))
+    {
         return Vec::new();
     }
     let code = source.tokens.iter().filter(|token| !token.literal && DATES.contains(&token.text.as_str()));

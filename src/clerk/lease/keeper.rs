@@ -224,7 +224,7 @@ impl Keeper {
         let sent = clock::now();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
-            match clerk.commit(insert.clone()).await {
+            match clerk.commit(clerk.of_lease(insert.clone())).await {
                 // If no server responds at all, the key expires.
                 Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
                 Err(error) if self.clerk.outlives(&error) => {}

@@ -59,8 +59,9 @@ impl Clerk {
         let ((stored, storing), (kept, dropped)) = (oneshot::channel(), oneshot::channel());
         // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
         let task = tokio::spawn(async move {
-            let version = match clerk.put_for(&key, &value, ttl).await {
-                Ok(version) => version,
+            let put = clerk.of_lease(Transaction::new().put_for(&key, &value, ttl));
+            let version = match clerk.done(put).await {
+                Ok((version, _)) => version,
                 Err(error) => return stored.send(Err(error)).or(Ok(())),
             };
             let _cancelled = stored.send(Ok(()));

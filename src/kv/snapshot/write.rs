@@ -34,6 +34,11 @@ impl Image {
         self.machine.applied()
     }
 
+    /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
+    pub(crate) fn leased(&self) -> impl Iterator<Item = crate::kv::Leased> {
+        self.machine.leased()
+    }
+
     /// The content of a snapshot, for [`Restore`](crate::kv::Restore): never empty, in lazily built chunks of at most 64 KiB plus
     /// one record. Equal states give equal chunks.
     pub fn chunks(&self) -> Chunks {

@@ -10,7 +10,7 @@ use crate::kv::command::{LogTime, Request};
 /// removals of all of them.
 pub(in crate::kv) const EXPIRED_PER_ENTRY: usize = 1;
 /// The maximum number of expired pairs that a tick removes.
-const EXPIRED_PER_TICK: usize = 1_024;
+pub(in crate::kv) const EXPIRED_PER_TICK: usize = 1_024;
 
 /// The maximum number of expired keys that an entry removes: more than it can give a TTL, so expiry keeps up with any load.
 pub(in crate::kv) fn ended_by(request: &Request) -> usize {
@@ -28,6 +28,8 @@ pub(in crate::kv) struct Ttls {
     queue: OrdSet<(LogTime, Key)>,
     /// Bytes of the keys in `ends`.
     pub(in crate::kv) key_bytes: u64,
+    /// The keys in `ends` that are [leased](crate::kv::leftovers). No replicated state.
+    pub(in crate::kv) leased: OrdSet<Key>,
 }
 
 impl Ttls {
@@ -41,11 +43,22 @@ impl Ttls {
         self.queue.get_min()
     }
 
+    /// The keys that have expired by `now`.
+    pub(in crate::kv) fn ended(&self, now: LogTime) -> impl Iterator<Item = &Key> {
+        self.queue.iter().take_while(move |(end, _)| *end <= now).map(|(_, key)| key)
+    }
+
+    /// Counts a key that has a TTL as leased, until its TTL is set again.
+    pub(in crate::kv) fn lease(&mut self, key: &[u8]) {
+        self.leased.insert(Key::copy(key));
+    }
+
     /// Sets the expiry time of `key`; `None` removes its TTL.
     pub(in crate::kv) fn set(&mut self, key: &[u8], end: Option<LogTime>) {
         if let Some(before) = self.ends.remove(key) {
             self.queue.remove(&(before, Key::copy(key)));
             self.key_bytes -= key.len() as u64;
+            self.leased.remove(key);
         }
         if let Some(end) = end {
             self.ends.insert(Key::copy(key), end);

@@ -16,10 +16,11 @@ use crate::node::membership::files::{NotStored, StateFile};
 use crate::node::membership::revocation;
 use crate::node::membership::{Admission, Question};
 use crate::node::monitor::ClusterView;
-use crate::node::replica::{ClientId, Host, Job, Timed};
+use crate::node::replica::{Anchor, ClientId, Host, Job, Timed};
 use crate::node::shared::{Shared, lock};
 use crate::node::snapshot::jobs::JobSender;
 use crate::node::snapshot::receive::{Gauge, Progress};
+use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
@@ -88,6 +89,14 @@ impl<F: Fs> Host for LiveHost<F> {
             StateFile::Commit { .. } | StateFile::Peers(_) => self.jobs.store(file),
         }
         Ok(())
+    }
+
+    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason> {
+        self.files.store_anchor(anchor).map_err(StopReason::Storage)
+    }
+
+    fn wall_clock_ms(&self) -> Option<u64> {
+        Some(super::private_files::wall_clock_ms())
     }
 
     fn delete_quarantine(&mut self) {

@@ -8,6 +8,7 @@ pub(super) mod leader_client;
 pub(super) mod local;
 pub mod peers;
 mod permissions;
+mod private_files;
 pub(super) mod reachability;
 pub(super) mod renewal;
 pub(super) mod runtime;

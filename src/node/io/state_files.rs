@@ -68,13 +68,54 @@ impl<F: Fs> StateFiles<F> {
             // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
             StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers(peers))),
         };
-        match written {
-            Err(error) if !is_no_space(&error) => {
-                tracing::warn!(dir = %self.dir.display(), %error, "{name} was not written");
-            }
-            Ok(()) | Err(_) => {}
-        }
+        self.warn_unless_written(name, written);
         Ok(())
+    }
+
+    fn warn_unless_written(&self, name: &str, written: io::Result<()>) {
+        if let Some(error) = written.err().filter(|error| !is_no_space(error)) {
+            tracing::warn!(dir = %self.dir.display(), %error, "{name} was not written");
+        }
+    }
+
+    pub(super) fn disk(&self) -> DiskId {
+        self.disk
+    }
+
+    /// The content of a file that the node can do without, if it is intact and of this data directory.
+    pub(super) fn decoded<T>(
+        &self,
+        name: &str,
+        bytes_max: usize,
+        decode: impl FnOnce(&[u8]) -> Option<(DiskId, T)>,
+    ) -> Option<T> {
+        let bytes = read_up_to(&self.fs, &self.dir, name, bytes_max).transpose()?;
+        let Some((disk, content)) = bytes.ok().and_then(|bytes| decode(&bytes)) else {
+            tracing::warn!(dir = %self.dir.display(), "{name} cannot be read: some keys with a TTL live longer");
+            return None;
+        };
+        (disk == self.disk).then_some(content)
+    }
+
+    /// Replaces a file that the node can do without, and does not sync the directory.
+    pub(super) fn replace_or_warn(&self, name: &str, bytes: &[u8]) {
+        self.warn_unless_written(name, self.replace(name, bytes));
+    }
+
+    /// Writes a file of a fixed length. If it exists, that takes one sync and no space.
+    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), NotStored> {
+        let Ok(file) = self.fs.open(&self.dir.join(name), true) else {
+            return self.replace_durably(name, bytes);
+        };
+        match self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data())
+        {
+            Err(error) if is_no_space(&error) => Err(NotStored::NoSpace),
+            written => written.map_err(|error| self.not_written(name, &error)),
+        }
+    }
+
+    fn not_written(&self, name: &str, error: &io::Error) -> NotStored {
+        NotStored::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
     }
 
     /// Records why this data directory has lost state, so that the next start treats it as damaged.
@@ -92,8 +133,7 @@ impl<F: Fs> StateFiles<F> {
     }
 
     fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), NotStored> {
-        let failed =
-            |error| NotStored::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()));
+        let failed = |error| self.not_written(name, &error);
         match self.replace(name, bytes) {
             Err(error) if is_no_space(&error) => Err(NotStored::NoSpace),
             replaced => replaced.and_then(|()| self.fs.sync_dir(&self.dir)).map_err(failed),
@@ -134,11 +174,15 @@ pub fn fenced(fs: &impl Fs, dir: &Path) -> io::Result<Option<String>> {
 
 /// The content of a file, if it exists. A file that is truncated at the size limit fails its checksum.
 fn read(fs: &impl Fs, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
+    read_up_to(fs, dir, name, FILE_BYTES_MAX)
+}
+
+fn read_up_to(fs: &impl Fs, dir: &Path, name: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
     let file = match fs.open(&dir.join(name), false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
-    let mut bytes = vec![0; file.len()?.min(FILE_BYTES_MAX as u64) as usize];
+    let mut bytes = vec![0; file.len()?.min(bytes_max as u64) as usize];
     read_exact_at(&file, &mut bytes, 0)?;
     Ok(Some(bytes))
 }

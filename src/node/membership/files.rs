@@ -161,25 +161,25 @@ pub fn decode_peers(bytes: &[u8]) -> Option<PeerStarts> {
 }
 
 /// The bytes, followed by their BLAKE3.
-fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
+pub(in crate::node) fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
     let hash = blake3::hash(&bytes);
     bytes.extend(hash.as_bytes());
     bytes
 }
 
 /// The bytes between the magic and the hash, if both are valid.
-fn unsealed<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
+pub(in crate::node) fn unsealed<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
     let (content, hash) = bytes.split_last_chunk::<{ blake3::OUT_LEN }>()?;
     content.strip_prefix(magic).filter(|_| blake3::hash(content) == *hash)
 }
 
 #[cfg(test)]
-mod tests {
+pub(in crate::node) mod tests {
     use super::*;
     use crate::raft::Incarnation;
     use crate::wire::cluster::InitialMember;
 
-    const DISK: DiskId = DiskId([0xD1; 16]);
+    pub(in crate::node) const DISK: DiskId = DiskId([0xD1; 16]);
     const MARK: CommitMark = CommitMark {
         position: Position { index: raftmap_storage::types::Index(9), term: raftmap_storage::types::Term(3) },
         checksum: 0x0A0B_0C0D,
@@ -187,7 +187,7 @@ mod tests {
 
     /// The bytes before the hash are these, and the file is refused with any bit flipped or any end cut off.
     #[track_caller]
-    fn check<T: std::fmt::Debug + PartialEq>(
+    pub(in crate::node) fn check<T: std::fmt::Debug + PartialEq>(
         bytes: &[u8],
         golden: &str,
         decode: impl Fn(&[u8]) -> Option<T>,

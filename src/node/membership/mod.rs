@@ -41,7 +41,7 @@ use crate::kv::StateMachine;
 use crate::raft::entry::Bootstrap;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::raft::membership::request::WantedRole;
-use crate::raft::{Incarnation, Raft};
+use crate::raft::{Incarnation, Raft, Version};
 use crate::wire::cluster::{ClusterInfo, CommitMark};
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
@@ -174,6 +174,12 @@ impl Membership {
         };
         Arc::make_mut(&mut membership.admission).log = membership.view(raft);
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_id));
+        // A log of release 0.1.0 gets no cluster id once it has writes. Any other is still at version 1 because its first start was
+        // cut short, and was not upgraded.
+        if raft.configuration().cluster_version.has_static_membership() && (has_id || !membership.has_writes)
+        {
+            raft.skip_probation(Version::NEWEST);
+        }
         membership
     }
 

@@ -1,6 +1,6 @@
 //! Log time: the clock by which TTLs and sessions expire. It is the last logged time plus the leader's monotonic time since its
 //! election, so it never goes back and ignores wall clocks. It stands still during an outage: while there is no leader, or the
-//! leader's process is paused.
+//! leader's process is paused. A [private map](super::private_time) may let it follow the wall clock instead.
 
 use std::time::Duration;
 
@@ -21,6 +21,14 @@ const UNWRITTEN_MS_MAX: u64 = 5_000;
 /// `UNWRITTEN_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
 const UNWRITTEN_MS_MIN: u64 = 250;
 
+/// For what, besides expired keys, the leader proposes an entry that only advances log time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Duties {
+    pub(super) expires_sessions: bool,
+    /// So that the next leader can continue from there, while there are keys with a TTL.
+    pub(super) writes_log_time: bool,
+}
+
 /// The leader's clock: it stamps entries, and decides when sessions and TTLs need an entry in order to expire.
 #[derive(Debug)]
 pub(super) struct Expiry {
@@ -33,11 +41,13 @@ pub(super) struct Expiry {
     latest: LogTime,
     /// Ticks until the next entry that only advances log time may be proposed.
     pause: u32,
+    pub(super) duties: Duties,
 }
 
 impl Expiry {
     pub(super) fn new(latest: LogTime) -> Self {
-        Self { base: latest, led: Duration::ZERO, seen: Duration::ZERO, latest, pause: 0 }
+        let duties = Duties { expires_sessions: true, writes_log_time: true };
+        Self { base: latest, led: Duration::ZERO, seen: Duration::ZERO, latest, pause: 0, duties }
     }
 
     /// This node leads from `now` on, and the log has reached `latest`. Log time that this node counted in an earlier term
@@ -60,16 +70,38 @@ impl Expiry {
         self.latest
     }
 
+    /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.
+    pub(super) fn wake(&mut self, now: Duration, map: &StateMachine) {
+        let slept = now.saturating_sub(self.seen);
+        if slept > STEP_MAX && self.due_in(map).is_some_and(|due| slept <= due.saturating_add(STEP_MAX)) {
+            (self.led, self.seen) = (self.led + slept, now);
+        }
+        self.stamp(now);
+    }
+
+    /// The log time at which an entry is due that only advances it.
+    fn due(&self, map: &StateMachine) -> Option<LogTime> {
+        let (key_expiry, logged) = (map.next_key_expiry(), map.log_time().0);
+        let unwritten = logged.saturating_sub(self.base.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
+        let checkpoint = key_expiry
+            .filter(|_| self.duties.writes_log_time)
+            .map(|_| LogTime(logged.saturating_add(unwritten)));
+        let session_expiry = map.next_expiry().filter(|_| self.duties.expires_sessions);
+        [key_expiry, checkpoint, session_expiry].into_iter().flatten().min()
+    }
+
+    /// The time from the latest reading until such an entry is due.
+    pub(super) fn due_in(&self, map: &StateMachine) -> Option<Duration> {
+        self.due(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
+    }
+
     pub(super) fn tick(&mut self) {
         self.pause = self.pause.saturating_sub(1);
     }
 
     /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
     pub(super) fn is_entry_due(&mut self, now: Duration, map: &StateMachine) -> bool {
-        let (now, key_expiry, logged) = (self.stamp(now), map.next_key_expiry(), map.log_time().0);
-        let unwritten = logged.saturating_sub(self.base.0).clamp(UNWRITTEN_MS_MIN, UNWRITTEN_MS_MAX);
-        let checkpoint = key_expiry.map(|_| LogTime(logged.saturating_add(unwritten)));
-        let due = [key_expiry, checkpoint, map.next_expiry()].into_iter().flatten().min();
+        let (now, key_expiry, due) = (self.stamp(now), map.next_key_expiry(), self.due(map));
         if key_expiry.is_some() {
             self.pause = self.pause.min(TTL_PAUSE_TICKS);
         }

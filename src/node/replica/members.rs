@@ -10,7 +10,7 @@ use raftmap_storage::types::{Index, NodeId};
 
 use super::{Asker, Host, Replica};
 use crate::node::monitor::ClusterView;
-use crate::raft::membership::configuration::{ANY_DISK, Member, Role};
+use crate::raft::membership::configuration::{ANY_DISK, Configuration, Member, Role};
 use crate::raft::{Incarnation, RoleKind, Status, Tolerance, VoterCheck};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
@@ -81,7 +81,11 @@ impl Replica {
     }
 
     fn reply_members(&self, askers: &[Asker], tolerates: Option<u32>, host: &mut impl Host) {
-        let members = self.members(tolerates);
+        // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
+        let knows_commit = self.soft.role == RoleKind::Leader && self.map.applied().term == self.soft.term;
+        let in_force =
+            if knows_commit { self.raft.settled_configuration() } else { self.raft.configuration() };
+        let members = self.members(tolerates, in_force);
         for &Asker { client, id } in askers {
             host.reply(client, Response { id, body: Ok(Answer::Members(Box::new(members.clone()))) });
         }
@@ -89,15 +93,24 @@ impl Replica {
 
     /// The leader and the members, without their progress.
     pub fn view(&self) -> ClusterView {
-        let Members { leader, members, .. } = self.members(None);
+        let Members { leader, members, .. } = self.members(None, self.raft.configuration());
         let members = members.into_iter().map(|member| MemberStatus { heard_ms: None, matched: 0, ..member });
         ClusterView { leader, members: members.collect() }
     }
 
-    /// The members of the newest configuration. Only a leader knows their progress.
-    fn members(&self, tolerates: Option<u32>) -> Members {
+    /// The members of the newest configuration. Only a leader knows their progress. A new voter is still joining while `in_force`
+    /// or the newest configuration needs a quorum of the old ones.
+    fn members(&self, tolerates: Option<u32>, in_force: &Configuration) -> Members {
         let (status, configuration) = (self.raft.status(), self.raft.configuration());
-        let listed = configuration.members.iter().map(|(id, member)| self.member(&status, *id, member));
+        let listed = configuration.members.iter().map(|(id, member)| {
+            let listed = self.member(&status, *id, member);
+            let is_new =
+                |joint: &Configuration| joint.is_joint() && joint.outgoing().all(|old| old.id != *id);
+            match listed.role == MemberRole::Voter && (is_new(configuration) || is_new(in_force)) {
+                true => MemberStatus { role: MemberRole::Joining, ..listed },
+                false => listed,
+            }
+        });
         let leaving = configuration.leaving().map(|(id, member)| MemberStatus {
             role: MemberRole::Leaving,
             ..self.member(&status, *id, member)

@@ -66,7 +66,7 @@ impl Replica {
         // Reads wait for the cluster id as they do for the term's first entry.
         let awaits_id =
             || self.soft.role == RoleKind::Leader && self.membership.not_serving(&self.raft).is_some();
-        if !self.waiting.has_queued_reads() || awaits_id() {
+        if !self.waiting.has_queued_reads() || awaits_id() || self.awaits_cleanup() {
             return;
         }
         match self.raft.read_index() {

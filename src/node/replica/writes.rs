@@ -18,6 +18,8 @@ impl Replica {
         if self.rounds.waiting() == 0 {
             return;
         }
+        self.follow_clocks(now, host);
+        let _refuses_the_writes_too = self.renew_sessions(now);
         for queued in self.rounds.take() {
             let (askers, arrived) = (queued.askers(), queued.arrived);
             match (self.check_leadership(), queued.writes) {
@@ -48,7 +50,7 @@ impl Replica {
         match self.membership.not_serving(&self.raft) {
             Some(NotServing::NoClusterId) => Err(Refusal::Busy),
             Some(NotServing::Initializing) => Err(self.not_leader()),
-            None => Ok(()),
+            None => self.check_cleanup(),
         }
     }
 
@@ -143,11 +145,12 @@ impl Replica {
 
     /// Appends one entry, stamped with log time.
     fn append(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
+        self.renew_sessions(now)?;
         let at = self.expiry.stamp(now);
         self.append_proposal(Proposal { at, request })
     }
 
-    fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
+    pub(super) fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
         let payload = self.payloads.encode(&proposal, self.map.limits());
         self.append_payload(payload.map_err(|error| Refusal::TooLarge { what: error.to_string() })?)
     }

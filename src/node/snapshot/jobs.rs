@@ -153,6 +153,7 @@ impl<F: Fs> Jobs<F> {
     fn run(&self, job: Job, pause: &PauseRequest) {
         match job {
             Job::WriteSnapshot { image, configuration } => {
+                self.files.store_leased(&image);
                 let mut pace = Pace::new(pause, Instant::now());
                 let wrote = |bytes| std::thread::sleep(pace.wrote(bytes, Instant::now()));
                 let (fs, guard) = (&self.fs, Some(&self.guard));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap_net::{Authority, Port, Role};
 use raftmap_storage::OpenError;
-use raftmap_storage::os::OsDir;
+use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
 
@@ -24,7 +24,8 @@ impl Node {
     /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket. Its data
     /// directory is that of node 1, so it can later be [started](Self::start) as the first member of a cluster.
     ///
-    /// TTLs and leases stand still while the map is closed.
+    /// The sessions, locks, claims and registrations of earlier runs are gone when it returns. The TTLs of other keys stand still
+    /// while the map is closed, unless it has [`OpenOptions::wall_clock_ttls`].
     ///
     /// The node keeps a long log, which makes writes faster and a restart slower: up to 128 MiB for a map of up to 8 MiB, up to
     /// 512 MiB for one of up to 192 MiB, and 4 GiB at most. [`OpenOptions::max_raft_state`] sets another bound.
@@ -61,23 +62,22 @@ impl Node {
 
     #[inline(never)]
     fn opening(dir: PathBuf, private: OpenOptions) -> Starting {
-        let mut config = NodeConfig::new(ID, &dir, (Ipv4Addr::LOCALHOST, 0).into());
-        config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
-        let mut options = NodeOptions::of(config);
-        options.log_growth =
-            if private.max_raft_state.is_some() { LogGrowth::Fixed } else { LogGrowth::Long };
-        options.memory = private.memory;
-        options.private = Some(private);
-        directory::hold(options, Self::open_private)
+        directory::hold(private_options(dir, private), Self::open_private)
     }
 
-    async fn open_private(fs: OsDir, options: NodeOptions) -> Result<Self, StartError> {
+    /// As [`open_with`](Self::open_with), on another file system than the operating system's.
+    #[doc(hidden)]
+    pub async fn open_on<F: Fs>(fs: F, dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
+        Self::open_private(fs, private_options(dir, options)).await
+    }
+
+    async fn open_private<F: Fs>(fs: F, options: NodeOptions) -> Result<Self, StartError> {
         let (dir, is_read_only) = (options.config.dir.clone(), options.is_read_only());
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         drop(tokio::time::sleep(Duration::ZERO));
         let identity = Authority::new()?.issue(&Role::Node(ID))?;
-        let is_alone = |opened: &Opened<OsDir>| {
+        let is_alone = |opened: &Opened<F>| {
             opened.replica.raft().configuration().named().map(|(id, _)| *id).eq([NodeId(ID)])
         };
         let opened = match open_off_the_runtime(&fs, &options, ClusterId(identity.cluster().0)).await {
@@ -98,4 +98,14 @@ impl Node {
         })?;
         Ok(node)
     }
+}
+
+fn private_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
+    let mut config = NodeConfig::new(ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
+    config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
+    let mut options = NodeOptions::of(config);
+    options.log_growth = if private.max_raft_state.is_some() { LogGrowth::Fixed } else { LogGrowth::Long };
+    options.memory = private.memory;
+    options.private = Some(private);
+    options
 }

@@ -185,10 +185,11 @@ pub fn open_sized<F: Fs>(
         write_bootstrap(&mut wal, &mut recovered, asked.entry().map_err(no_bootstrap)?)?;
         found.bootstrapped_alone = asked.voters.len() == 1;
     }
-    let (first_configuration, map) = match waits {
+    let (first_configuration, mut map) = match waits {
         true => (Arc::new(Configuration::first(&BTreeSet::new())), StateMachine::new(config.limits)),
         false => restore(fs, config, cluster, &recovered)?,
     };
+    files.recall_leased(&mut map);
     let membership = first_configuration.membership();
     if let Some(snapshot) =
         recovered.snapshot.filter(|_| first_configuration.cluster_version.has_dynamic_membership())
@@ -227,7 +228,13 @@ pub fn open_sized<F: Fs>(
     let (sealed, snapshot) = (std::mem::take(&mut recovered.sealed), recovered.snapshot);
     let mut raft = raft(raft_config, recovered, membership, configurations)?;
     let membership = Membership::new(settings, found, &mut raft, &map);
-    let replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
+    let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
+    if let Some(private) = &options.private {
+        let status = replica.raft().status();
+        let wall_clock =
+            private.wall_clock_ttls.then(|| files.wall_clock(status.last.term, status.term.next()));
+        replica.begin_private_run(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
+    }
     Ok(Opened { wal, replica, hello, files })
 }
 

@@ -7,7 +7,6 @@ use super::*;
 use crate::node::io::driver;
 use crate::node::io::inbox::{Inbox, Lane, Refused};
 use crate::node::shared::Shared;
-use crate::node::stop::StopReason;
 
 #[test]
 fn stopping_answers_everyone() {

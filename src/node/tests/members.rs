@@ -8,7 +8,7 @@ use crate::node::replica::Arrived;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 
 /// A node whose log is empty, and which may begin a cluster of three.
-fn empty(id: u64, disk: u8) -> (Replica, Tray) {
+pub(super) fn empty(id: u64, disk: u8) -> (Replica, Tray) {
     let (plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
@@ -19,12 +19,12 @@ fn empty(id: u64, disk: u8) -> (Replica, Tray) {
 }
 
 impl World {
-    fn incarnation(&self, at: usize) -> Incarnation {
+    pub(super) fn incarnation(&self, at: usize) -> Incarnation {
         Incarnation { disk: self.nodes[at].1.disk, ..member(at) }
     }
 
     /// One node connects to all others.
-    fn connect(&mut self, at: usize) {
+    pub(super) fn connect(&mut self, at: usize) {
         for other in (0..3).filter(|other| *other != at) {
             let (theirs, ours) = (self.handshake(other, at), self.handshake(at, other));
             self.step(at, theirs);
@@ -33,7 +33,7 @@ impl World {
     }
 
     /// Does the jobs of snapshots as a node's threads do.
-    fn carry_snapshots(&mut self, at: usize) {
+    pub(super) fn carry_snapshots(&mut self, at: usize) {
         for job in std::mem::take(&mut self.nodes[at].1.jobs) {
             match job {
                 Job::WriteSnapshot { image, configuration } => {

@@ -99,6 +99,11 @@ impl Leader {
         }
     }
 
+    /// Whether joint consensus is to be ended, or a joiner to be promoted.
+    pub(in crate::raft) fn has_change_due(&self, core: &Core) -> bool {
+        self.next_configuration(core).is_some()
+    }
+
     /// `Ok` if the newest configuration has cluster version 2 or later; otherwise the reason why not.
     pub(in crate::raft) fn is_raised(&self, core: &Core) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {

@@ -243,7 +243,17 @@ impl World {
         let Some(tolerates) = members.tolerates.filter(|_| members.level > 1 && self.calm.is_none()) else {
             return;
         };
-        let voters = || members.members.iter().filter(|member| member.role == raftmap::MemberRole::Voter);
+        // A member that is being promoted is listed as joining, and counts towards `tolerates` already.
+        let newest = self.nodes[leader].life.as_ref().map(|life| life.replica.raft().configuration().clone());
+        let is_promoted = |member: &raftmap::MemberStatus| {
+            let mut voters = newest.iter().flat_map(|newest| newest.voters());
+            voters.any(|voter| (voter.id.0, Some(voter.disk)) == (member.id, member.disk))
+        };
+        let has_vote = |member: &&raftmap::MemberStatus| {
+            member.role == raftmap::MemberRole::Voter
+                || member.role == raftmap::MemberRole::Joining && is_promoted(member)
+        };
+        let voters = || members.members.iter().filter(has_vote);
         let is_there = |member: &raftmap::MemberStatus| {
             let now = self.nodes.iter().filter(|node| node.volume.has_begun).map(|node| node.incarnation());
             existing
@@ -253,7 +263,7 @@ impl World {
                 .any(|incarnation| (incarnation.id.0, Some(incarnation.disk)) == (member.id, member.disk))
         };
         let (there, majority) =
-            (voters().filter(|member| is_there(member)).count(), members.voters() / 2 + 1);
+            (voters().filter(|member| is_there(member)).count(), voters().count() / 2 + 1);
         assert!(
             tolerates == 0 || there >= majority + tolerates as usize,
             "tolerates counts a lost disk: {tolerates}, with {there} left"

@@ -1,0 +1,102 @@
+//! What the runs of a private map leave behind: their sessions, and the keys of their leases.
+//!
+//! The key of a lock, a claim or a registration is stored like any other key with a TTL. So the client of a private map marks the
+//! transactions of its leases, with a condition that is always met. A key is *leased* while its TTL was last set by such a
+//! transaction. That is no replicated state: it changes no outcome, releases without the mark ignore it, and snapshots omit it.
+
+use bytes::Bytes;
+
+use super::command::{LogTime, Owner, SessionId};
+use super::machine::StateMachine;
+use super::query::scan::Keys;
+use super::store::ttl::EXPIRED_PER_TICK;
+use super::transaction::{Condition, Transaction};
+
+/// The version bound of the mark's condition. No log reaches this index.
+const MARK: u64 = u64::from_be_bytes(*b"\xffleased!");
+
+/// A leased key, with the expiry time that its lease has set.
+pub type Leased = (Bytes, LogTime);
+
+impl Transaction {
+    /// Marks the TTLs that this transaction sets as those of a lease.
+    pub(crate) fn of_lease(self) -> Self {
+        let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
+        self.when(Condition::Count { keys, pairs: 0..=0, since: MARK })
+    }
+
+    pub(super) fn is_of_lease(&self) -> bool {
+        matches!(self.conditions.last(), Some(Condition::Count { since: MARK, .. }))
+    }
+}
+
+impl StateMachine {
+    /// All sessions, each with its owner.
+    pub(crate) fn session_owners(&self) -> impl Iterator<Item = (SessionId, Owner)> {
+        self.sessions.table.iter().map(|(id, session)| (*id, session.owner))
+    }
+
+    /// The leased keys, in order.
+    pub(crate) fn leased(&self) -> impl Iterator<Item = Leased> {
+        let ttls = &self.pairs.ttls;
+        ttls.leased.iter().filter_map(|key| Some((Bytes::copy_from_slice(key), *ttls.ends.get(key)?)))
+    }
+
+    /// Tells a map that was loaded from a snapshot of a leased key. Ignored if the key has another expiry time.
+    pub(crate) fn recall_leased(&mut self, (key, end): &Leased) {
+        if self.pairs.ttls.ends.get(&key[..]) == Some(end) {
+            self.pairs.ttls.lease(key);
+        }
+    }
+
+    /// How many ticks, up to `most`, remove all keys that have expired by `now`.
+    pub(crate) fn ticks_to_expire(&self, now: LogTime, most: usize) -> usize {
+        self.pairs.ttls.ended(now).take(most * EXPIRED_PER_TICK).count().div_ceil(EXPIRED_PER_TICK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use raftmap_storage::types::Position;
+
+    use super::*;
+    use crate::kv::{Limits, Prefixed, Proposal, Request, RequestId, Transact};
+
+    #[test]
+    fn a_key_is_leased_while_a_lease_has_last_set_its_ttl() {
+        let (mut map, owner, ttl) = (StateMachine::new(Limits::default()), Owner::default(), Duration::MAX);
+        map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } });
+        let mut check = |mut transaction: Transaction, is_leased: bool| {
+            transaction.put_behind(b"prefix/");
+            let index = map.applied_index().0 + 1;
+            let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
+            let request = Request::Transact { owner, transact: Transact { id, transaction } };
+            map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request });
+            assert_eq!(map.leased().count(), usize::from(is_leased), "entry {index}");
+        };
+        let new = Transaction::new;
+        check(new().put_for("k", "", ttl), false);
+        check(new().when(Condition::absent("k")).put_for("k", "", ttl).of_lease(), false);
+        check(new().touch("k", ttl).of_lease(), true);
+        check(new().replace("k", "other").append("k", "more"), true);
+        let take_overs = [
+            new().put_for("k", "", ttl),
+            new().touch("k", ttl),
+            new().keep("k"),
+            new().put("k", ""),
+            new().delete("k"),
+        ];
+        for take_over in take_overs {
+            check(new().put_for("k", "", ttl).of_lease(), true);
+            check(take_over, false);
+        }
+    }
+
+    #[test]
+    fn the_mark_has_these_bytes() {
+        let bytes = crate::codec::encode(&Transaction::new().of_lease(), 64).unwrap();
+        assert_eq!(bytes, b"\x01\x03\x01\0\x01\0\0\0\xfd!desael\xff\0");
+    }
+}

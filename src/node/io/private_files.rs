@@ -1,0 +1,130 @@
+//! The state files of a private map, `CLOCK` and `LEASES`. `storage/FORMAT.md` has their layout. Either may be missing or corrupt:
+//! some keys then live longer, and nothing else is lost.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::names::{CLOCK, LEASES};
+use raftmap_storage::types::{DiskId, Index, Term};
+
+use super::state_files::StateFiles;
+use crate::kv::{Image, Leased, LogTime, StateMachine};
+use crate::node::membership::files::{NotStored, sealed, unsealed};
+use crate::node::replica::{Anchor, WallClock};
+
+/// Magic and format version.
+const CLOCK_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
+const LEASES_MAGIC: &[u8] = b"RAFTLEAS\x01\0\0\0";
+/// Bytes of `CLOCK`: it is overwritten in place, within one sector.
+const CLOCK_BYTES: usize = 84;
+/// The most bytes of `LEASES` that are read.
+const LEASES_BYTES_MAX: usize = 1 << 30;
+
+/// Milliseconds since 1970; 0 before that.
+pub(super) fn wall_clock_ms() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl<F: Fs> StateFiles<F> {
+    /// The wall clock for the run that will lead in `term`, on a log whose last entry is of term `logged`. The anchor is extended to
+    /// that term before the log has it, so that a crash does not make this run look like one without the wall clock.
+    ///
+    /// # Errors
+    /// The disk has failed.
+    pub(in crate::node) fn wall_clock(&self, logged: Term, term: Term) -> Result<WallClock, String> {
+        let found = self.decoded(CLOCK, CLOCK_BYTES, decode_clock);
+        let Some(anchor) = found.filter(|anchor| anchor.term >= logged) else {
+            return Ok(WallClock::new(None));
+        };
+        let extended = Anchor { term, ..anchor };
+        Ok(WallClock::new(Some(if self.store_anchor(extended)? { extended } else { anchor })))
+    }
+
+    /// Makes `CLOCK` durable. `false`: the disk is full.
+    pub(super) fn store_anchor(&self, anchor: Anchor) -> Result<bool, String> {
+        match self.overwrite_durably(CLOCK, &encode_clock(self.disk(), anchor)) {
+            Ok(()) => Ok(true),
+            Err(NotStored::NoSpace) => Ok(false),
+            Err(NotStored::Failed(why)) => Err(why),
+        }
+    }
+
+    /// Records the leased keys of an image, before its snapshot is written. That syncs the directory.
+    pub(in crate::node) fn store_leased(&self, image: &Image) {
+        let mut leased = image.leased().peekable();
+        if leased.peek().is_some() {
+            self.replace_or_warn(LEASES, &encode_leases(self.disk(), image.applied().index, leased));
+        }
+    }
+
+    /// Tells a map that was just loaded from its snapshot which keys are leased. The file may be that of a later snapshot, which
+    /// a crash kept out of the log: the keys that changed in between are then set by their entries.
+    pub(in crate::node) fn recall_leased(&self, map: &mut StateMachine) {
+        if map.ttls_len() == 0 {
+            return;
+        }
+        let found = self.decoded(LEASES, LEASES_BYTES_MAX, decode_leases);
+        if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
+            leased.iter().for_each(|key| map.recall_leased(key));
+        }
+    }
+}
+
+fn encode_clock(disk: DiskId, Anchor { term, log_time, wall_ms }: Anchor) -> Vec<u8> {
+    let numbers = [term.0, log_time.0, wall_ms].map(u64::to_le_bytes);
+    sealed([CLOCK_MAGIC, &disk.0, numbers.as_flattened()].concat())
+}
+
+fn decode_clock(bytes: &[u8]) -> Option<(DiskId, Anchor)> {
+    let (disk, rest) = unsealed(bytes, CLOCK_MAGIC)?.split_first_chunk()?;
+    let (&[term, log_time, wall_ms], []) = rest.as_chunks() else { return None };
+    let [term, log_time, wall_ms] = [term, log_time, wall_ms].map(u64::from_le_bytes);
+    Some((DiskId(*disk), Anchor { term: Term(term), log_time: LogTime(log_time), wall_ms }))
+}
+
+fn encode_leases(disk: DiskId, index: Index, leased: impl Iterator<Item = Leased>) -> Vec<u8> {
+    let mut bytes = [LEASES_MAGIC, &disk.0, &index.0.to_le_bytes()].concat();
+    for (key, end) in leased {
+        bytes.extend(end.0.to_le_bytes().into_iter().chain((key.len() as u32).to_le_bytes()).chain(key));
+    }
+    sealed(bytes)
+}
+
+fn decode_leases(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<Leased>))> {
+    let (disk, rest) = unsealed(bytes, LEASES_MAGIC)?.split_first_chunk()?;
+    let ((index, mut rest), mut leased) = (rest.split_first_chunk()?, Vec::new());
+    while !rest.is_empty() {
+        let (end, after) = rest.split_first_chunk()?;
+        let (length, after) = after.split_first_chunk()?;
+        let (key, after) = after.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        leased.push((Bytes::copy_from_slice(key), LogTime(u64::from_le_bytes(*end))));
+        rest = after;
+    }
+    Some((DiskId(*disk), (Index(u64::from_le_bytes(*index)), leased)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::membership::files::tests::{DISK, check};
+
+    #[test]
+    fn clock_has_these_bytes() {
+        let anchor = Anchor { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
+        let numbers = "030000000000000009000000000000000000000000010000";
+        let golden = format!("52414654434c434b01000000{}{numbers}", "d1".repeat(16));
+        check(&encode_clock(DISK, anchor), &golden, decode_clock, (DISK, anchor));
+        assert_eq!(encode_clock(DISK, anchor).len(), CLOCK_BYTES);
+    }
+
+    #[test]
+    fn leases_has_these_bytes() {
+        let leased = vec![(Bytes::from("a"), LogTime(7)), (Bytes::from("bc"), LogTime(256))];
+        let body = "0900000000000000070000000000000001000000610001000000000000020000006263";
+        let golden = format!("524146544c45415301000000{}{body}", "d1".repeat(16));
+        let bytes = encode_leases(DISK, Index(9), leased.iter().cloned());
+        check(&bytes, &golden, decode_leases, (DISK, (Index(9), leased)));
+    }
+}

@@ -1,0 +1,99 @@
+//! The start of a private map's run. No client outlives a private map, so before it serves, it closes all sessions and deletes
+//! the [leased](crate::kv::Leased) keys. It also removes the keys that have expired.
+//!
+//! Each round proposes ordinary entries for what the applied map still holds. So a crash at any point leaves the rest to the next
+//! run, and a map without leftovers writes nothing. None of these entries counts against the quota.
+
+use std::time::Duration;
+
+use super::private_time::{PrivateTime, WallClock};
+use super::{Host, Replica};
+use crate::kv::{Command, LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
+use crate::raft::{RoleKind, Version};
+use crate::wire::client::Refusal;
+
+/// The most sessions, and the most leased keys, that one round removes.
+const REMOVED_PER_ROUND: usize = 16_384;
+/// The most ticks of one round. Each removes a thousand expired keys.
+const TICKS_PER_ROUND: usize = 64;
+/// How long reads wait for a snapshot that makes room in a full log.
+const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
+
+/// The removal of what earlier runs have left.
+#[derive(Debug, Default)]
+pub(super) struct Cleanup {
+    /// When the first round began, by the host's clock and in log time. All entries have that log time, so that keys which
+    /// expire meanwhile do not prolong the cleanup.
+    began: Option<(Duration, LogTime)>,
+    /// The log takes no entry, and reads do not wait for that to change.
+    is_stalled: bool,
+}
+
+impl Replica {
+    /// Makes this the replica of a private map. Call it before the first input. With `wall_clock`, log time follows that clock.
+    pub fn begin_private_run(&mut self, wall_clock: Option<WallClock>) {
+        // A private map has no option with which to keep version 1, and most of its calls need version 2.
+        self.raft.skip_probation(Version::V2);
+        self.private_time = Some(PrivateTime::new(wall_clock, &mut self.expiry));
+        self.cleanup = Some(Cleanup::default());
+    }
+
+    /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.
+    pub fn awaits_cleanup(&self) -> bool {
+        self.cleanup.as_ref().is_some_and(|cleanup| !cleanup.is_stalled) && !self.is_disk_full()
+    }
+
+    /// Refuses all writes until the cleanup has ended: it takes every session and every leased key for an earlier run's.
+    pub(super) fn check_cleanup(&self) -> Result<(), Refusal> {
+        match self.cleanup {
+            None => Ok(()),
+            Some(_) if self.is_disk_full() => Err(Refusal::NoSpace),
+            Some(_) => Err(Refusal::Busy),
+        }
+    }
+
+    /// Proposes the next round once the previous one is applied. Returns whether that has made more work ready.
+    pub(super) fn clean_up(&mut self, now: Duration, host: &mut impl Host) -> bool {
+        let Some(Cleanup { began, is_stalled: was_stalled }) = self.cleanup else { return false };
+        let last = self.raft.last_index();
+        if self.soft.role != RoleKind::Leader
+            || self.map.applied_index() < last
+            || !self.raft.configuration().cluster_version.has_transactions()
+        {
+            return false;
+        }
+        self.follow_clocks(now, host);
+        let (since, at) = began.unwrap_or_else(|| (now, self.expiry.stamp(now)));
+        let proposed = self.propose_removals(at);
+        let has_proposed = self.raft.last_index() > last;
+        if proposed.is_ok() && !has_proposed {
+            self.cleanup = None;
+            return true;
+        }
+        let is_stalled = !has_proposed && (self.raft.has_room() || now >= since + SNAPSHOT_WAIT);
+        self.cleanup = Some(Cleanup { began: Some((since, at)), is_stalled });
+        has_proposed || is_stalled && !was_stalled
+    }
+
+    fn propose_removals(&mut self, at: LogTime) -> Result<(), Refusal> {
+        let map = self.map.clone();
+        let mut propose = |request| match self.raft.no_space() {
+            true => Err(Refusal::NoSpace),
+            false => self.append_proposal(Proposal { at, request }),
+        };
+        for (session, owner) in map.session_owners().take(REMOVED_PER_ROUND) {
+            propose(Request::Close { owner, session })?;
+        }
+        // Deletes need a session, for which the table must have room.
+        if map.sessions_len() <= REMOVED_PER_ROUND && map.leased().next().is_some() {
+            let owner = Owner::default();
+            let session = SessionId(propose(Request::Open { owner })?.index.0);
+            for (sequence, (key, _)) in (1..).zip(map.leased().take(REMOVED_PER_ROUND)) {
+                let id = RequestId { session, sequence, acked_below: sequence };
+                propose(Request::Write { owner, write: Write { id, command: Command::Delete { key } } })?;
+            }
+            propose(Request::Close { owner, session })?;
+        }
+        (0..map.ticks_to_expire(at, TICKS_PER_ROUND)).try_for_each(|_| propose(Request::Tick).map(drop))
+    }
+}

@@ -1,0 +1,140 @@
+//! Time in a private map: its sessions never expire, it sleeps while nothing is due, and its log time may follow the wall clock.
+//!
+//! Every release must compute the same map from a log, so no session is exempt from its TTL. The replica renews the sessions
+//! instead, and only when it is about to append an entry whose log time could otherwise expire them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftmap_storage::types::Term;
+
+use super::expiry::{Duties, Expiry};
+use super::{Host, Replica};
+use crate::config::ticks;
+use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
+use crate::raft::RoleKind;
+use crate::wire::client::Refusal;
+
+/// How far the wall clock may fall behind log time before it counts as set back. Until then log time waits for it.
+const BEHIND_MS_MAX: u64 = 1_000;
+/// The longest sleep while a TTL runs by the wall clock. Timers do not notice that it is set, or that the machine is suspended.
+const WALL_SLEEP_MAX: Duration = Duration::from_secs(60);
+/// The pause between two tries to store the anchor on a full disk.
+const STORE_PAUSE: Duration = Duration::from_secs(1);
+
+/// A log time and a wall-clock time that were the same moment. It stays as long as the wall clock is not set back, so rounding
+/// errors do not add up over many runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Anchor {
+    /// The latest term whose log time follows this anchor. A log with a later term had a run that did not.
+    pub term: Term,
+    /// The log time.
+    pub log_time: LogTime,
+    /// The wall-clock time, in milliseconds since 1970.
+    pub wall_ms: u64,
+}
+
+impl Anchor {
+    fn log_time_at(&self, wall_ms: u64) -> LogTime {
+        LogTime(self.log_time.0.saturating_add(wall_ms).saturating_sub(self.wall_ms))
+    }
+}
+
+/// How log time relates to the wall clock.
+#[derive(Debug)]
+pub struct WallClock {
+    anchor: Option<Anchor>,
+    /// When to store the anchor; `None` if it is stored.
+    store_at: Option<Duration>,
+}
+
+impl WallClock {
+    /// Continues from a stored anchor. Without one, the time for which the map was closed does not count.
+    pub fn new(stored: Option<Anchor>) -> Self {
+        Self { anchor: stored, store_at: None }
+    }
+
+    /// The log time at `wall_ms`, which is never before `latest`.
+    fn read(&mut self, wall_ms: u64, latest: LogTime, term: Term) -> LogTime {
+        let holds = |anchor: &Anchor| anchor.log_time_at(wall_ms).0.saturating_add(BEHIND_MS_MAX) >= latest.0;
+        let anchor = match self.anchor.filter(holds) {
+            Some(anchor) => Anchor { term: term.max(anchor.term), ..anchor },
+            None => Anchor { term, log_time: latest, wall_ms },
+        };
+        if self.anchor.replace(anchor) != Some(anchor) {
+            self.store_at = Some(Duration::ZERO);
+        }
+        anchor.log_time_at(wall_ms).max(latest)
+    }
+}
+
+/// The clocks of a private map.
+#[derive(Debug)]
+pub(super) struct PrivateTime {
+    wall_clock: Option<WallClock>,
+    /// Every session was last used at this log time or later. `None` until this run's first entry.
+    renewed: Option<LogTime>,
+}
+
+impl PrivateTime {
+    pub(super) fn new(wall_clock: Option<WallClock>, expiry: &mut Expiry) -> Self {
+        expiry.duties = Duties { expires_sessions: false, writes_log_time: wall_clock.is_none() };
+        Self { wall_clock, renewed: None }
+    }
+}
+
+impl Replica {
+    /// The number of ticks until a TTL, a session or the cleanup needs one, at least 1. `None`: no tick is needed for them. A private
+    /// map may sleep for that long, and its log time loses nothing.
+    pub fn expiry_acts_in(&self) -> Option<u32> {
+        if self.cleanup.is_some() {
+            return Some(1);
+        }
+        let sleep = self.expiry.due_in(&self.map)?;
+        let follows_wall_clock = self.private_time.as_ref().is_some_and(|time| time.wall_clock.is_some());
+        Some(ticks(if follows_wall_clock { sleep.min(WALL_SLEEP_MAX) } else { sleep }).max(1))
+    }
+
+    /// Brings the log time of a private map up to date, before it is read.
+    pub(super) fn follow_clocks(&mut self, now: Duration, host: &mut impl Host) {
+        let Some(time) = &mut self.private_time else { return };
+        // Log time is known once the earlier terms are applied.
+        if self.soft.role != RoleKind::Leader || self.map.applied().term != self.soft.term {
+            return;
+        }
+        let wall = time.wall_clock.as_mut().and_then(|clock| Some((clock, host.wall_clock_ms()?)));
+        let Some((clock, wall_ms)) = wall else { return self.expiry.wake(now, &self.map) };
+        self.expiry.lead_from(now, clock.read(wall_ms, self.expiry.latest(), self.soft.term));
+        let Some(anchor) = clock.anchor.filter(|_| clock.store_at.is_some_and(|at| at <= now)) else {
+            return;
+        };
+        match host.store_anchor(anchor) {
+            Ok(is_stored) => clock.store_at = (!is_stored).then_some(now + STORE_PAUSE),
+            Err(fault) => self.fault = Some(fault),
+        }
+    }
+
+    /// Keeps the sessions of a private map from expiring by an entry that is stamped `now`, in steps of half their TTL.
+    pub(super) fn renew_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
+        let step = self.map.limits().session_ttl_ms.div_ceil(2);
+        while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
+            let latest = self.expiry.stamp(now);
+            let Some(renewed) = time.renewed.filter(|_| self.map.sessions_len() > 0) else {
+                time.renewed = Some(latest);
+                break;
+            };
+            let at = LogTime(renewed.0.saturating_add(step));
+            if at > latest || at == renewed {
+                break;
+            }
+            for (session, owner) in self.map.clone().session_owners() {
+                // Sequence numbers begin at 1, so this write is refused. It still counts as a use of its session.
+                let id = RequestId { session, sequence: 0, acked_below: 0 };
+                let write = Write { id, command: Command::Delete { key: Bytes::new() } };
+                self.append_proposal(Proposal { at, request: Request::Write { owner, write } })?;
+            }
+            self.private_time.iter_mut().for_each(|time| time.renewed = Some(at));
+        }
+        Ok(())
+    }
+}

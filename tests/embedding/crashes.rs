@@ -1,0 +1,180 @@
+//! The crash explorer for a private map. Real nodes run on the model disk, which is crashed after every call that changes it: by a
+//! kill, and by power cuts that lose, keep or tear what was not synced. What is left is opened, and crashed again during that open.
+//! Each time the map must hold all that was acknowledged, nothing of a dead run's leases, and have all its calls at once.
+//!
+//! By default every kill is explored, and a sample of the rest. `RAFTMAP_EXHAUSTIVE=1` explores all; `RAFTMAP_SEED` picks the
+//! sample and the torn sectors. The node's threads may order their calls differently in a replay.
+
+use std::collections::HashSet;
+use std::error::Error;
+use std::time::Duration;
+
+use raftmap::{Clerk, Condition, Node, OpenOptions, Transacted, Transaction};
+use raftmap_storage::model::{Cut, ModelFs, Random};
+use support::{DEADLINE, finishes};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+type Checked<T = ()> = Result<T, Box<dyn Error>>;
+
+fn ensure(holds: bool, what: &str) -> Checked {
+    if holds { Ok(()) } else { Err(what.into()) }
+}
+
+/// The acknowledged keys, each with the number of calls that the disk had seen by then.
+type Acked = Vec<(u64, String)>;
+
+/// Makes every kind of call. The lock and the claim stay held, as in a program that dies.
+async fn use_all_calls(map: &Clerk, run: &str, mut acked: impl FnMut(String)) -> Checked {
+    let key = |name: &str| format!("{run}/{name}");
+    map.put(key("put"), "value").await?;
+    acked(key("put"));
+    let create = Transaction::new().when(Condition::absent(key("commit"))).put(key("commit"), "value");
+    ensure(matches!(map.commit(create).await?, Transacted::Done { .. }), "a transaction is not done")?;
+    acked(key("commit"));
+    let lease = map.lease(DAY).await?;
+    std::mem::forget(lease.try_lock("lock").await?.ok_or("the lock is held")?);
+    std::mem::forget(lease.claim("claim", run).await?.ok_or("the claim is held")?);
+    ensure(map.add(key("counter"), 2).await? == 2, "a counter is wrong")?;
+    acked(key("counter"));
+    map.put_for(key("ttl"), "value", DAY).await?;
+    acked(key("ttl"));
+    let batch = ["a", "b", "c"].map(key);
+    map.put_many(batch.iter().map(|key| (key, [7; 400]))).await?;
+    batch.into_iter().for_each(acked);
+    Ok(map.set_quota(Some(1 << 30)).await?)
+}
+
+struct Explorer {
+    options: OpenOptions,
+    seed: u64,
+    is_exhaustive: bool,
+    random: Random,
+    seen: HashSet<([u8; 32], usize)>,
+}
+
+impl Explorer {
+    fn new(options: OpenOptions) -> Self {
+        let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
+        let is_exhaustive = std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some();
+        Self { options, seed, is_exhaustive, random: Random::new(seed), seen: HashSet::new() }
+    }
+
+    async fn open(&self, disk: &ModelFs) -> Checked<Node> {
+        Ok(finishes(Node::open_on(disk.clone(), "/map".into(), self.options.clone())).await?)
+    }
+
+    /// A run that makes every call, and is closed or killed.
+    async fn run(&self, disk: &ModelFs, name: &str, closes: bool) -> Acked {
+        let (node, mut acked) = (self.open(disk).await.unwrap(), Acked::new());
+        use_all_calls(&node.with_deadline(DEADLINE), name, |key| acked.push((disk.calls(), key)))
+            .await
+            .unwrap();
+        if closes {
+            node.shutdown().await.unwrap()
+        } else {
+            node.crash()
+        }
+        acked
+    }
+
+    /// Opens what a crash has left, and checks it. Returns the states of the disk during the open.
+    async fn recover(&self, disk: &ModelFs, keys: &[String]) -> Checked<Vec<(u64, ModelFs)>> {
+        disk.keep_photos();
+        let node = self.open(disk).await?;
+        let (photos, map) = (disk.take_photos(), node.with_deadline(DEADLINE));
+        ensure(node.node_status().await?.sessions == 0, "a dead run's session is left")?;
+        ensure(map.members().await?.level == 2, "the map has no transactions yet")?;
+        for key in keys {
+            ensure(map.get(key).await?.is_some(), &format!("{key} is lost"))?;
+        }
+        use_all_calls(&map, "recovered", drop).await?;
+        node.crash();
+        Ok(photos)
+    }
+
+    /// What crashes may leave of `disk` that was not seen before. A sample has one in `kills` of the kills, and one in `cuts` of
+    /// the power cuts.
+    fn crashes(&mut self, disk: &ModelFs, acked: usize, (kills, cuts): (u64, u64)) -> Vec<(String, ModelFs)> {
+        let seed = self.random.next_u64();
+        let mut crashes = Vec::new();
+        for cut in
+            [None, Some(Cut::LoseAll), Some(Cut::KeepAll), Some(Cut::Some(seed)), Some(Cut::Torn(seed))]
+        {
+            if self.is_exhaustive || self.random.one_in(if cut.is_none() { kills } else { cuts }) {
+                let left = cut.map_or_else(|| disk.kill(), |cut| disk.cut(cut));
+                let name = cut.map_or("a kill".into(), |cut| format!("a power cut ({cut:?})"));
+                crashes.extend(self.seen.insert((left.fingerprint(), acked)).then_some((name, left)));
+            }
+        }
+        crashes
+    }
+
+    async fn recover_or_fail(&self, disk: &ModelFs, keys: &[String], when: &str) -> Vec<(u64, ModelFs)> {
+        println!("{when}");
+        self.recover(disk, keys)
+            .await
+            .unwrap_or_else(|error| panic!("{}, after {when}", raftmap::chain(&*error)))
+    }
+
+    /// Explores one run on `disk`, on which the `earlier` keys were acknowledged.
+    async fn explore(mut self, disk: ModelFs, earlier: Acked) {
+        let all = if self.is_exhaustive { "RAFTMAP_EXHAUSTIVE=1 " } else { "" };
+        let test = std::thread::current().name().unwrap().to_owned();
+        // Shown with every failure, also with that of a wait.
+        println!("replay with: {all}RAFTMAP_SEED={} cargo test --test embedding {test}", self.seed);
+        disk.keep_photos();
+        let acked = self.run(&disk, "explored", true).await;
+        let photos = disk.take_photos();
+        for (at, (call, photo)) in photos.iter().enumerate() {
+            let until = photos.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
+            let keys = earlier.iter().chain(acked.iter().filter(|(calls, _)| *calls < until));
+            let keys: Vec<String> = keys.map(|(_, key)| key.clone()).collect();
+            let is_open = keys.len() > earlier.len();
+            for (first, left) in self.crashes(photo, keys.len(), if is_open { (6, 24) } else { (1, 8) }) {
+                let when = format!("{first} at call {call}");
+                for (call, photo) in self.recover_or_fail(&left, &keys, &when).await {
+                    for (second, left) in self.crashes(&photo, keys.len(), (120, 480)) {
+                        let when = format!("{when}, and {second} at call {call} of the recovery");
+                        self.recover_or_fail(&left, &keys, &when).await;
+                    }
+                }
+            }
+        }
+        assert!(self.seen.len() > 10, "only {} states were explored", self.seen.len());
+        println!("{} states", self.seen.len());
+    }
+
+    async fn explore_second_run(self, first_closes: bool) {
+        let disk = ModelFs::new(self.seed);
+        let earlier = self.run(&disk, "first", first_closes).await;
+        self.explore(disk.kill(), earlier).await;
+    }
+}
+
+fn usual() -> OpenOptions {
+    OpenOptions::new().max_raft_state(64 << 10)
+}
+
+#[tokio::test]
+async fn a_first_open() {
+    let explorer = Explorer::new(usual());
+    let disk = ModelFs::new(explorer.seed);
+    explorer.explore(disk, Acked::new()).await;
+}
+
+#[tokio::test]
+async fn an_open_after_a_close() {
+    Explorer::new(usual()).explore_second_run(true).await;
+}
+
+#[tokio::test]
+async fn an_open_after_a_crash() {
+    Explorer::new(usual()).explore_second_run(false).await;
+}
+
+/// Its log is so short that each run writes a snapshot while it holds the lock.
+#[tokio::test]
+async fn an_open_with_snapshots_and_the_wall_clock() {
+    Explorer::new(OpenOptions::new().max_raft_state(2_000).wall_clock_ttls()).explore_second_run(false).await;
+}

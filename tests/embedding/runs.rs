@@ -1,0 +1,236 @@
+//! What one run leaves to the next: a first start that was cut short, sessions, locks, and TTLs by the wall clock.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use raftmap::{Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
+use raftmap_storage::model::ModelFs;
+use support::{DEADLINE, Member, Nodes, eventually, free_address, node_config};
+
+use crate::child;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const DAY: Duration = Duration::from_secs(86_400);
+
+async fn open(dir: &Path, options: OpenOptions) -> Member {
+    Node::open_with(dir, options).await.unwrap().into()
+}
+
+async fn level(node: &Node) -> u16 {
+    node.wait_ready(DEADLINE).await.unwrap();
+    node.with_deadline(DEADLINE).members().await.unwrap().level
+}
+
+#[tokio::test]
+async fn a_single_node_has_transactions_after_a_kill_at_any_call_of_its_first_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = async |disk: &ModelFs| {
+        let config = raftmap::NodeConfig {
+            max_raft_state: Some(64 << 10),
+            ..node_config(1, dir.path(), free_address())
+        };
+        Node::start_on(disk.clone(), config).await.unwrap()
+    };
+    let disk = ModelFs::new(1);
+    disk.keep_photos();
+    let first = start(&disk).await;
+    assert_eq!(level(&first).await, 2);
+    first.crash();
+    // The log's entries are the last to be written.
+    for (call, photo) in disk.take_photos().into_iter().rev().take(20) {
+        let node = start(&photo.kill()).await;
+        // Less than the minute after which any upgrade is final.
+        let added = node.with_deadline(DEADLINE / 2).add("runs", 1).await;
+        assert!(matches!(added, Ok(1)), "after a kill at call {call}: {added:?}");
+        node.crash();
+    }
+}
+
+#[tokio::test]
+async fn an_upgraded_single_node_keeps_its_way_back_and_a_private_map_has_all_calls() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = || NodeOptions::of(node_config(1, dir.path(), free_address()));
+    let old = Member::start(options().max_protocol(1)).await;
+    old.put("key", "value").await.unwrap();
+    assert_eq!(level(&old.node).await, 1);
+    old.node.shutdown().await.unwrap();
+
+    let upgraded = Member::start(options()).await;
+    for _ in 0..3 {
+        upgraded.put("key", "value").await.unwrap();
+        support::pause(Duration::from_millis(20)).await;
+    }
+    assert_eq!(level(&upgraded.node).await, 1);
+    upgraded.node.shutdown().await.unwrap();
+
+    let private = Member::open(dir.path()).await;
+    assert_eq!((level(&private.node).await, private.add("runs", 1).await.unwrap()), (2, 1));
+}
+
+#[test]
+fn runs_that_exit_leave_no_sessions() {
+    if let Some(dir) = child::dir() {
+        let map = Map::open(dir).unwrap();
+        map.add("runs", 1).unwrap();
+        std::process::exit(0);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    for _ in 0..4 {
+        assert!(child::command(dir.path()).output().unwrap().status.success());
+    }
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let map = Member::open(dir.path()).await;
+        assert_eq!(map.node.node_status().await.unwrap().sessions, 0);
+        assert_eq!(map.add("runs", 0).await.unwrap(), 4);
+    });
+}
+
+/// Takes one of each, and never gives them back. Returns the lock's fencing token.
+async fn hold_all(map: &Clerk) -> u64 {
+    let lease = map.lease(DAY).await.unwrap();
+    let lock = lease.try_lock("lock").await.unwrap().expect("it is free");
+    let token = lock.token();
+    let claim = lease.claim("claim", "").await.unwrap().expect("it is free");
+    let queued = (lease.permit("permits", 2).await.unwrap(), lease.campaign("primary", "").await.unwrap());
+    std::mem::forget((lock, claim, queued, map.within("web/").register("a", "", DAY).await.unwrap()));
+    token
+}
+
+#[tokio::test]
+async fn the_keys_of_leases_go_and_other_keys_with_a_ttl_stay() {
+    for (closes, snapshots) in [(false, false), (false, true), (true, false), (true, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = OpenOptions::new().max_raft_state(64 << 10);
+        let first = open(dir.path(), options.clone()).await;
+        let token = hold_all(&first).await;
+        first.put_for("cached", "", DAY).await.unwrap();
+        // An item of a queue looks just like the key of a lock.
+        let _done = first.commit(raftmap::Transaction::new().insert_for("queue/", "", DAY)).await.unwrap();
+        let held_at = first.put("filler", "").await.unwrap();
+        while snapshots && first.node.node_status().await.unwrap().snapshot.0 < held_at {
+            first.put("filler", [0; 10_000]).await.unwrap();
+        }
+        first.set_quota(Some(1)).await.unwrap();
+        if closes {
+            first.node.shutdown().await.unwrap()
+        } else {
+            first.node.crash()
+        }
+
+        let reader = open(dir.path(), options.clone().read_only()).await;
+        assert_eq!(reader.len().await.unwrap(), 3);
+        reader.node.shutdown().await.unwrap();
+        let second = open(dir.path(), options).await;
+        assert_eq!(second.len().await.unwrap(), 3, "closes: {closes}, snapshots: {snapshots}");
+        assert!(second.get_with_ttl(["cached"]).await.unwrap()[0].as_ref().unwrap().left > Some(HOUR));
+        second.set_quota(None).await.unwrap();
+        assert!(hold_all(&second).await > token);
+    }
+}
+
+/// That client may still be running, and relies on its lock until the lease ends.
+#[tokio::test]
+async fn a_network_client_loses_its_session_and_keeps_its_lock() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+    let served = Member::start(node_config(1, dir.path(), address)).await;
+    let client = Clerk::connect(&[address], &ConnectOptions::default()).unwrap().with_deadline(DEADLINE);
+    let lock = client.lease(DAY).await.unwrap().lock("lock").await.unwrap();
+    served.node.crash();
+
+    let private = Member::open(dir.path()).await;
+    assert_eq!(private.node.node_status().await.unwrap().sessions, 0);
+    assert_eq!(private.holder("lock").await.unwrap().map(|holder| holder.version), Some(lock.token()));
+}
+
+#[tokio::test]
+async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
+    let open = async |disk: &ModelFs| -> Member {
+        let options = OpenOptions::new().max_raft_state(64 << 10).wall_clock_ttls();
+        support::finishes(Node::open_on(disk.clone(), "/map".into(), options)).await.unwrap().into()
+    };
+    let disk = ModelFs::new(1);
+    let first = open(&disk).await;
+    hold_all(&first).await;
+    disk.set_quota(Some(disk.used()));
+    for number in 0.. {
+        if first.with_deadline(Duration::from_secs(2)).put(format!("{number}"), [0; 1_000]).await.is_err() {
+            break;
+        }
+    }
+    first.node.crash();
+
+    let disk = disk.kill();
+    let second = open(&disk).await;
+    assert!(second.get("0").await.unwrap().is_some());
+    disk.set_quota(None);
+    eventually("room for writes", async || second.put("key", "value").await).await;
+    hold_all(&second).await;
+}
+
+/// Makes it seem that the wall clock was set forward by so many hours, or that the map was closed for that long.
+fn let_hours_pass(dir: &Path, hours: i64) {
+    let mut bytes = std::fs::read(dir.join("CLOCK")).unwrap();
+    let wall_ms = i64::from_le_bytes(bytes[44..52].try_into().unwrap()) - hours * 3_600_000;
+    bytes[44..52].copy_from_slice(&wall_ms.to_le_bytes());
+    let hash = blake3::hash(&bytes[..52]);
+    bytes[52..].copy_from_slice(hash.as_bytes());
+    std::fs::write(dir.join("CLOCK"), bytes).unwrap();
+}
+
+#[tokio::test]
+async fn ttls_run_on_between_two_runs_with_the_wall_clock() {
+    let home = tempfile::tempdir().unwrap();
+    let (dir, on, off) = (home.path(), OpenOptions::new().wall_clock_ttls(), OpenOptions::new());
+    let first = open(dir, off.clone()).await;
+    first.put_for("short", "", 2 * HOUR).await.unwrap();
+    first.put_for("long", "", DAY).await.unwrap();
+    first.node.shutdown().await.unwrap();
+    assert!(!dir.join("CLOCK").exists());
+    // Each run is killed. The hours left of both keys are rounded up.
+    let check = async |options: &OpenOptions, hours: [Option<u64>; 2], case: &str| {
+        let map = open(dir, options.clone()).await;
+        let found = map.get_with_ttl(["short", "long"]).await.unwrap();
+        let left = found.iter().map(|found| Some(found.as_ref()?.left?.as_secs().div_ceil(3_600)));
+        assert_eq!(Vec::from_iter(left), hours, "{case}");
+        map.node.crash();
+    };
+    check(&on, [Some(2), Some(24)], "switched on").await;
+    let_hours_pass(dir, 1);
+    check(&on, [Some(1), Some(23)], "an hour later").await;
+    check(&on, [Some(1), Some(23)], "the hour counts once").await;
+    let_hours_pass(dir, 2);
+    check(&on.clone().read_only(), [None, Some(21)], "read-only").await;
+    check(&on, [None, Some(21)], "expired while it was closed").await;
+    let_hours_pass(dir, -100);
+    check(&on, [None, Some(21)], "the clock was set back").await;
+    let_hours_pass(dir, 5);
+    check(&off, [None, Some(21)], "switched off").await;
+    check(&on, [None, Some(21)], "switched on again").await;
+    for damaged in [&b""[..], &[7; 84], &[7; 1_000]] {
+        std::fs::write(dir.join("CLOCK"), damaged).unwrap();
+        check(&on, [None, Some(21)], "a damaged record").await;
+    }
+    std::fs::remove_file(dir.join("CLOCK")).unwrap();
+    check(&on, [None, Some(21)], "no record").await;
+    let_hours_pass(dir, 21);
+    check(&on, [None, None], "a new record").await;
+}
+
+#[tokio::test]
+async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_counts_three() {
+    for _ in 0..2 {
+        let mut nodes = Nodes::prepare(3);
+        let all = [1, 2, 3].map(|id| nodes.address(id).into());
+        nodes.configs.values_mut().for_each(|config| config.peers.clear());
+        nodes.spawn(1).await;
+        nodes[1].put("key", "value").await.unwrap();
+        for id in [2, 3] {
+            nodes.spawn_with(id, |options| options.join(all.clone())).await;
+        }
+        // Without a pause, which would miss the joint consensus.
+        support::finishes(async { while nodes[1].members().await.unwrap().voters() < 3 {} }).await;
+        nodes.shutdown(1).await;
+        assert!(nodes[2].get("key").await.unwrap().is_some());
+    }
+}
