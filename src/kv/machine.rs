@@ -9,6 +9,7 @@ use super::command::{
     Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
 };
 use super::limits::Limits;
+use super::puts::Puts;
 use super::query::history::{Effect, Observer};
 use super::query::scan::{Page, Scan};
 use super::session::{Executed, Sessions};
@@ -18,7 +19,7 @@ use super::span::{Span, SpanWrite};
 use super::store::pairs::{Pairs, Versioned};
 use super::store::tree::PREFETCH_KEYS;
 use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
-use super::transaction::Transact;
+use super::transaction::{Transact, Transacted};
 use super::write::{self, Change};
 use crate::codec::CodecError;
 
@@ -74,7 +75,7 @@ impl StateMachine {
         self.apply_decoded(position, proposal, &mut |_: &[u8], _: Effect<'_>| {})
     }
 
-    fn apply_decoded(
+    pub(super) fn apply_decoded(
         &mut self,
         position: Position,
         proposal: Proposal,
@@ -107,10 +108,28 @@ impl StateMachine {
         mut observer: impl FnMut(&[u8], Effect<'_>),
     ) -> Result<Outcome, CodecError> {
         let Some((at, owner, id, change)) = write::read(bytes, &self.limits) else {
-            return Ok(self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer));
+            return Ok(match Puts::read(bytes, &self.limits) {
+                Some(puts) => self.apply_puts(position, &puts, &mut observer),
+                None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer),
+            });
         };
         self.begin(position, at, EXPIRED_PER_ENTRY, &mut observer);
         Ok(self.execute(owner, id, change, &mut observer))
+    }
+
+    fn apply_puts(&mut self, position: Position, puts: &Puts<'_>, observer: &mut impl Observer) -> Outcome {
+        self.begin(position, puts.at, EXPIRED_PER_ENTRY + puts.steps, observer);
+        self.version = VERSION;
+        let version = position.index.0;
+        let run = |pairs: &mut Pairs, _: &Limits| {
+            pairs.put_ascending(&puts.pairs, version);
+            puts.pairs.iter().for_each(|(key, value)| observer(key, Effect::Stored(value)));
+            Ok(Transacted::Done { version, number: 0 })
+        };
+        match self.once(puts.owner, puts.id, puts.fingerprint, |kept| kept.transacted(), run) {
+            Ok((at, result)) => Outcome::Transacted { at, result },
+            Err(reason) => Outcome::Refused { reason },
+        }
     }
 
     /// As [`StateMachine::apply_bytes`], for the write at `place` of a span, from 0.

@@ -14,6 +14,7 @@ mod limits;
 mod machine;
 mod overlay;
 mod prefix;
+mod puts;
 mod query;
 mod session;
 mod snapshot;

@@ -28,6 +28,15 @@ impl Page {
         Self(pairs.into())
     }
 
+    /// A page of these pairs, which must be in ascending key order.
+    pub(in crate::kv) fn of(pairs: &[StoredPair<'_>]) -> Self {
+        let mut page: Arc<[u8]> = iter::repeat_n(0, pairs.iter().map(StoredPair::length).sum()).collect();
+        if let Some(mut room) = Arc::get_mut(&mut page) {
+            pairs.iter().for_each(|pair| pair.put(&mut room));
+        }
+        Self(page)
+    }
+
     /// A page of the records `before`, then `pair`, then the records `after`.
     fn with(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
         let mut page: Arc<[u8]> = iter::repeat_n(0, before.len() + pair.length() + after.len()).collect();

@@ -112,6 +112,30 @@ impl Pairs {
         }
     }
 
+    /// Stores pairs without a TTL, whose keys ascend. New pairs that fill a page go into the tree together.
+    pub(in crate::kv) fn put_ascending(&mut self, pairs: &[(&[u8], &[u8])], version: u64) {
+        let pairs: Vec<_> = pairs.iter().map(|&(key, value)| StoredPair { key, value, version }).collect();
+        // `pairs[next..end]` are the next pairs that fit into a page, and have `bytes`.
+        let (mut next, mut end, mut bytes) = (0, 0, 0);
+        while let Some(first) = pairs.get(next) {
+            while let Some(pair) =
+                pairs.get(end).filter(|pair| end == next || bytes + pair.length() <= PAGE_BYTES)
+            {
+                (end, bytes) = (end + 1, bytes + pair.length());
+            }
+            let page = &pairs[next..end];
+            if self.tree.put_page(page) {
+                self.length += page.len();
+                self.bytes += page.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum::<u64>();
+                (next, bytes) = (end, 0);
+            } else {
+                self.put(first.key, first.value, version);
+                self.let_live(first.key, None);
+                (next, bytes) = (next + 1, bytes - first.length());
+            }
+        }
+    }
+
     fn append(
         &mut self,
         key: &[u8],

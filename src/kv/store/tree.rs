@@ -6,6 +6,8 @@
 //! Most of the time in a large tree is spent waiting for memory. So whatever is about to visit many places reads them first, in
 //! a loop so short that the cache misses overlap.
 
+mod whole_pages;
+
 use std::hint::black_box;
 use std::sync::Arc;
 use std::{iter, mem, slice, vec};

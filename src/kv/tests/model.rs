@@ -90,7 +90,7 @@ fn transaction(rng: &mut Rng, model: &Model) -> Transaction {
             3 => transaction.append(key, value),
             4 => transaction.delete(key),
             5 if rng.below(4) == 0 => transaction.clear(stretch(rng)),
-            6 if rng.below(4) == 0 => transaction.insert("", value),
+            6 if rng.below(4) == 0 => transaction.push("", value),
             _ => transaction.add(format!("n{}", rng.below(3)), rng.next() as i64 >> rng.below(64)),
         };
     }

@@ -1,0 +1,58 @@
+//! Inserts a full page of new pairs at once, as a load in key order allows.
+
+use std::sync::Arc;
+
+use super::{Branch, Child, Retained, Tree, writable};
+use crate::kv::snapshot::format::StoredPair;
+use crate::kv::store::page::{PAGE_BYTES, Page};
+use crate::kv::store::separators::{self, WIDTH};
+
+impl Tree {
+    /// Stores `pairs`, which are in ascending order and fit into a page, as a page of their own. Returns `false`, and stores
+    /// nothing, unless all belong right after the last pair of one page that has no room for them.
+    pub(in crate::kv) fn put_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
+        let [first, .., last] = pairs else { return false };
+        self.begin_write(first.key);
+        let is_stored =
+            writable(&mut self.root, &mut self.retained).put_page(pairs, (*first, *last), &mut self.retained);
+        if self.root.children.len() > WIDTH {
+            let (separator, right) = Arc::make_mut(&mut self.root).split();
+            self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
+        }
+        is_stored
+    }
+}
+
+impl Branch {
+    /// The caller splits a branch that has become too wide.
+    fn put_page(
+        &mut self,
+        pairs: &[StoredPair<'_>],
+        (first, last): (StoredPair<'_>, StoredPair<'_>),
+        retained: &mut Retained,
+    ) -> bool {
+        let at = self.separators.place(first.key);
+        if at != self.separators.place(last.key) {
+            return false;
+        }
+        match self.children.get_mut(at) {
+            Some(Child::Branch(below)) => {
+                let below = writable(below, retained);
+                let is_stored = below.put_page(pairs, (first, last), retained);
+                if below.children.len() > WIDTH {
+                    let (separator, right) = below.split();
+                    self.insert_after(at, &separator, right);
+                }
+                is_stored
+            }
+            Some(Child::Page(page))
+                if page.records().len() + first.length() > PAGE_BYTES && page.last_key() < first.key =>
+            {
+                let separator = separators::between(page.last_key(), first.key);
+                self.insert_after(at, &separator, Child::Page(Page::of(pairs)));
+                true
+            }
+            Some(Child::Page(_)) | None => false,
+        }
+    }
+}
