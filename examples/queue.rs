@@ -39,7 +39,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let map = Clerk::connect(&[server.parse()?], &ConnectOptions::default())?;
     let queue = map.within("queue/").with_deadline(Duration::from_secs(600)); // outlasts an outage
     for task in ["wash", "dry", "fold"] {
-        queue.insert("open/jobs/", task).await?;
+        queue.push("open/jobs/", task).await?;
     }
     let shout = async |task: &[u8]| {
         println!("working on {}", task.escape_ascii());

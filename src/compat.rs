@@ -1,5 +1,5 @@
 //! The names that released versions have for items that were renamed or moved since. They are hidden from the documentation, and cause no
-//! warning. `tests/released/face` compiles against each of them.
+//! warning, except `insert`: code that is ported from another map must not call it by mistake. `tests/released/face` compiles against each of them.
 
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "the new names have the documentation")]
 
@@ -14,15 +14,38 @@ pub use crate::typed::TypedMirror as TypedFollower;
 // The types that are documented in a module are also found at the crate's root.
 #[cfg(feature = "json")]
 pub use crate::typed::*;
-use crate::{Clerk, Keys, Node, NodeOptions, Result};
+use crate::{Attempt, Clerk, Keys, Node, NodeOptions, Pair, Result, Transaction, blocking};
 pub use crate::{cluster::*, errors::*, results::*, settings::*};
 
 pub(crate) mod in_admin {
     pub use crate::admin::{metrics as figures, node_info as about};
 }
 
+pub(crate) mod in_results {
+    pub use crate::clerk::PushedKey as InsertedKey;
+}
+
+/// Defines `insert` and `insert_for`, which were renamed to `push` and `push_for`.
+macro_rules! inserts {
+    ($($method:item)*) => {$(
+        #[doc(hidden)]
+        #[deprecated(
+            since = "0.4.0",
+            note = "use `put` or `put_for` to store under a key; this stores under a new key with that prefix, and is now \
+                    called `push` or `push_for`"
+        )]
+        $method
+    )*};
+}
+
 // Each method is hidden by itself: cargo-semver-checks takes the methods of a hidden `impl` for removed.
 impl Clerk {
+    inserts! {
+        pub async fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes> {
+            self.push(prefix, value).await
+        }
+    }
+
     #[doc(hidden)]
     pub async fn follow(&self, keys: Keys) -> Result<Follower> {
         self.mirror(keys).await
@@ -39,6 +62,67 @@ impl Clerk {
     #[doc(hidden)]
     pub async fn hand_over(&self, to: Option<u64>) -> Result<u64, MemberError> {
         self.transfer_leadership(to).await
+    }
+}
+
+impl Transaction {
+    inserts! {
+        #[must_use]
+        pub fn insert(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+            self.push(prefix, value)
+        }
+
+        #[must_use]
+        pub fn insert_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
+            self.push_for(prefix, value, ttl)
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn inserted_keys(&self, version: u64) -> Vec<Bytes> {
+        self.pushed_keys(version)
+    }
+}
+
+impl Attempt {
+    inserts! {
+        pub fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey {
+            self.push(prefix, value)
+        }
+
+        pub fn insert_for(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey {
+            self.push_for(prefix, value, ttl)
+        }
+    }
+
+    #[doc(hidden)]
+    pub async fn scan(&self, keys: Keys) -> Result<Vec<Pair>> {
+        self.range(keys).await
+    }
+}
+
+impl blocking::Map {
+    inserts! {
+        pub fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes> {
+            self.push(prefix, value)
+        }
+    }
+}
+
+impl blocking::Attempt {
+    inserts! {
+        pub fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey {
+            self.push(prefix, value)
+        }
+
+        pub fn insert_for(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey {
+            self.push_for(prefix, value, ttl)
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn scan(&self, keys: Keys) -> Result<Vec<Pair>> {
+        self.range(keys)
     }
 }
 

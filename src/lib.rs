@@ -142,6 +142,7 @@ pub mod backup;
 pub mod blocking;
 mod compat;
 mod config;
+mod conversions;
 #[cfg(feature = "http")]
 pub mod http;
 mod local;
@@ -203,7 +204,7 @@ pub mod cluster {
 /// The errors besides [`Error`], and the details within it.
 pub mod errors {
     pub use crate::clerk::error::Limit;
-    pub use crate::clerk::{ConnectError, MemberError, Pending, PutManyError};
+    pub use crate::clerk::{ConnectError, LoadCause, LoadError, MemberError, Pending, PutManyError};
     pub use crate::config::ConfigError;
     pub use crate::kv::{AbortReason, Aborted, LimitError};
     pub use crate::node::{OptionsError, StartError};
@@ -216,8 +217,10 @@ pub mod results {
     pub use bytes::Bytes;
 
     pub use crate::clerk::{
-        Change, Compared, Election, Event, InsertedKey, Pairs, Registration, Update, View, Written,
+        Change, Compared, Election, Event, Pairs, PushedKey, Registration, Row, Update, View, Written,
     };
+    #[doc(hidden)]
+    pub use crate::compat::in_results::*;
     pub use crate::kv::{Command, Page, Reply, Scan, WithTtl};
 }
 

@@ -112,13 +112,14 @@ impl Map {
         /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
         wait fn put_for(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<u64>;
         /// Stores many pairs, hundreds to a sync, and returns their versions once all are on disk. The puts are not atomic
-        /// together: after a failure the error has the outcome of each.
+        /// together: after a failure the error has the outcome of each. [`load`](Self::load) is faster.
         wait fn put_many(pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> Result<Vec<u64>, PutManyError>;
         /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version once it is on disk.
         wait fn append(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64>;
         /// Stores `value` under a new key that sorts last among those made with `prefix`, as in a queue, and returns that key.
         /// [`put`](Self::put) stores under a given key.
-        wait fn insert(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes>;
+        #[doc(alias("enqueue", "sequential"))]
+        wait fn push(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes>;
         /// Stores `value` only if `key` is at `version`, where 0 means absent. Returns the new version, or the current one if it
         /// differs.
         ///

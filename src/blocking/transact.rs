@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::Map;
 use super::runtime::Runtime;
-use crate::results::InsertedKey;
+use crate::results::PushedKey;
 use crate::{Clerk, Condition, Error, Keys, Pair, Result, Versioned};
 
 wrapper! {
@@ -116,7 +116,7 @@ impl Attempt {
         /// The values of several keys in their order, read in one request.
         wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Versioned>>>;
         /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB. A change in the range is a conflict.
-        wait fn scan(keys: Keys) -> Result<Vec<Pair>>;
+        wait fn range(keys: Keys) -> Result<Vec<Pair>>;
         /// Commits only if `condition` is met, such as [`Lock::held`](super::Lock::held). Otherwise the transaction ends with
         /// [`Error::Unmet`], and is not retried.
         direct fn when(condition: Condition);
@@ -142,8 +142,8 @@ impl Attempt {
         direct fn clear(keys: Keys);
         /// Stores `value` under a new key that sorts last among those made with `prefix`. The key is known after the commit: return
         /// the result from the closure.
-        direct fn insert(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> InsertedKey;
+        direct fn push(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey;
         /// Stores `value` under a new key that sorts last among those made with `prefix`, and expires after `ttl`.
-        direct fn insert_for(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> InsertedKey;
+        direct fn push_for(prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey;
     }
 }

@@ -8,6 +8,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Attempt, Snapshot};
+use crate::errors::LoadError;
+use crate::results::Row;
 use crate::typed::{self, MapKey, TypedChange, TypedError};
 use crate::{Condition, Error, Keys};
 
@@ -72,6 +74,27 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         direct fn key(key: &K) -> Bytes;
         /// The stored keys of a range, for untyped calls such as a watch.
         direct fn keys(range: impl RangeBounds<K>) -> Keys;
+    }
+
+    /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair, or a
+    /// `Result` of one. The last value of a repeated key wins.
+    ///
+    /// ```
+    /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::blocking::Map::open(dir.path())?;
+    /// let squares = map.typed::<u64, u64>("squares");
+    /// squares.load((0..5_000).map(|number| (number, number * number)))?;
+    /// assert_eq!(squares.get(&12)?, Some(144));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`typed::TypedMap::load`].
+    pub fn load<R>(&self, rows: impl IntoIterator<Item = R>) -> Result<u64, LoadError<R::Error, (K, V)>>
+    where
+        R: Row<Key = K, Value = V>,
+    {
+        self.runtime.wait(self.inner.load(rows))
     }
 
     /// Runs `body` as an optimistic transaction on this map, and returns its result once its writes are on disk. After a conflict

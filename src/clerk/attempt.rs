@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::deadline::Countdown;
 use super::error::{Error, Result};
-use super::write_set::{InsertedKey, WriteSet};
+use super::write_set::{PushedKey, WriteSet};
 use super::{Clerk, Reads, copy, random};
 use crate::kv::{
     COUNTED_MAX, Condition, Keys, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction, Versioned,
@@ -24,7 +24,7 @@ const COMMIT_MARGIN_MAX: Duration = Duration::from_secs(1);
 
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
-/// All reads of an attempt see one state of the map, plus its own writes except inserts. Clones refer to the same attempt.
+/// All reads of an attempt see one state of the map, plus its own writes except pushes. Clones refer to the same attempt.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     /// Has no prefix, and `notes` holds full keys: handles with different prefixes may share both.
@@ -140,7 +140,7 @@ impl Attempt {
     ///
     /// # Errors
     /// As [`get`](Self::get). [`Error::TooLarge`]: the range holds more than that.
-    pub async fn scan(&self, mut keys: Keys) -> Result<Vec<Pair>> {
+    pub async fn range(&self, mut keys: Keys) -> Result<Vec<Pair>> {
         keys.put_behind(&self.prefix);
         let _in_turn = self.reads.lock().await;
         let scan = Scan { keys: keys.clone(), after: None, limit: COUNTED_MAX };
@@ -228,19 +228,14 @@ impl Attempt {
         self.write(Transaction::new().clear(keys));
     }
 
-    /// As [`Transaction::insert`]. The new key is known once the attempt has committed: return the result from the closure.
-    pub fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> InsertedKey {
-        self.write_insert(copy(&prefix), Transaction::new().insert(&prefix, value))
+    /// As [`Transaction::push`]. The new key is known once the attempt has committed: return the result from the closure.
+    pub fn push(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey {
+        self.write_push(copy(&prefix), Transaction::new().push(&prefix, value))
     }
 
-    /// As [`insert`](Self::insert), and the new key expires after `ttl`.
-    pub fn insert_for(
-        &self,
-        prefix: impl AsRef<[u8]>,
-        value: impl AsRef<[u8]>,
-        ttl: Duration,
-    ) -> InsertedKey {
-        self.write_insert(copy(&prefix), Transaction::new().insert_for(&prefix, value, ttl))
+    /// As [`push`](Self::push), and the new key expires after `ttl`.
+    pub fn push_for(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey {
+        self.write_push(copy(&prefix), Transaction::new().push_for(&prefix, value, ttl))
     }
 
     fn write(&self, mut steps: Transaction) {
@@ -248,12 +243,12 @@ impl Attempt {
         steps.parts().1.iter().for_each(|step| self.notes().written.push(step.clone()));
     }
 
-    /// As `write`, for one insert under `prefix`.
-    fn write_insert(&self, prefix: Bytes, mut insert: Transaction) -> InsertedKey {
-        insert.put_behind(&self.prefix);
+    /// As `write`, for one push under `prefix`.
+    fn write_push(&self, prefix: Bytes, mut push: Transaction) -> PushedKey {
+        push.put_behind(&self.prefix);
         let written = &mut self.notes().written;
-        insert.parts().1.iter().for_each(|step| written.push(step.clone()));
-        written.last_inserted(prefix)
+        push.parts().1.iter().for_each(|step| written.push(step.clone()));
+        written.last_pushed(prefix)
     }
 
     /// A handle to this transaction attempt whose keys are under the prefix of `clerk`.

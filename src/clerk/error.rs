@@ -13,8 +13,11 @@ use crate::wire::members::AdminError;
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a call failed. Each variant needs a different reaction. After any variant except [`Unknown`](Error::Unknown) and
-/// [`SessionExpired`](Error::SessionExpired), the call definitely had no effect.
+/// Why a call failed. Each variant needs a different reaction. After any variant except [`Unknown`](Error::Unknown),
+/// [`SessionExpired`](Error::SessionExpired) and [`Unfinished`](Error::Unfinished), the call definitely had no effect. For a call
+/// of many writes, such as [`load`](crate::Clerk::load), that holds for the write that failed.
+///
+/// `?` converts the crate's other errors into this one, so `fn main() -> raftmap::Result<()>` can open, use and close a map.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -179,6 +182,15 @@ pub enum Error {
     /// The map was opened [read-only](crate::OpenOptions::read_only). Nothing has changed.
     #[error("the map is read-only: open it without `OpenOptions::read_only` to change it")]
     ReadOnly,
+    /// A pair of [`Clerk::put_many`](crate::Clerk::put_many) waited for another put, which failed.
+    #[error("not sent, because another put of the same call failed: put this pair again")]
+    NotSent,
+    /// Only from `?`: a membership change or a bootstrap has begun, or may have, and goes on. Repeat the call to keep waiting.
+    #[error(transparent)]
+    Unfinished(Box<dyn std::error::Error + Send + Sync>),
+    /// Only from `?`: an error of another type, such as a [`StartError`](crate::errors::StartError). `downcast` returns it.
+    #[error(transparent)]
+    Other(Box<dyn std::error::Error + Send + Sync>),
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.

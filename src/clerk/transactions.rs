@@ -9,7 +9,7 @@ use super::machine::{CallId, Machine};
 use super::{Clerk, Pending, Reads, unexpected};
 use crate::kv::{
     AbortReason, Aborted, COUNTED_MAX, Keys, Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Scan, Select,
-    Selected, Transacted, Transaction, Versioned, Wanted, WantedKey, inserted_key,
+    Selected, Transacted, Transaction, Versioned, Wanted, WantedKey, pushed_key,
 };
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
@@ -52,13 +52,13 @@ impl Clerk {
         }
     }
 
-    /// Stores `value` under a new key that sorts after all keys previously inserted with `prefix`, and returns that key.
+    /// Stores `value` under a new key that sorts after all keys previously pushed with `prefix`, and returns that key.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;
     /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// let (first, second) = (map.insert("jobs/", "wash").await?, map.insert("jobs/", "dry").await?);
+    /// let (first, second) = (map.push("jobs/", "wash").await?, map.push("jobs/", "dry").await?);
     /// assert!(first < second);
     /// assert_eq!(map.get(second).await?.ok_or("absent")?.value, "dry");
     /// # Ok(()) }
@@ -66,10 +66,10 @@ impl Clerk {
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
-    #[doc(alias("push", "enqueue"))]
-    pub async fn insert(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes> {
-        let version = self.apply(Transaction::new().insert(&prefix, value)).await?;
-        Ok(inserted_key(prefix.as_ref(), version, 0))
+    #[doc(alias("enqueue", "sequential"))]
+    pub async fn push(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes> {
+        let version = self.apply(Transaction::new().push(&prefix, value)).await?;
+        Ok(pushed_key(prefix.as_ref(), version, 0))
     }
 
     /// Removes all of `keys`, however many, and returns their number. Not atomic: the keys are removed in ascending order, in

@@ -6,12 +6,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::error::{Error, Result};
-use crate::kv::{Aborted, Step, Versioned, inserted_key, sum};
+use crate::kv::{Aborted, Step, Versioned, pushed_key, sum};
 
 /// The steps on ranges are committed first. That equals the caller's order, because a clear drops the earlier steps in its range.
 #[derive(Debug, Default)]
 pub(super) struct WriteSet {
-    /// The clears and inserts, in order.
+    /// The clears and pushes, in order.
     on_ranges: Vec<Step>,
     /// The steps on each key, in order, from its latest put or delete on.
     on_keys: BTreeMap<Bytes, Vec<Step>>,
@@ -19,18 +19,18 @@ pub(super) struct WriteSet {
     version: Arc<OnceLock<u64>>,
 }
 
-/// The key that [`Attempt::insert`](crate::Attempt::insert) creates.
+/// The key that [`Attempt::push`](crate::Attempt::push) creates.
 #[derive(Clone, Debug)]
-pub struct InsertedKey {
+pub struct PushedKey {
     prefix: Bytes,
     step: usize,
     version: Arc<OnceLock<u64>>,
 }
 
-impl InsertedKey {
+impl PushedKey {
     /// The key. `None` unless its attempt has committed.
     pub fn get(&self) -> Option<Bytes> {
-        Some(inserted_key(&self.prefix, *self.version.get()?, self.step))
+        Some(pushed_key(&self.prefix, *self.version.get()?, self.step))
     }
 }
 
@@ -50,9 +50,9 @@ impl WriteSet {
         }
     }
 
-    /// The key of the insert that was pushed last. `prefix` is as the caller gave it.
-    pub(super) fn last_inserted(&self, prefix: Bytes) -> InsertedKey {
-        InsertedKey { prefix, step: self.on_ranges.len().saturating_sub(1), version: self.version.clone() }
+    /// The key of the last push step. `prefix` is as the caller gave it.
+    pub(super) fn last_pushed(&self, prefix: Bytes) -> PushedKey {
+        PushedKey { prefix, step: self.on_ranges.len().saturating_sub(1), version: self.version.clone() }
     }
 
     pub(super) fn committed(&self, version: u64) {

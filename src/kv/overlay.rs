@@ -11,7 +11,7 @@ use super::query::history::Observer;
 use super::query::scan::Keys;
 use super::store::pairs::Pairs;
 use super::transaction::{
-    AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction, inserted_key, sum,
+    AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction, pushed_key, sum,
 };
 
 /// The pending changes of the steps so far.
@@ -126,7 +126,7 @@ impl<'a> Overlay<'a> {
                 self.store(key.clone(), self.number.to_string().into())
             }
             Step::Insert { prefix, value, life_ms } => {
-                let key = inserted_key(prefix, self.version, place);
+                let key = pushed_key(prefix, self.version, place);
                 self.let_live(&key, *life_ms);
                 self.store(key, value.clone())
             }

@@ -18,8 +18,8 @@ pub const PARTS_MAX: usize = 1_024;
 pub const COUNTED_MAX: u32 = 1_024;
 /// The maximum number of pairs that all conditions of a transaction count in total.
 const COUNTED_TOGETHER_MAX: u64 = 4_096;
-/// The number of digits that [`Transaction::insert`] appends to a prefix.
-pub(super) const INSERTED_DIGITS: usize = 19;
+/// The number of digits that [`Transaction::push`] appends to a prefix.
+pub(super) const PUSHED_DIGITS: usize = 19;
 
 /// Several changes that are applied atomically, and only if all conditions are met: see [`Clerk::commit`](crate::Clerk::commit).
 ///
@@ -123,7 +123,7 @@ pub enum Step {
         /// The TTL in milliseconds of log time, set only if this step creates the key; `None`: no TTL.
         life_ms: Option<u64>,
     },
-    /// Store a value under a new key that sorts after all keys previously inserted with this prefix.
+    /// Store a value under a new key that sorts after all keys previously pushed with this prefix.
     Insert {
         /// The new key's prefix.
         #[serde(with = "octets")]
@@ -310,7 +310,7 @@ impl Step {
             }
             Self::Delete { key } | Self::Add { key, .. } | Self::Touch { key, .. } => limits.check_key(key),
             Self::Insert { prefix, value, .. } => {
-                let length = (prefix.len() + INSERTED_DIGITS) as u64;
+                let length = (prefix.len() + PUSHED_DIGITS) as u64;
                 if length > u64::from(limits.key_bytes) {
                     return Err(LimitError::KeyTooLong { length, limit: limits.key_bytes });
                 }
@@ -388,16 +388,16 @@ impl Transaction {
         self.step(Step::Add { key: copy(key), by, life_ms: Some(milliseconds(ttl)) })
     }
 
-    /// Stores `value` under a new key that sorts after all keys previously inserted with this prefix: `prefix`, then 19
-    /// hexadecimal digits (16 for the transaction's version, 3 for the step). See [`inserted_keys`](Self::inserted_keys).
+    /// Stores `value` under a new key that sorts after all keys previously pushed with this prefix: `prefix`, then 19
+    /// hexadecimal digits (16 for the transaction's version, 3 for the step). See [`pushed_keys`](Self::pushed_keys).
     #[must_use]
-    pub fn insert(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+    pub fn push(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: None })
     }
 
-    /// As [`insert`](Self::insert), but the new key expires after `ttl`.
+    /// As [`push`](Self::push), but the new key expires after `ttl`.
     #[must_use]
-    pub fn insert_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
+    pub fn push_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
         self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: Some(milliseconds(ttl)) })
     }
 
@@ -419,21 +419,25 @@ impl Transaction {
         self.step(Step::Clear { keys })
     }
 
+    pub(crate) fn of(steps: Vec<Step>) -> Self {
+        Self { conditions: Vec::new(), steps }
+    }
+
     pub(crate) fn step(mut self, step: Step) -> Self {
         self.steps.push(step);
         self
     }
 
-    /// The keys that the insert steps create, in their order, if the transaction is committed at `version`.
-    pub fn inserted_keys(&self, version: u64) -> Vec<Bytes> {
-        let inserted = |(position, step): (usize, &Step)| {
+    /// The keys that the push steps create, in their order, if the transaction is committed at `version`.
+    pub fn pushed_keys(&self, version: u64) -> Vec<Bytes> {
+        let pushed = |(position, step): (usize, &Step)| {
             if let Step::Insert { prefix, .. } = step {
-                Some(inserted_key(prefix, version, position))
+                Some(pushed_key(prefix, version, position))
             } else {
                 None
             }
         };
-        self.steps.iter().enumerate().filter_map(inserted).collect()
+        self.steps.iter().enumerate().filter_map(pushed).collect()
     }
 
     /// The conditions and steps, for tests that model the map.
@@ -489,8 +493,8 @@ impl Transaction {
     }
 }
 
-/// The key that an insert creates as step number `step` of the transaction at `version`.
-pub(crate) fn inserted_key(prefix: &[u8], version: u64, step: usize) -> Bytes {
+/// The key that a push creates as step number `step` of the transaction at `version`.
+pub(crate) fn pushed_key(prefix: &[u8], version: u64, step: usize) -> Bytes {
     [prefix, format!("{version:016x}{step:03x}").as_bytes()].concat().into()
 }
 

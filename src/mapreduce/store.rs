@@ -165,6 +165,9 @@ fn passes(error: &crate::Error) -> bool {
         | crate::Error::SnapshotExpired
         | crate::Error::Unmet { .. }
         | crate::Error::ClusterChanged
+        | crate::Error::NotSent
+        | crate::Error::Unfinished(_)
+        | crate::Error::Other(_)
         | crate::Error::Connect(_)
         | crate::Error::RuntimeEnded
         | crate::Error::Forked

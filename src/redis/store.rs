@@ -228,6 +228,9 @@ impl From<Error> for Refusal {
             | Error::ReadOnly
             | Error::NotAllowed
             | Error::PermissionDenied { .. }
+            | Error::NotSent
+            | Error::Unfinished(_)
+            | Error::Other(_)
             | Error::Connect(_)
             | Error::Forked
             | Error::ClaimLost { .. }

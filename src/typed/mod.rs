@@ -2,6 +2,7 @@
 
 mod finite;
 mod key;
+mod load;
 mod snapshot;
 mod views;
 

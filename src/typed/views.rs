@@ -73,9 +73,9 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
         found(&key, self.attempt.get(&key).await?.as_ref())
     }
 
-    /// As [`Attempt::scan`].
+    /// As [`Attempt::range`].
     pub async fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
-        let pairs = self.attempt.scan(self.map.keys(range)).await?;
+        let pairs = self.attempt.range(self.map.keys(range)).await?;
         pairs.iter().map(|pair| self.map.pair(&pair.key, &pair.value)).collect()
     }
 

@@ -15,6 +15,7 @@
     clippy::panic,
     reason = "a test that cannot go on has failed"
 )]
+#![allow(deprecated, reason = "released programs use the names of their release")]
 
 mod face;
 #[allow(dead_code, reason = "the suite `upgrades` uses the rest")]

@@ -18,6 +18,7 @@
     clippy::panic,
     reason = "a test that cannot go on has failed"
 )]
+#![allow(deprecated, reason = "released programs use the names of their release")]
 
 mod client;
 #[allow(dead_code, reason = "the suite `released` uses the rest")]

@@ -85,7 +85,7 @@ fn calls_under_app(clerk: &Clerk) -> Vec<(&str, Needs, Running<'_>)> {
         Write: clerk.commit(Transaction::new().append("app/k", "v"));
         Write: clerk.commit(Transaction::new().touch("app/k", TTL));
         Write: clerk.commit(Transaction::new().delete("app/k"));
-        Write: clerk.commit(Transaction::new().insert("app/queue/", "v"));
+        Write: clerk.commit(Transaction::new().push("app/queue/", "v"));
         Write: clerk.commit(Transaction::new().clear(range()));
         Write: clerk.delete_all(Keys::prefix("app/first"));
         Write: async { clerk.lease(TTL).await?.lock("app/lock").await?.release().await };
@@ -118,7 +118,7 @@ fn calls_beyond_app<'a>(
         Read: clerk.commit(Transaction::new().when(Condition::absent("app/k")).when(Condition::absent("z")));
         Read: admin::digest(cluster.addresses[&1], options, DEADLINE);
         Write: clerk.commit(Transaction::new().put("app/k", "v").put("z", "v"));
-        Write: clerk.commit(Transaction::new().insert("app", "v"));
+        Write: clerk.commit(Transaction::new().push("app", "v"));
         Write: clerk.commit(Transaction::new().clear(Keys::prefix("")));
         Operator: backup(cluster, options);
         Operator: async { admin(clerk.allow_member(9).await) };

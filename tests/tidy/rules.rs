@@ -136,6 +136,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("src/status.rs", &["crate::wire", "raftmap_net"]),
     ("src/compat.rs", &["crate"]),
+    ("src/conversions.rs", &["crate", "raftmap_net"]),
     ("src/lib.rs", &["crate", "raftmap_net", "raftmap_storage"]),
     ("src/main.rs", &["crate::cli"]),
     ("src/cli", &["crate::cli", "raftmap"]),

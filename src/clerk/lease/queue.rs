@@ -65,7 +65,7 @@ impl Line {
 
     /// The transaction that inserts a key with `ttl` at the end of the queue.
     pub fn join(&self, value: &[u8], ttl: Duration) -> Transaction {
-        Transaction::new().insert_for(&self.prefix, value, ttl)
+        Transaction::new().push_for(&self.prefix, value, ttl)
     }
 
     /// The key that [`join`](Self::join) inserted in the log entry at `version`.

@@ -215,6 +215,9 @@ impl Clerk {
             | Error::ClaimLost { .. }
             | Error::SnapshotExpired
             | Error::Unmet { .. }
+            | Error::NotSent
+            | Error::Unfinished(_)
+            | Error::Other(_)
             | Error::ClusterChanged => true,
             Error::NotConnected { .. } if self.shared.is_refused_by_all() => true,
             Error::Unknown(_)

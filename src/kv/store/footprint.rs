@@ -4,7 +4,7 @@ use super::pairs::Pairs;
 use crate::kv::command::Request;
 use crate::kv::machine::StateMachine;
 use crate::kv::query::history::Effect;
-use crate::kv::transaction::INSERTED_DIGITS;
+use crate::kv::transaction::PUSHED_DIGITS;
 use crate::kv::write::{Change, Verb};
 
 /// The overhead of a pair: its header, and its share of a page and of the tree.
@@ -48,7 +48,7 @@ impl Request {
         match self {
             Self::Write { write, .. } => Change::from(&write.command).growth_bound(),
             Self::Transact { transact, .. } => {
-                let each = PAIR_BYTES + TTL_BYTES + NUMBER_DIGITS + 3 * INSERTED_DIGITS as u64;
+                let each = PAIR_BYTES + TTL_BYTES + NUMBER_DIGITS + 3 * PUSHED_DIGITS as u64;
                 transact.transaction.steps.iter().map(|step| 3 * step.length() as u64 + each).sum()
             }
             Self::Open { .. } | Self::Close { .. } | Self::Tick => 0,

@@ -64,7 +64,7 @@ fn transactions_have_these_bytes() {
         "00 03 00 01 61 01 78 00 01 01 61 01 79 02 01 61",
     );
     check(
-        Transaction::new().add("a", -2).insert("a", "x").clear(Keys::prefix("a")),
+        Transaction::new().add("a", -2).push("a", "x").clear(Keys::prefix("a")),
         "00 03 03 01 61 03 00 04 01 61 01 78 00 05 00 01 61",
     );
 }

@@ -87,10 +87,10 @@ fn conditions_say_what_they_found() {
 }
 
 #[test]
-fn inserted_keys_rise_and_clearings_are_counted() {
+fn pushed_keys_rise_and_clearings_are_counted() {
     let mut log = Log::new(Limits { key_bytes: 32, ..SMALL });
-    assert_eq!(log.transact(Transaction::new().insert("q/", "one").insert("q/", "two")), done(2, 0));
-    assert_eq!(log.transact(Transaction::new().insert("q/", "three")), done(5, 0));
+    assert_eq!(log.transact(Transaction::new().push("q/", "one").push("q/", "two")), done(2, 0));
+    assert_eq!(log.transact(Transaction::new().push("q/", "three")), done(5, 0));
     let page = log.map.scan(&Scan::prefix("q/"));
     let keys: Vec<_> = page.pairs.iter().map(|pair| (&pair.key[..], &pair.value[..])).collect();
     let expected: [(&[u8], &[u8]); 3] = [

@@ -26,7 +26,7 @@ async fn a_lost_lock_fences_an_attempt_and_a_conflict_repeats_it() {
             t.when(Condition::at("count", version));
             t.when(held.clone());
             t.add("count", 1);
-            Ok::<_, Error>([t.insert("log/", "first"), t.insert("log/", "second")])
+            Ok::<_, Error>([t.push("log/", "first"), t.push("log/", "second")])
         }
     });
     let [_, second] = inserted.await.unwrap();
@@ -46,9 +46,9 @@ async fn a_lost_lock_fences_an_attempt_and_a_conflict_repeats_it() {
     assert_eq!(map.get("count").await.unwrap().unwrap().value, "2");
     assert!(matches!(map.apply(Transaction::new().when(held.clone())).await, Err(Error::Unmet { .. })));
 
-    let inserts = Transaction::new().put("a", "").insert("q/", "x");
+    let inserts = Transaction::new().put("a", "").push("q/", "x");
     let version = map.apply(inserts.clone()).await.unwrap();
-    assert_eq!(map.get(&inserts.inserted_keys(version)[0]).await.unwrap().unwrap().value, "x");
+    assert_eq!(map.get(&inserts.pushed_keys(version)[0]).await.unwrap().unwrap().value, "x");
 }
 
 /// Adds the same random step to an attempt and to a plain transaction.
@@ -82,7 +82,7 @@ async fn an_attempt_does_and_sees_what_the_same_steps_do_in_a_plain_transaction(
         let attempt = one.transact(|t| async move {
             let mut random = SplitMix64(seed);
             let plain = (0..5).fold(Transaction::new(), |plain, _| draw(&mut random, &t, plain));
-            Ok::<_, Error>((plain, t.get("b").await?, t.scan(Keys::all()).await?))
+            Ok::<_, Error>((plain, t.get("b").await?, t.range(Keys::all()).await?))
         });
         let (plain, got, scanned) = attempt.await.unwrap();
         other.apply(plain.clone()).await.unwrap();

@@ -44,7 +44,7 @@ async fn transactions_at_once_are_as_if_they_came_one_after_the_other() {
             let taken = map.transact(|t| {
                 let incarnation = incarnation.clone();
                 async move {
-                    let is_free = t.scan(Keys::prefix("seats/")).await?.len() < 4;
+                    let is_free = t.range(Keys::prefix("seats/")).await?.len() < 4;
                     if is_free {
                         t.put(&incarnation, "");
                     }

@@ -64,7 +64,7 @@ fn transaction(input: &mut Input<'_>) -> Transaction {
             1 => transaction.append(key, octets(input)),
             2 => transaction.delete(key),
             3 => transaction.add(key, input.number() as i64),
-            4 => transaction.insert(key, octets(input)),
+            4 => transaction.push(key, octets(input)),
             _ => transaction.clear(Keys::Prefix(key)),
         };
     }

@@ -1,0 +1,296 @@
+//! Bulk loads: rows go into the map in transactions of up to 1,024 puts. One transaction is in flight at a time, so the rows that
+//! are stored are always the first ones.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::fmt;
+
+use bytes::{Bytes, BytesMut};
+
+use super::Clerk;
+use super::error::{Error, Result};
+use crate::kv::{PARTS_MAX, Step, Transaction, VALUE_BYTES_MAX};
+
+/// The most bytes in one transaction, unless it has only one pair. This much is within the default limits.
+const TRANSACTION_BYTES: usize = VALUE_BYTES_MAX as usize;
+/// Bytes that a put takes in a transaction beyond its key and its value, at most.
+const STEP_BYTES: usize = 12;
+/// Short pairs are copied into blocks of this size.
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// An item of a [bulk load](Clerk::load): a pair `(key, value)`, or a `Result` of one.
+pub trait Row {
+    /// The type of the key.
+    type Key;
+    /// The type of the value.
+    type Value;
+    /// Why a row could not be produced.
+    type Error;
+
+    /// The row's key and value.
+    ///
+    /// # Errors
+    /// The row could not be produced, which ends the load.
+    fn into_pair(self) -> Result<(Self::Key, Self::Value), Self::Error>;
+}
+
+impl<K, V> Row for (K, V) {
+    type Key = K;
+    type Value = V;
+    type Error = Infallible;
+
+    fn into_pair(self) -> Result<(K, V), Infallible> {
+        Ok(self)
+    }
+}
+
+impl<K, V, E> Row for Result<(K, V), E> {
+    type Key = K;
+    type Value = V;
+    type Error = E;
+
+    fn into_pair(self) -> Self {
+        self
+    }
+}
+
+/// A [bulk load](Clerk::load) that ended early. To resume it, load `unstored` and then the rest of the iterator; or start the
+/// iterator again, and skip `stored` rows.
+#[non_exhaustive]
+pub struct LoadError<E = Infallible, P = (Bytes, Bytes)> {
+    /// So many rows, from the first on, are stored. No other is, except those `in_doubt`.
+    pub stored: u64,
+    /// The pairs that were taken from the iterator after those, in order: at most 1,024.
+    pub unstored: Vec<P>,
+    /// So many of `unstored`, from the first on, may be stored after all, as after [`Error::Unknown`]. Resolve or drop its
+    /// [`Pending`](super::Pending) before loading them again.
+    pub in_doubt: usize,
+    /// Why the load ended.
+    pub cause: LoadCause<E>,
+    /// The error of a row that was taken before the map failed. It comes after `unstored`.
+    pub later: Option<E>,
+}
+
+/// Why a [bulk load](Clerk::load) ended early.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum LoadCause<E> {
+    /// The iterator gave this error. All rows before it are stored.
+    Row(E),
+    /// The next row could not be stored.
+    Map(Error),
+}
+
+/// Counts the pairs: they may be a mebibyte.
+impl<E: fmt::Debug, P> fmt::Debug for LoadError<E, P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LoadError")
+            .field("stored", &self.stored)
+            .field("unstored", &self.unstored.len())
+            .field("in_doubt", &self.in_doubt)
+            .field("cause", &self.cause)
+            .field("later", &self.later)
+            .finish()
+    }
+}
+
+impl<E: fmt::Display, P> fmt::Display for LoadError<E, P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the load ended after {} rows were stored", self.stored)?;
+        match &self.cause {
+            LoadCause::Row(error) => write!(f, ": {error}"),
+            LoadCause::Map(_) => Ok(()),
+        }
+    }
+}
+
+/// A row's error is part of the message and not the source, so that it may be a `String` or a `Box<dyn Error>`.
+impl<E: fmt::Debug + fmt::Display, P> std::error::Error for LoadError<E, P> {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match &self.cause {
+            LoadCause::Row(_) => None,
+            LoadCause::Map(error) => Some(error),
+        }
+    }
+}
+
+impl Clerk {
+    /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair
+    /// `(key, value)`, or a `Result` of one. The rows take effect in order, so the last value of a repeated key wins. Keys in
+    /// ascending order load fastest.
+    ///
+    /// The load is not atomic. It commits transactions of up to 1,024 rows, each within the client's deadline, and readers and
+    /// watches see each of them as one change. Dropping the future leaves the first rows stored, and does not tell how many.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// assert_eq!(map.load((0..5_000).map(|number| (format!("user/{number:04}"), "new"))).await?, 5_000);
+    ///
+    /// let mut rows = "a=1\nb\nc=3".lines().map(|line| line.split_once('=').ok_or("no equals sign"));
+    /// let Err(failed) = map.load(&mut rows).await else { return Err("the second line is no pair".into()) };
+    /// assert_eq!(failed.stored, 1);
+    /// assert_eq!(map.load(rows).await?, 1); // goes on after the bad line
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The first error of the iterator, or the first row that the map does not take, as for [`put`](Self::put). At the quota,
+    /// the rows that fit are stored. [`LoadError`] tells which rows are stored, and returns the others that were taken.
+    #[doc(alias("bulk_load", "import", "extend", "ingest"))]
+    pub async fn load<R>(&self, rows: impl IntoIterator<Item = R>) -> Result<u64, LoadError<R::Error>>
+    where
+        R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
+    {
+        let (mut rows, mut load) = (rows.into_iter(), Load::new(self));
+        loop {
+            let filled = load.fill(&mut rows);
+            let stored = load.store(matches!(filled, Ok(Filled::Full))).await;
+            match (stored, filled) {
+                (Err(error), filled) => return Err(load.failed(LoadCause::Map(error), filled.err())),
+                (Ok(()), Err(error)) => return Err(load.failed(LoadCause::Row(error), None)),
+                (Ok(()), Ok(Filled::Ended)) => return Ok(load.stored),
+                (Ok(()), Ok(Filled::Full)) => {}
+            }
+        }
+    }
+}
+
+enum Filled {
+    /// The queue holds a whole transaction.
+    Full,
+    Ended,
+}
+
+/// A load in progress.
+struct Load {
+    clerk: Clerk,
+    /// The pairs that were taken and are not stored yet.
+    queue: VecDeque<(Bytes, Bytes)>,
+    /// Their bytes, as [`length`] counts them.
+    queued_bytes: usize,
+    /// What is left of the current block.
+    block: BytesMut,
+    /// The bytes of the next transaction, at most. A refusal lowers it, and each commit raises it again.
+    budget: usize,
+    /// `false` once a cluster has turned out to be at cluster version 1.
+    has_transactions: bool,
+    stored: u64,
+    in_doubt: usize,
+}
+
+impl Load {
+    fn new(clerk: &Clerk) -> Self {
+        Self {
+            // The rows that are stored would be missing from another cluster.
+            clerk: clerk.with_one_cluster(),
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            block: BytesMut::new(),
+            budget: TRANSACTION_BYTES,
+            has_transactions: true,
+            stored: 0,
+            in_doubt: 0,
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.queue.len() >= PARTS_MAX || self.queued_bytes >= self.budget
+    }
+
+    fn fill<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<Filled, R::Error>
+    where
+        R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
+    {
+        while !self.is_full() {
+            let Some(row) = rows.next() else { return Ok(Filled::Ended) };
+            let (key, value) = row.into_pair()?;
+            self.push(key.as_ref(), value.as_ref());
+        }
+        Ok(Filled::Full)
+    }
+
+    fn push(&mut self, key: &[u8], value: &[u8]) {
+        if self.block.capacity() < key.len() + value.len() {
+            self.block = BytesMut::with_capacity(BLOCK_BYTES.max(key.len() + value.len()));
+        }
+        let pair = [key, value].map(|bytes| {
+            self.block.extend_from_slice(bytes);
+            self.block.split().freeze()
+        });
+        let pair = pair.into();
+        self.queued_bytes += length(&pair);
+        self.queue.push_back(pair);
+    }
+
+    /// Stores all pairs of the queue. If more follow, those that do not fill a transaction wait for them.
+    async fn store(&mut self, more_follow: bool) -> Result<()> {
+        while if more_follow { self.is_full() } else { !self.queue.is_empty() } {
+            if self.has_transactions { self.commit_next().await? } else { self.put_singly().await? }
+        }
+        Ok(())
+    }
+
+    /// Commits the next transaction. After a refusal that may be due to its size or to a later pair, the next one is half as long.
+    async fn commit_next(&mut self) -> Result<()> {
+        let (mut count, mut bytes) = (0, 0);
+        for pair in &self.queue {
+            if count > 0 && bytes + length(pair) > self.budget {
+                break;
+            }
+            (count, bytes) = (count + 1, bytes + length(pair));
+        }
+        let puts = self.queue.iter().take(count).cloned();
+        let puts = puts.map(|(key, value)| Step::Put { key, value, life_ms: None });
+        match self.clerk.apply(Transaction::of(puts.collect())).await {
+            Ok(_) => {
+                self.advance(count);
+                self.budget = TRANSACTION_BYTES.min(self.budget + self.budget.div_ceil(8));
+            }
+            Err(Error::Unsupported(_)) => self.has_transactions = false,
+            Err(
+                Error::TooLarge(_)
+                | Error::Undone(_)
+                | Error::QuotaExceeded { .. }
+                | Error::PermissionDenied { .. },
+            ) if count > 1 => self.budget = bytes / 2,
+            Err(error) => {
+                self.in_doubt = if is_in_doubt(&error) { count } else { 0 };
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the queue by independent puts, of which later ones may succeed after one has failed.
+    async fn put_singly(&mut self) -> Result<()> {
+        let Err(failure) = self.clerk.put_many(self.queue.clone()).await else {
+            self.advance(self.queue.len());
+            return Ok(());
+        };
+        self.advance(failure.failed);
+        let rest = failure.results.get(failure.failed..).unwrap_or_default();
+        let may_be_stored = |result: &Result<u64>| result.as_ref().err().is_none_or(is_in_doubt);
+        self.in_doubt = rest.iter().rposition(may_be_stored).map_or(0, |last| last + 1);
+        Err(failure.into())
+    }
+
+    /// The first `count` pairs of the queue are stored.
+    fn advance(&mut self, count: usize) {
+        self.queued_bytes -= self.queue.drain(..count).map(|pair| length(&pair)).sum::<usize>();
+        self.stored += count as u64;
+    }
+
+    fn failed<E>(self, cause: LoadCause<E>, later: Option<E>) -> LoadError<E> {
+        LoadError { stored: self.stored, unstored: self.queue.into(), in_doubt: self.in_doubt, cause, later }
+    }
+}
+
+fn length((key, value): &(Bytes, Bytes)) -> usize {
+    key.len() + value.len() + STEP_BYTES
+}
+
+/// Whether a write that ended with `error` may have been applied.
+pub(super) fn is_in_doubt(error: &Error) -> bool {
+    matches!(error, Error::Unknown(_) | Error::SessionExpired)
+}

@@ -1,0 +1,74 @@
+//! Converts the crate's other errors into [`Error`], so that one `Result` serves a whole program.
+//!
+//! An error that holds a call's [`Error`] becomes that error, so an unknown outcome stays one. A change that goes on becomes
+//! [`Error::Unfinished`], and anything else [`Error::Other`].
+
+use raftmap_net::IdentityError;
+
+use crate::Error;
+use crate::admin::InitError;
+use crate::backup::BackupError;
+use crate::cluster::{Fault, StopReason};
+use crate::errors::{AddressError, ConfigError, LoadCause, LoadError, MemberError, StartError};
+use crate::restore::RestoreError;
+
+macro_rules! others {
+    ($($other:ty),*) => {$(
+        impl From<$other> for Error {
+            fn from(error: $other) -> Self {
+                Self::Other(error.into())
+            }
+        }
+    )*};
+}
+
+others!(StartError, ConfigError, IdentityError, AddressError, Fault, StopReason, BackupError, RestoreError);
+// A program meets these while it prepares a start: `free_addresses` returns one, and parsing a listen address the other.
+others!(std::io::Error, std::net::AddrParseError);
+
+impl From<MemberError> for Error {
+    fn from(error: MemberError) -> Self {
+        match error {
+            MemberError::Call(error) => error,
+            MemberError::Unfinished { .. } => Self::Unfinished(error.into()),
+            MemberError::NoMajority(_)
+            | MemberError::LastVoter
+            | MemberError::Older { .. }
+            | MemberError::Refused(_) => Self::Other(error.into()),
+        }
+    }
+}
+
+impl From<InitError> for Error {
+    fn from(error: InitError) -> Self {
+        match error {
+            InitError::Connect(error) => Self::Connect(error),
+            InitError::Unfinished { .. } => Self::Unfinished(error.into()),
+            InitError::Members(_) | InitError::Refused(_) | InitError::NotReady(_) => {
+                Self::Other(error.into())
+            }
+        }
+    }
+}
+
+/// The cause alone. As after a loop of puts, the rows before the failure are stored.
+impl<E: Into<Box<dyn std::error::Error + Send + Sync>>, P> From<LoadError<E, P>> for Error {
+    fn from(error: LoadError<E, P>) -> Self {
+        match error.cause {
+            LoadCause::Map(error) => error,
+            // The rows may come from a map too.
+            LoadCause::Row(error) => error.into().downcast().map_or_else(Self::Other, |error| *error),
+        }
+    }
+}
+
+#[cfg(feature = "json")]
+impl From<crate::typed::TypedError> for Error {
+    fn from(error: crate::typed::TypedError) -> Self {
+        use crate::typed::TypedError::{Call, Key, Value};
+        match error {
+            Call(error) => error,
+            Value { .. } | Key { .. } => Self::Other(error.into()),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Bulk loads of typed maps.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{MapKey, Result, TypedError, TypedMap, encode};
+use crate::errors::{LoadCause, LoadError};
+use crate::results::Row;
+
+/// Why a row has no encoded pair.
+enum Unencoded<E, P> {
+    Row(E),
+    Value(P, TypedError),
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
+    /// Stores any number of rows in constant memory, and returns their number, as [`Clerk::load`](crate::Clerk::load).
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let squares = map.typed::<u64, u64>("squares");
+    /// assert_eq!(squares.load((0..5_000).map(|number| (number, number * number))).await?, 5_000);
+    /// assert_eq!(squares.get(&12).await?, Some(144));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Clerk::load`](crate::Clerk::load). A value that cannot be stored as JSON ends the load with an
+    /// [`Error::Other`](crate::Error::Other) that holds a [`TypedError`].
+    pub async fn load<R>(&self, rows: impl IntoIterator<Item = R>) -> Result<u64, LoadError<R::Error, (K, V)>>
+    where
+        R: Row<Key = K, Value = V>,
+    {
+        let encoded = rows.into_iter().map(|row| {
+            let pair = row.into_pair().map_err(Unencoded::Row)?;
+            let key = self.key(&pair.0);
+            encode(&key, &pair.1).map(|json| (key, json)).map_err(|error| Unencoded::Value(pair, error))
+        });
+        self.clerk.load(encoded).await.map_err(|failure| self.decoded(failure))
+    }
+
+    fn decoded<E>(&self, failure: LoadError<Unencoded<E, (K, V)>>) -> LoadError<E, (K, V)> {
+        let LoadError { stored, unstored, in_doubt, cause, later } = failure;
+        // Each of these has been decoded once already, by `encode`.
+        let mut unstored: Vec<_> = unstored.iter().flat_map(|(key, json)| self.pair(key, json)).collect();
+        let mut cause_of = |unencoded| match unencoded {
+            Unencoded::Row(error) => LoadCause::Row(error),
+            Unencoded::Value(pair, error) => {
+                unstored.push(pair);
+                LoadCause::Map(error.into())
+            }
+        };
+        let cause = match cause {
+            LoadCause::Row(unencoded) => cause_of(unencoded),
+            LoadCause::Map(error) => LoadCause::Map(error),
+        };
+        let later = match later.map(cause_of) {
+            Some(LoadCause::Row(error)) => Some(error),
+            Some(LoadCause::Map(_)) | None => None,
+        };
+        LoadError { stored, unstored, in_doubt, cause, later }
+    }
+}
