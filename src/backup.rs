@@ -1,4 +1,5 @@
-//! Backups: a copy of the whole map in one file, taken while the cluster runs.
+//! Backups: a copy of the whole map in one file, taken while the map is in use. [`Clerk::backup`] and [`create`] write one, and
+//! [`restore`](crate::restore) turns it into a data directory.
 //!
 //! The file has the members' snapshot format, with a checksum for each chunk and one for the whole.
 //!
@@ -10,16 +11,19 @@ use std::ffi::OsStr;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_net::ClientEndpoint;
 use raftmap_storage::fs::{Claim, Fs, LOCK};
 use raftmap_storage::os::{OsFs, anchored};
 use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name, parse_file_name};
 use raftmap_storage::types::Index;
-use tokio::time::Instant;
 
-use crate::admin::{self, Conversation};
+use crate::admin::Conversation;
+use crate::clerk::connection::direct::OwnNode;
+use crate::clerk::deadline::Countdown;
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
@@ -30,6 +34,8 @@ use crate::wire::client::{Answer, Ask};
 const PAUSE: Duration = Duration::from_millis(50);
 /// Attempts to find a member while the cluster id changes, which it does once on reaching cluster version 2.
 const TRIES_MAX: usize = 3;
+/// How long a server may take to report its status, at most: one that is down must not hold up a call without a deadline.
+const STATUS_MAX: Duration = Duration::from_secs(60);
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +56,7 @@ pub struct Backup {
 #[non_exhaustive]
 pub enum BackupError {
     /// The servers did not deliver the backup. Nothing was written under the file's name.
-    #[error("cannot fetch a backup from the cluster")]
+    #[error("cannot read the map for a backup")]
     Cluster(#[from] Error),
     /// The file is damaged.
     #[error(transparent)]
@@ -118,14 +124,68 @@ pub async fn create_with_id(
     options: &ConnectOptions,
     timeout: Duration,
     file: &Path,
-    mut progress: impl FnMut(u64),
+    progress: impl FnMut(u64),
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
-    let to = file.to_path_buf();
-    let output = off_the_runtime(move || Output::create(to)).await??;
+    let output = Output::begin(file).await?;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
-    let (Held { mut member, image, header, configuration }, cluster_id) =
-        hold_in_cluster(&clerk, servers, options, timeout).await?;
+    let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
+    let (held, cluster_id) = hold_in_cluster(&clerk, servers, &endpoint, timeout).await?;
+    Ok((receive(held, output, timeout, progress).await?, cluster_id))
+}
 
+impl Clerk {
+    /// Writes a backup of the whole map to `file`, while reads and writes go on. It contains every write that was acknowledged
+    /// before the call, also outside the prefix of [`within`](Self::within). An existing file is replaced only once the new one
+    /// is complete, verified and synced; verifying loads a second copy of the map into memory.
+    ///
+    /// A [`Node`](crate::Node) and its clients read that node's own copy, without the network. Any other client reads from a
+    /// member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each part of the map.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
+    /// use raftmap::Node;
+    /// use raftmap::restore::{self, AcceptLostWrites};
+    ///
+    /// let map = Node::open(home.join("map")).await?;
+    /// map.put("color", "green").await?;
+    /// assert_eq!(map.backup(home.join("map.backup")).await?.pairs, 1);
+    ///
+    /// restore::look(&[home.join("map.backup")])?.restore_alone(home.join("copy"), AcceptLostWrites)?;
+    /// assert!(Node::open(home.join("copy")).await?.get("color").await?.is_some());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
+        self.backing_up(file.as_ref().into()).await
+    }
+
+    /// Boxed, so that it is compiled in this crate.
+    #[inline(never)]
+    fn backing_up(
+        &self,
+        file: PathBuf,
+    ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
+        Box::pin(async move {
+            self.check_usable()?;
+            let output = Output::begin(&file).await?;
+            let held = match self.own_node() {
+                Some(node) => hold_in_process(self, node).await?,
+                None => hold_remotely(self).await?,
+            };
+            receive(held, output, self.deadline(), drop).await
+        })
+    }
+}
+
+/// Writes the image to the file, part by part, and verifies it.
+async fn receive(
+    Held { mut member, image, header, configuration }: Held,
+    output: Output,
+    timeout: Duration,
+    mut progress: impl FnMut(u64),
+) -> Result<Backup, BackupError> {
     let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
@@ -137,12 +197,13 @@ pub async fn create_with_id(
         writer = off_the_runtime(move || writer.write(&bytes).map(|()| writer)).await??;
         progress(offset);
     }
+    drop(member);
     off_the_runtime(move || writer.publish()).await??;
     let published = output.folder.join(file_name(header.position));
     let checked = published.clone();
     let backup = off_the_runtime(move || check(&checked)).await??;
     output.name(&published)?;
-    Ok((backup, cluster_id))
+    Ok(backup)
 }
 
 /// The cluster that a client talks to, as its leader describes it.
@@ -201,18 +262,69 @@ fn id_in(configuration: &[u8]) -> Option<ClusterUuid> {
 
 /// A point-in-time image of the map that a member keeps for this backup.
 struct Held {
-    member: Conversation,
+    member: Source,
     /// The image's number on that member.
     image: u64,
     header: Header,
     configuration: Bytes,
 }
 
+/// A connection to the member that provides the image.
+enum Source {
+    Remote(Conversation),
+    InProcess(OwnNode),
+}
+
+impl Source {
+    async fn ask(&mut self, ask: Ask) -> Result<Answer, Error> {
+        match self {
+            Self::Remote(member) => member.ask(ask).await,
+            Self::InProcess(node) => node.ask(ask).await,
+        }
+    }
+
+    async fn hold(mut self, at_least: Index, timeout: Duration) -> Result<Held, Error> {
+        match retrying(&mut self, Ask::Image { at_least }, timeout).await? {
+            Answer::Image { image, position, cluster, membership, configuration } => Ok(Held {
+                member: self,
+                image,
+                header: Header { position, cluster, membership },
+                configuration,
+            }),
+            other => Err(another(&other)),
+        }
+    }
+}
+
+/// Gives the endpoint with which to connect to a server.
+type Endpoints<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Error> + Sync);
+
+/// Gets an image from the node of `clerk`, once that has applied all acknowledged writes.
+async fn hold_in_process(clerk: &Clerk, node: OwnNode) -> Result<Held, Error> {
+    let at_least = Index(clerk.read_index().await?);
+    let held = Source::InProcess(node).hold(at_least, clerk.deadline()).await?;
+    match id_in(&held.configuration).zip(clerk.cluster_id()) {
+        Some((own, used)) if own != used => Err(Error::ClusterChanged),
+        Some(_) | None => Ok(held),
+    }
+}
+
+/// Gets an image from one of the servers that `clerk` knows.
+async fn hold_remotely(clerk: &Clerk) -> Result<Held, Error> {
+    // Tells why no server can be reached, which the lookups would hide.
+    clerk.read_index().await?;
+    let ((names, endpoint), mut servers) = (clerk.remote_servers(), Vec::new());
+    for name in names {
+        servers.extend(tokio::net::lookup_host(name.as_str()).await.into_iter().flatten());
+    }
+    Ok(hold_in_cluster(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.deadline()).await?.0)
+}
+
 /// Gets an image with all acknowledged writes of the cluster that `clerk` talks to, and that cluster's id.
 async fn hold_in_cluster(
     clerk: &Clerk,
     servers: &[SocketAddr],
-    options: &ConnectOptions,
+    endpoints: Endpoints<'_>,
     timeout: Duration,
 ) -> Result<(Held, Option<ClusterUuid>), Error> {
     for _ in 0..TRIES_MAX {
@@ -222,7 +334,7 @@ async fn hold_in_cluster(
         if Target::of(clerk).await?.id != target.id {
             continue;
         }
-        match hold(&target, servers, options, timeout, at_least).await {
+        match hold(&target, servers, endpoints, timeout, at_least).await {
             Err(_) if Target::of(clerk).await.is_ok_and(|now| now.id != target.id) => {}
             held => return Ok((held?, target.id)),
         }
@@ -233,13 +345,22 @@ async fn hold_in_cluster(
 /// The servers that respond: followers first, the one with the highest applied index at the front.
 async fn followers_first(
     servers: &[SocketAddr],
-    options: &ConnectOptions,
+    endpoints: Endpoints<'_>,
     timeout: Duration,
 ) -> Result<Vec<SocketAddr>, Error> {
     let (mut found, mut failed) = (Vec::new(), None);
     for server in servers {
-        match admin::status(*server, options, timeout).await {
-            Ok(status) => found.push((status.role != "follower", Reverse(status.applied), *server)),
+        let status = async {
+            Conversation::begin(*server, endpoints(*server)?, timeout.min(STATUS_MAX))
+                .await?
+                .ask(Ask::Status)
+                .await
+        };
+        match status.await {
+            Ok(Answer::Status(status)) => {
+                found.push((status.role != "follower", Reverse(status.applied), *server))
+            }
+            Ok(other) => failed = Some(another(&other)),
             Err(error) => failed = Some(error),
         }
     }
@@ -254,13 +375,13 @@ async fn followers_first(
 async fn hold(
     target: &Target,
     servers: &[SocketAddr],
-    options: &ConnectOptions,
+    endpoints: Endpoints<'_>,
     timeout: Duration,
     at_least: Index,
 ) -> Result<Held, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
-    for server in target.candidates(followers_first(servers, options, timeout).await?) {
-        let begin = async || Conversation::begin(server, options.endpoint(&[server.into()])?, timeout).await;
+    for server in target.candidates(followers_first(servers, endpoints, timeout).await?) {
+        let begin = || async move { Conversation::begin(server, endpoints(server)?, timeout).await };
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
             let mut member = begin().await?;
@@ -278,18 +399,8 @@ async fn hold(
             if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
                 return Err(foreign());
             }
-            match retrying(&mut member, Ask::Image { at_least }, timeout).await? {
-                Answer::Image { configuration, .. } if !target.owns(&configuration, reported) => {
-                    Err(foreign())
-                }
-                Answer::Image { image, position, cluster, membership, configuration } => Ok(Held {
-                    member,
-                    image,
-                    header: Header { position, cluster, membership },
-                    configuration,
-                }),
-                other => Err(another(&other)),
-            }
+            let held = Source::Remote(member).hold(at_least, timeout).await?;
+            if target.owns(&held.configuration, reported) { Ok(held) } else { Err(foreign()) }
         };
         match held.await {
             Ok(held) => return Ok(held),
@@ -301,11 +412,11 @@ async fn hold(
 }
 
 /// Retries the request while the member is busy or lags.
-async fn retrying(member: &mut Conversation, ask: Ask, timeout: Duration) -> Result<Answer, Error> {
-    let end = Instant::now() + timeout;
+async fn retrying(member: &mut Source, ask: Ask, timeout: Duration) -> Result<Answer, Error> {
+    let end = Countdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
-            Err(Error::Busy(_)) if Instant::now() < end => tokio::time::sleep(PAUSE).await,
+            Err(Error::Busy(_)) if !end.left().is_zero() => tokio::time::sleep(PAUSE).await,
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
                     "the member lags behind the others, or is already serving four backups",
@@ -334,6 +445,11 @@ struct Output {
 }
 
 impl Output {
+    async fn begin(file: &Path) -> Result<Self, BackupError> {
+        let file = file.to_path_buf();
+        off_the_runtime(move || Self::create(file)).await?
+    }
+
     fn create(file: PathBuf) -> Result<Self, BackupError> {
         let failed = |path: &Path, source| BackupError::Io { path: path.to_path_buf(), source };
         let name = file.file_name().filter(|_| !file.is_dir());
@@ -467,8 +583,9 @@ mod tests {
         }
         let options = ConnectOptions::default();
         let clerk = Clerk::connect(&servers[..1], &options).unwrap().with_deadline(timeout);
-        let (held, id) = hold_in_cluster(&clerk, &servers, &options, timeout).await.unwrap();
-        let expected = admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
+        let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
+        let (held, id) = hold_in_cluster(&clerk, &servers, &endpoint, timeout).await.unwrap();
+        let expected = crate::admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
         assert!(expected.is_some());
         assert_eq!((id, id_in(&held.configuration)), (expected, expected));
         tokio::try_join!(ours.shutdown(), theirs.shutdown()).unwrap();

@@ -240,5 +240,6 @@ pub mod settings {
 #[doc = include_str!("../docs/tutorial.md")]
 #[doc = include_str!("../docs/reads.md")]
 #[doc = include_str!("../docs/snapshots.md")]
+#[doc = include_str!("../docs/operations/backup-and-restore.md")]
 #[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
 struct Manual;

@@ -61,6 +61,7 @@ macro_rules! wrapper {
     };
 }
 
+mod bulk;
 mod executor;
 mod lease;
 mod map;

@@ -1,5 +1,5 @@
 //! Disaster recovery: creates a new cluster from backups and from the data directories of stopped members, after a cluster has
-//! permanently lost its quorum.
+//! permanently lost its quorum. [`Found::restore_alone`] does the same for a private map, from its backup or its damaged directory.
 //!
 //! The new cluster has one member; the others start with empty data directories and join it. Acknowledged writes that are in no
 //! source are lost, so nothing is written without [`AcceptLostWrites`]. The sources are not changed.
@@ -46,7 +46,7 @@ mod recovered;
 mod source;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
@@ -57,6 +57,7 @@ use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, Snapshot
 use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
 use self::recovered::Left;
+use crate::config::NodeConfig;
 use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
 use crate::node::snapshot::jobs;
@@ -279,7 +280,43 @@ impl<F: Fs> Found<F> {
         options: &NodeOptions,
         _consent: AcceptLostWrites,
     ) -> Result<Restored, RestoreError> {
-        let (Self(left, fs), address, config) = (self, address(options)?, &options.config);
+        self.create(&options.config, address(options)?)
+    }
+
+    /// Creates the data directory of a private map, which [`Node::open`](crate::Node::open) and
+    /// [`Map::open`](crate::blocking::Map::open) then open. `dir` must be none of the sources. This also salvages a directory that
+    /// does not open because it is damaged: list the latest backup too, and each supplies what the other lacks.
+    ///
+    /// ```
+    /// # fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
+    /// use raftmap::blocking::Map;
+    /// use raftmap::restore::{self, AcceptLostWrites};
+    ///
+    /// # Map::open(home.join("damaged"))?.put("color", "green")?;
+    /// let found = restore::look(&[home.join("damaged")])?;
+    /// if let Some(version) = found.missing() {
+    ///     eprintln!("the writes from version {version} on are lost");
+    /// }
+    /// found.restore_alone(home.join("salvaged"), AcceptLostWrites)?;
+    /// assert!(Map::open(home.join("salvaged"))?.get("color")?.is_some());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`RestoreError`].
+    #[doc(alias("salvage", "repair"))]
+    pub fn restore_alone(
+        self,
+        dir: impl AsRef<Path>,
+        _consent: AcceptLostWrites,
+    ) -> Result<Restored, RestoreError> {
+        // The id and the address that a private map has in its configuration.
+        let config = NodeConfig::new(1, dir.as_ref(), (Ipv4Addr::LOCALHOST, 0).into());
+        self.create(&config, config.listen.into())
+    }
+
+    fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
+        let Self(left, fs) = self;
         let (dir, node) = (&anchored(&config.dir), NodeId(config.id));
         let identity = Identity { cluster: left.cluster, node };
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);

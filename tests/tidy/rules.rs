@@ -101,6 +101,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::raft::membership::configuration",
             "crate::raft::Version",
             "crate::wire",
+            "raftmap_net::ClientEndpoint",
             "raftmap_storage",
             PUBLIC_API,
         ],

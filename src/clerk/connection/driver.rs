@@ -28,7 +28,7 @@ const OUTPUTS_KEPT: usize = 256;
 /// The state that all clones of a client share.
 pub(in crate::clerk) struct Shared {
     state: Mutex<State>,
-    connector: Connector,
+    pub(super) connector: Connector,
     /// Read from a clock that advances during system suspend, because the staleness bound of reads depends on it.
     started: Duration,
     timer: Arc<Notify>,

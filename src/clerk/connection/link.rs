@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity, Limits, TlsError};
 use tokio::runtime::{self, Handle};
+use tokio::sync::mpsc::UnboundedSender;
 
 use super::pool::{Lines, Place};
 use crate::clerk::fork::Origin;
@@ -52,6 +53,11 @@ pub(crate) trait LocalServer: Send + Sync {
     /// The node's current cluster id and restore epoch.
     fn info(&self) -> ServerInfo {
         ServerInfo::default()
+    }
+
+    /// Opens another connection to the node, whose responses go to `responses`.
+    fn connect(&self, _responses: UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
+        None
     }
 }
 
@@ -104,6 +110,10 @@ static SHARED_IN: LazyLock<Origin> = LazyLock::new(Origin::here);
 impl Connector {
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
         Self(Arc::new(Inner { endpoint, lines: Lines::default() }))
+    }
+
+    pub(crate) fn endpoint(&self) -> ClientEndpoint {
+        self.0.endpoint.clone()
     }
 
     /// The connector for `identity` on the current runtime, shared by all clients that exist at the same time.

@@ -24,7 +24,7 @@ const HANDSHAKE: (Duration, Duration) = (Duration::from_millis(500), Duration::f
 /// How long a failed connection attempt counts as evidence that a server is down. Longer than the longest handshake.
 const FAILURE_COUNTS: Duration = Duration::from_secs(5);
 /// The most servers in the list, including discovered ones. A redirect to a further server is not followed.
-const SERVERS_MAX: usize = 64;
+pub(in crate::clerk) const SERVERS_MAX: usize = 64;
 
 /// A server, by its index in the client's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

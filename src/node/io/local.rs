@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::clients::ReplyTo;
 use super::serve;
@@ -82,6 +82,12 @@ impl ReplyTo for ToClerk {
     }
 }
 
+impl ReplyTo for mpsc::UnboundedSender<Response> {
+    fn reply(&self, response: Response) {
+        let _gone = self.send(response);
+    }
+}
+
 struct ClerkLink {
     shared: Arc<Shared>,
     owner: Owner,
@@ -91,6 +97,11 @@ struct ClerkLink {
 impl LocalServer for ClerkLink {
     fn info(&self) -> ServerInfo {
         ServerInfo { cluster: self.shared.cluster_id().into(), era: self.shared.era() }
+    }
+
+    fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
+        let client = self.shared.clients.add(Arc::new(responses));
+        Some(Arc::new(Self { shared: self.shared.clone(), owner: self.owner, client }))
     }
 
     fn send(&self, request: Request) -> Handed {

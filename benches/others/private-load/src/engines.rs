@@ -18,7 +18,7 @@ impl Engine for Map {
     }
 
     fn load(&self, keys: impl Iterator<Item = Key>, value: &[u8]) -> Result<()> {
-        Ok(self.put_many(keys.map(|key| (key, value))).map(drop)?)
+        Ok(Map::load(self, keys.map(|key| (key, value))).map(drop)?)
     }
 
     fn get(&self, key: &Key) -> Result<usize> {
