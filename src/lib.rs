@@ -192,7 +192,7 @@ pub use crate::raft::membership::configuration::Address;
 
 /// Membership, status and monitoring of a cluster.
 pub mod cluster {
-    pub use crate::node::{ClusterChanges, ClusterView, Fault, Monitor, StopReason};
+    pub use crate::node::{ClusterChanges, ClusterView, Fault, Monitor, StopReason, authority_for};
     pub use crate::raft::membership::configuration::ClusterUuid;
     pub use crate::wire::client::{Metrics, NodeStatus};
     pub use crate::wire::cluster::{BootstrapState, ClusterInfo};

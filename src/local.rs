@@ -15,25 +15,35 @@ use crate::node::stop::chain;
 use crate::node::{Node, StartError};
 
 /// How long [`local_cluster`] waits for each node.
-const READY: Duration = Duration::from_secs(60);
+pub(crate) const READY: Duration = Duration::from_secs(60);
 
 /// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
 ///
 /// # Errors
 /// A node failed to start, or a node did not serve within a minute.
 pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node>, StartError> {
-    let dir = dir.as_ref();
-    let peers = free_addresses(nodes).map_err(|source| StartError::Io { path: dir.into(), source })?;
     let mut cluster = Vec::new();
-    for (&id, &listen) in &peers {
-        let mut config = NodeConfig::new(id, dir.join(id.to_string()), listen);
-        config.peers = peers.clone();
+    for config in local_configs(nodes, dir.as_ref())? {
         cluster.push(Node::start(config).await?);
     }
     for node in &cluster {
-        node.wait_ready(READY).await.map_err(|error| StartError::NotReady(chain(&error)))?;
+        node.wait_ready(READY).await.map_err(not_ready)?;
     }
     Ok(cluster)
+}
+
+/// The settings of the members of a [`local_cluster`].
+pub(crate) fn local_configs(nodes: u64, dir: &Path) -> Result<Vec<NodeConfig>, StartError> {
+    let peers = free_addresses(nodes).map_err(|source| StartError::Io { path: dir.into(), source })?;
+    let config = |(&id, &listen): (&u64, _)| NodeConfig {
+        peers: peers.clone(),
+        ..NodeConfig::new(id, dir.join(id.to_string()), listen)
+    };
+    Ok(peers.iter().map(config).collect())
+}
+
+pub(crate) fn not_ready(error: impl std::error::Error) -> StartError {
+    StartError::NotReady(chain(&error))
 }
 
 /// Node ids from 1, each with a loopback address that was free a moment ago. No two calls in a process return the same address.

@@ -64,6 +64,7 @@ macro_rules! wrapper {
 mod bulk;
 mod executor;
 mod lease;
+mod local;
 mod map;
 mod node;
 mod open;
@@ -74,6 +75,7 @@ mod transact;
 mod typed;
 
 pub use self::lease::{Election, Lease, Lock, Registration};
+pub use self::local::local_cluster;
 pub use self::map::Map;
 pub use self::node::{ClusterChanges, Node};
 pub use self::reads::{Mirror, Pairs, Snapshot, Watch};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::Map;
-use crate::Result;
 use crate::cluster::{self, ClusterView, Metrics, Monitor, NodeReport, NodeStatus, Readiness, StopReason};
 use crate::net::IdentityError;
+use crate::{NodeOptions, Result};
 
 wrapper! {
     /// Observes the node behind a [`Map`]: see [`Map::node`]. Cheap to clone. Unlike other handles, it does not keep the map open.
@@ -66,6 +66,12 @@ impl Node {
     /// The id of the leader, as far as this node knows. Does not wait.
     pub fn leader(&self) -> Option<u64> {
         self.runtime.node().ok()?.leader()
+    }
+
+    /// The options with which [`Map::start`] runs this member again: see [`local_cluster`](super::local_cluster). `None` for a
+    /// private map, and once the map is closed.
+    pub fn options(&self) -> Option<NodeOptions> {
+        self.runtime.node().ok()?.options()
     }
 
     /// This node's role, log positions, sizes and fsync latencies.

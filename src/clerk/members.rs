@@ -104,6 +104,47 @@ impl Clerk {
         }
     }
 
+    /// Waits until the member `id` is a voter and no membership change is in progress, and returns the members. A node that
+    /// [joins](crate::NodeOptions::join) becomes a voter by itself, once it has caught up. `timeout` replaces the deadline.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// use raftmap::{Node, NodeConfig, NodeOptions};
+    ///
+    /// let addresses = raftmap::free_addresses(2)?;
+    /// let config = |id: u64| NodeConfig::new(id, dir.path().join(id.to_string()), addresses[&id]);
+    /// let first = Node::start(config(1)).await?;
+    /// let second = Node::start(NodeOptions::of(config(2)).join([addresses[&1].into()])).await?;
+    /// assert_eq!(first.wait_voter(2, std::time::Duration::from_secs(60)).await?.voters(), 2);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`MemberError::Unfinished`] says what was missing at the timeout. [`MemberError::Call`]: as [`members`](Self::members).
+    pub async fn wait_voter(&self, id: u64, timeout: Duration) -> Result<Members, MemberError> {
+        let (end, mut unfinished) = (Countdown::start(timeout), None);
+        loop {
+            let members = match self.with_deadline(end.left()).members().await {
+                Ok(members) => members,
+                // What the change was waiting for is more informative than the timeout of the last poll.
+                Err(error) => {
+                    return Err(unfinished.filter(|_| end.left().is_zero()).unwrap_or(error.into()));
+                }
+            };
+            let waits_for = match (members.get(id).map(|member| member.role), &members.waits_for) {
+                (Some(MemberRole::Voter), None) => return Ok(members),
+                (None, _) => format!("node {id} to join"),
+                (Some(_), Some(change)) => change.clone(),
+                (Some(_), None) => format!("node {id} to ask for a vote"),
+            };
+            if end.left() <= PAUSE {
+                return Err(MemberError::Unfinished { waits_for });
+            }
+            unfinished = Some(MemberError::Unfinished { waits_for });
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
     /// The limits that the cluster was bootstrapped with.
     ///
     /// ```

@@ -8,6 +8,7 @@
 //! One task owns the replica; nothing else touches protocol state, log positions or map. Every queue is
 //! bounded and says what happens at its bound.
 
+mod authority;
 mod error;
 pub mod host;
 pub mod io;
@@ -38,6 +39,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 
+pub use self::authority::authority_for;
 pub use self::error::StartError;
 use self::io::inbox::Lane;
 use self::io::renewal::Renewal;
@@ -82,6 +84,7 @@ pub struct Node {
     soft: watch::Receiver<SoftState>,
     /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
     is_offline: bool,
+    options: Box<NodeOptions>,
     /// Dropped after all fields above.
     _runtime: OwnRuntime,
 }
@@ -292,6 +295,21 @@ impl Node {
     pub fn leader(&self) -> Option<u64> {
         self.check_usable().ok()?;
         self.soft.borrow().leader.map(|leader| leader.0)
+    }
+
+    /// The options with which [`start`](Self::start) runs this node again, with the port that it has bound. `None` for a private
+    /// map, which is [opened](Self::open) again.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// let mut nodes = raftmap::local_cluster(3, dir.path()).await?;
+    /// let options = nodes[2].options().ok_or("a private map")?;
+    /// nodes.remove(2).crash();
+    /// nodes.push(raftmap::Node::start(options).await?);
+    /// # Ok(()) }
+    /// ```
+    pub fn options(&self) -> Option<NodeOptions> {
+        self.options.private.is_none().then(|| NodeOptions::clone(&self.options))
     }
 
     /// A handle to this node's own client, which shares the node's session and connections. It outlives a member of a cluster,

@@ -126,6 +126,14 @@ pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
     read(fs, dir).ok().map(|node| node.disk)
 }
 
+/// The cluster and the node that the directory belongs to. Takes no lock.
+///
+/// # Errors
+/// NODE is missing, damaged or of a later format.
+pub fn identity_of<F: Fs>(fs: &F, dir: &Path) -> Result<Identity, OpenError> {
+    read(fs, dir).map(|node| node.identity)
+}
+
 /// Reads NODE, which must exist.
 pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
     let path = dir.join(NAME);

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use raftmap::cluster::authority_for;
 use raftmap::net::identity::{
     self, Authority, ClusterId, ExchangeError, Fingerprint, IdentityError, Rights, Shown,
 };
@@ -22,6 +23,9 @@ pub(crate) enum Command {
         /// The cluster name of a data directory that was created without a certificate, as `serve --identity` reports it
         #[arg(long, value_name = "HEX")]
         name: Option<ClusterId>,
+        /// A data directory that was created without a certificate, whose cluster name the CA gets
+        #[arg(long, value_name = "DIR", conflicts_with = "name")]
+        for_dir: Option<PathBuf>,
         /// Output directory; created if missing, never overwritten
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
@@ -109,8 +113,13 @@ Example: raftmap cert revoke secrets/app --identity secrets/operator";
 
 pub(crate) async fn run(command: Command, style: Style) -> Outcome {
     match command {
-        Command::NewCluster { name, out } => {
-            let authority = name.map_or_else(Authority::new, Authority::named).map_err(refused)?;
+        Command::NewCluster { name, for_dir, out } => {
+            let authority = match for_dir {
+                Some(dir) => {
+                    authority_for(dir).map_err(|error| Failure::new(Exit::Storage, chain(&error)))?
+                }
+                None => name.map_or_else(Authority::new, Authority::named).map_err(refused)?,
+            };
             authority.save(&out).map_err(refused)?;
             told(style, &format!("the authority of cluster {}", authority.cluster()), &out)
         }

@@ -141,7 +141,19 @@ fn assemble<F: Fs>(
         listen,
     };
     clerk.flush_in_process_on(runtime.handle());
-    Ok(Node { clerk, monitor, shared, peers, renewal, ended, soft, is_offline: false, _runtime: runtime })
+    let options = Box::new(options);
+    Ok(Node {
+        clerk,
+        monitor,
+        shared,
+        peers,
+        renewal,
+        ended,
+        soft,
+        is_offline: false,
+        options,
+        _runtime: runtime,
+    })
 }
 
 /// The node's own client, which tries this node first.

@@ -1,0 +1,31 @@
+//! A whole cluster in one process, for tests.
+
+use std::path::Path;
+
+use super::Map;
+use crate::errors::StartError;
+use crate::local::{READY, local_configs, not_ready};
+
+/// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
+///
+/// ```
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+/// use raftmap::blocking::{self, Map};
+///
+/// let minute = std::time::Duration::from_secs(60); // a test machine may be busy
+/// let mut maps = blocking::local_cluster(3, dir.path())?;
+/// let options = maps[2].node().and_then(|node| node.options()).ok_or("no member")?;
+/// maps.remove(2).crash();
+/// maps[0].with_deadline(minute).put("color", "green")?;
+/// assert!(Map::start(options)?.with_deadline(minute).get("color")?.is_some());
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+/// A node failed to start, or a node did not serve within a minute.
+pub fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Map>, StartError> {
+    let maps: Vec<Map> =
+        local_configs(nodes, dir.as_ref())?.into_iter().map(Map::start).collect::<Result<_, _>>()?;
+    maps.iter().filter_map(Map::node).try_for_each(|node| node.wait_ready(READY).map_err(not_ready))?;
+    Ok(maps)
+}
