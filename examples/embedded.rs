@@ -29,7 +29,8 @@ use std::io::BufRead;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use raftmap::{Compared, Error, Node, NodeConfig, Scan, Versioned};
+use raftmap::results::{Compared, Scan};
+use raftmap::{Error, Node, NodeConfig, Versioned};
 use tokio::sync::mpsc;
 
 /// How long the program asks for the outcome of a write before it gives the question back to the user.

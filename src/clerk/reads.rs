@@ -15,7 +15,7 @@ impl Clerk {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// let nearby = map.with_reads(raftmap::Reads::Own);
+    /// let nearby = map.with_reads(raftmap::settings::Reads::Own);
     /// nearby.put("color", "green").await?;
     /// assert!(nearby.get("color").await?.is_some()); // without a round of heartbeats
     /// # Ok(()) }
@@ -119,7 +119,7 @@ impl Clerk {
     /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
     /// map.put("user/ada", "1").await?;
     /// map.put("user/bob", "2").await?;
-    /// let (mut keys, mut rest) = (Vec::new(), Some(raftmap::Scan::prefix("user/")));
+    /// let (mut keys, mut rest) = (Vec::new(), Some(raftmap::results::Scan::prefix("user/")));
     /// while let Some(scan) = rest {
     ///     let page = map.scan(scan.clone()).await?;
     ///     rest = scan.next(&page);

@@ -74,7 +74,7 @@ impl Clerk {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// use raftmap::Compared;
+    /// use raftmap::results::Compared;
     ///
     /// let version = map.put("count", "1").await?;
     /// assert!(matches!(map.compare_and_put("count", version, "2").await?, Compared::Swapped { .. }));
@@ -100,7 +100,7 @@ impl Clerk {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// use raftmap::Command;
+    /// use raftmap::results::Command;
     ///
     /// let written = map.write(Command::Put { key: "color".into(), value: "green".into() }).await?;
     /// assert_eq!(written.version(), Some(written.index));

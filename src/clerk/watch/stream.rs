@@ -95,7 +95,7 @@ impl Clerk {
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// use raftmap::{Event, Keys};
+    /// use raftmap::{Keys, results::Event};
     ///
     /// let mut orders = map.watch(Keys::prefix("order/"), None).await?;
     /// let version = map.put("order/1", "tea").await?;

@@ -13,9 +13,9 @@ use super::Configuration;
 /// It is written as 32 hexadecimal digits. `raftmap status` shows it.
 ///
 /// ```
-/// let id: raftmap::ClusterUuid = "000102030405060708090a0b0c0d0e0f".parse()?;
+/// let id: raftmap::cluster::ClusterUuid = "000102030405060708090a0b0c0d0e0f".parse()?;
 /// assert_eq!(id.to_bytes()[15], 15);
-/// # Ok::<(), raftmap::ClusterUuidError>(())
+/// # Ok::<(), raftmap::cluster::ClusterUuidError>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[doc(alias = "cluster id")]
