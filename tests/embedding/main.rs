@@ -9,9 +9,12 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod backups;
 mod child;
 mod crashes;
 mod directory;
+mod growing;
+mod loading;
 mod lock;
 mod options;
 mod read_only;

@@ -1,0 +1,127 @@
+//! Backups without a socket, and restoring or salvaging a private map.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use raftmap::backup::{self, BackupError, Contents};
+use raftmap::blocking::Map;
+use raftmap::restore::{self, AcceptLostWrites, RestoreError};
+use raftmap::results::Scan;
+use raftmap::{ConnectOptions, Error, Node, OpenOptions, Transaction};
+use support::{DEADLINE, Nodes};
+
+fn restored(source: &Path, dir: &Path) -> Map {
+    restore::look(&[source.into()]).unwrap().restore_alone(dir, AcceptLostWrites).unwrap();
+    Map::open(dir).unwrap()
+}
+
+#[test]
+fn a_backup_amid_writes_holds_one_state_with_all_that_was_acknowledged() {
+    let home = tempfile::tempdir().unwrap();
+    let (map, file) = (Map::open(home.path().join("map")).unwrap(), home.path().join("backup"));
+    map.load((0..30).map(|number| (format!("between/{number}"), vec![7; 100_000]))).unwrap();
+    let add = || map.apply(Transaction::new().add("a", 1).add("z", 1)).unwrap();
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| (0..10_000).take_while(|_| !is_done.load(Ordering::Relaxed)).for_each(|_| _ = add()));
+        // More than a member holds at once.
+        for _ in 0..6 {
+            let version = add();
+            let backup = map.within("between/").backup(&file).unwrap();
+            assert!(backup.index >= version && backup.pairs == 32, "{backup:?}");
+            let contents = Contents::open(&file).unwrap();
+            let value = |key| contents.scan(&Scan::prefix(key)).pairs.remove(0).value;
+            assert_eq!(value("a"), value("z"));
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 2);
+}
+
+#[test]
+fn a_restored_private_map_has_all_its_calls() {
+    let home = tempfile::tempdir().unwrap();
+    let [old, file, new] = ["old", "backup", "new"].map(|name| home.path().join(name));
+    let map = Map::open(&old).unwrap();
+    let version = map.put_for("key", "value", Duration::from_secs(3_600)).unwrap();
+    let first = map.push("log/", "first").unwrap();
+    map.backup(&file).unwrap();
+
+    let map = restored(&file, &new);
+    assert_eq!(map.get("key").unwrap().unwrap().version, version);
+    assert!(map.push("log/", "second").unwrap() > first);
+    drop(map.lease(DEADLINE).unwrap().lock("lock").unwrap());
+    map.set_quota(Some(1 << 20)).unwrap();
+    map.close().unwrap();
+    let again = restore::look(&[file]).unwrap().restore_alone(&new, AcceptLostWrites);
+    assert!(matches!(again, Err(RestoreError::NotEmpty { .. })), "{again:?}");
+    assert_eq!(Map::open(&new).unwrap().add("count", 1).unwrap(), 1);
+}
+
+#[test]
+fn a_read_only_map_gives_a_backup_and_takes_no_load() {
+    let home = tempfile::tempdir().unwrap();
+    let [dir, file, new] = ["map", "backup", "new"].map(|name| home.path().join(name));
+    Map::open(&dir).unwrap().put("key", "value").unwrap();
+    let map = Map::open_with(&dir, OpenOptions::new().read_only()).unwrap();
+    assert!(matches!(map.load([("a", "1"), ("b", "2")]).unwrap_err().into(), Error::ReadOnly));
+    assert_eq!(map.backup(&file).unwrap().pairs, 1);
+    assert_eq!(restored(&file, &new).get("key").unwrap().unwrap().value, "value");
+}
+
+#[test]
+fn a_damaged_directory_is_salvaged_up_to_the_damage() {
+    let home = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|name| home.path().join(name));
+    let map = Map::open(&old).unwrap();
+    for value in ["intact", "to be damaged", "after the damage"] {
+        map.put(value, value).unwrap();
+    }
+    map.close().unwrap();
+    for path in std::fs::read_dir(&old).unwrap().map(|file| file.unwrap().path()) {
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(13).position(|window| window == b"to be damaged") {
+            bytes[at] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+    }
+    assert!(Map::open(&old).is_err());
+    assert!(restore::look(std::slice::from_ref(&old)).unwrap().missing().is_some());
+    let map = restored(&old, &new);
+    assert!(map.get("intact").unwrap().is_some());
+    assert_eq!((map.len().unwrap(), map.add("count", 1).unwrap()), (1, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_member_and_a_remote_client_back_a_cluster_up() {
+    let nodes = Nodes::start(3).await;
+    let file = nodes.dir.path().join("backup");
+    for (pairs, member) in (1..).zip(nodes.running.values()) {
+        nodes[1].put(format!("key/{pairs}"), "value").await.unwrap();
+        assert_eq!(member.backup(&file).await.unwrap().pairs, pairs);
+    }
+    let server = format!("localhost:{}", nodes.address(1).port()).parse().unwrap();
+    let client = raftmap::Clerk::connect_by_name(&[server], &ConnectOptions::default()).unwrap();
+    let backup = client.with_deadline(DEADLINE).backup(&file).await.unwrap();
+    assert_eq!((backup.pairs, backup::check(&file).unwrap()), (3, backup));
+    let alone = nodes.dir.path().join("alone");
+    restore::look(&[file]).unwrap().restore_alone(&alone, AcceptLostWrites).unwrap();
+    assert_eq!(Node::open(alone).await.unwrap().len().await.unwrap(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_fails_keeps_the_earlier_file_and_leaves_nothing() {
+    let home = tempfile::tempdir().unwrap();
+    let (node, file) = (Node::open(home.path().join("map")).await.unwrap(), home.path().join("backup"));
+    let (earlier, map) = (node.backup(&file).await.unwrap(), node.clerk());
+    map.put("key", "value").await.unwrap();
+    assert!(matches!(map.backup(home.path()).await, Err(BackupError::Io { .. })));
+    node.crash();
+    let failed = support::finishes(map.backup(&file)).await;
+    assert!(matches!(failed, Err(BackupError::Cluster(Error::Stopped))), "{failed:?}");
+    assert_eq!(
+        (backup::check(&file).unwrap(), std::fs::read_dir(home.path()).unwrap().count()),
+        (earlier, 2)
+    );
+}
