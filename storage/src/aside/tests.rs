@@ -6,7 +6,7 @@ use super::*;
 use crate::model::ModelFs;
 use crate::os::OsFs;
 use crate::types::{Batch, ClusterId, DiskId, HardState, NodeId, Term};
-use crate::{Identity, Options};
+use crate::{Identity, Options, boots};
 
 const DIR: &str = "/data";
 
