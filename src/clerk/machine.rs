@@ -12,6 +12,7 @@
 //! | `writes`   | assigns sequence numbers, as many at once as the window allows         |
 //! | `batches`  | sends concurrent writes as one request                                 |
 //! | `reads`    | how fresh a read must be, and which servers may serve it               |
+//! | `lent`     | which reads the map of the in-process node may serve                   |
 //! | `read_snapshots` | which server holds each read snapshot                            |
 //! | `sessions` | opening and closing the session                                        |
 //! | `answers`  | what a response or a refusal means for its call, and how calls end     |
@@ -25,6 +26,7 @@ mod calls;
 mod close;
 mod cluster;
 pub mod id_map;
+mod lent;
 mod links;
 mod members;
 mod read_only;
@@ -46,6 +48,7 @@ use self::calls::{Call, Calls, Change, State, What};
 use self::cluster::Cluster;
 pub use self::cluster::ServerInfo;
 use self::id_map::IdMap;
+pub use self::lent::{Lent, ReadFloor};
 use self::members::Lessons;
 use self::read_snapshots::Holders;
 pub use self::reads::Reads;

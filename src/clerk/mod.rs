@@ -48,6 +48,7 @@ pub(crate) use self::connection::driver::LinkEvents;
 use self::connection::driver::Shared;
 use self::connection::flush::{self, Route};
 use self::connection::link::{Connector, LocalServer};
+use self::connection::shelf::Shelf;
 use self::deadline::NEVER;
 use self::error::{Error, Result};
 use self::fork::ProcessBound;
@@ -147,6 +148,11 @@ impl Clerk {
     /// Has the node's own runtime flush the write batches that go to the in-process node.
     pub(crate) fn flush_in_process_on(&self, runtime: &Handle) {
         flush::start(&self.shared, Route::InProcess, runtime);
+    }
+
+    /// Lets reads use the map that the in-process node lends.
+    pub(crate) fn read_from(&self, shelf: Arc<Shelf>) {
+        self.shared.borrower.attach(shelf);
     }
 
     /// Attaches the in-process node as the client's first server.

@@ -1,7 +1,12 @@
 //! Read calls and their consistency levels.
 
-use raftmap_storage::types::Index;
+use std::pin::Pin;
+use std::sync::Arc;
 
+use raftmap_storage::types::Index;
+use tokio::task::coop::consume_budget;
+
+use super::connection::shelf::Loan;
 use super::error::Result;
 use super::{Clerk, Reads, copy, too_large, unexpected};
 use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, Versioned};
@@ -62,7 +67,7 @@ impl Clerk {
     /// # Errors
     /// No server responded before the deadline, or all of them refused.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.get_with_index(key).await?.1)
+        Ok(self.get_as(key.as_ref(), self.reads).await?.1)
     }
 
     /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every entry up to
@@ -81,10 +86,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn get_with_index(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)> {
-        match self.read(Query::Get { key: copy(key) }, self.reads).await? {
-            Answer::Got { index, found } => Ok((index.0, found)),
-            other => Err(unexpected(&other)),
-        }
+        self.get_as(key.as_ref(), self.reads).await
     }
 
     /// As [`get`](Self::get), but the value may be stale: it comes from the applied state of the in-process node, or of the
@@ -107,7 +109,7 @@ impl Clerk {
     /// # Errors
     /// No server responded before the deadline.
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        self.read(Query::Get { key: copy(key) }, Reads::Any).await.and_then(got)
+        Ok(self.get_as(key.as_ref(), Reads::Any).await?.1)
     }
 
     /// A page of pairs in key order. Each page is linearizable by itself. [`Scan::next`] returns the scan for the next page.
@@ -177,23 +179,63 @@ impl Clerk {
         }
     }
 
+    /// A get from a lent map builds no query, and so does not copy its key.
+    async fn get_as(&self, key: &[u8], reads: Reads) -> Result<(u64, Option<Versioned>)> {
+        consume_budget().await;
+        match self.get_lent(key, reads) {
+            Some(got) => Ok(got),
+            None => self.get_by_query(key, reads).await,
+        }
+    }
+
+    fn get_lent(&self, key: &[u8], reads: Reads) -> Option<(u64, Option<Versioned>)> {
+        if !self.prefix.is_empty() || key.len() > KEY_BYTES_MAX as usize {
+            return None;
+        }
+        self.read_lent(reads, |loan| Some((loan.lent.map.applied_index().0, loan.lent.map.get(key))))
+    }
+
+    /// Boxed, so that the future of a get stays small.
+    fn get_by_query<'a>(&'a self, key: &[u8], reads: Reads) -> Reading<'a, (u64, Option<Versioned>)> {
+        let query = Query::Get { key: copy(key) };
+        Box::pin(async move {
+            match self.read(query, reads).await? {
+                Answer::Got { index, found } => Ok((index.0, found)),
+                other => Err(unexpected(&other)),
+            }
+        })
+    }
+
+    /// Reads on this thread if the in-process node has lent its map, and otherwise asks a server.
     pub(super) async fn read(&self, mut query: Query, reads: Reads) -> Result<Answer> {
         query.put_behind(&self.prefix);
-        let longest = query.longest_key();
-        if longest > KEY_BYTES_MAX as usize {
-            let limit = KEY_BYTES_MAX;
-            return Err(too_large(&LimitError::KeyTooLong { length: longest as u64, limit }));
-        }
-        let mut answer =
-            self.call(|machine, now, deadline| machine.read(now, deadline, query, reads)).await?;
+        check_key_length(query.longest_key())?;
+        // A task that only reads a lent map would otherwise never yield to the other tasks of its thread.
+        consume_budget().await;
+        // The state of a read snapshot is fixed, so it needs no quorum.
+        let is_fixed = matches!(&query, Query::Snapshot(request) if request.id().is_some());
+        let lent = self.read_lent(if is_fixed { Reads::Any } else { reads }, |loan| {
+            loan.lent.answer(&query, || loan.since.elapsed())
+        });
+        let mut answer = match lent {
+            Some(answer) => answer,
+            None => self.call(|machine, now, deadline| machine.read(now, deadline, query, reads)).await?,
+        };
         self.strip_prefix(&mut answer);
         Ok(answer)
     }
+
+    /// Applies `read` to the map that the in-process node has lent. `None`: there is none that is as fresh as `reads` requires.
+    pub(super) fn read_lent<T>(&self, reads: Reads, read: impl FnOnce(&Arc<Loan>) -> Option<T>) -> Option<T> {
+        self.shared.read_lent(reads, self.bound, read)
+    }
 }
 
-fn got(answer: Answer) -> Result<Option<Versioned>> {
-    match answer {
-        Answer::Got { found, .. } => Ok(found),
-        other => Err(unexpected(&other)),
+pub(super) type Reading<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+
+pub(super) fn check_key_length(longest: usize) -> Result<()> {
+    match longest > KEY_BYTES_MAX as usize {
+        true => Err(too_large(&LimitError::KeyTooLong { length: longest as u64, limit: KEY_BYTES_MAX })),
+        false => Ok(()),
     }
 }

@@ -291,6 +291,12 @@ impl StateMachine {
         self.pairs.get(key)
     }
 
+    /// This map without its sessions, for readers. It shares the pairs, so a write to either map then copies what it changes.
+    #[must_use]
+    pub fn without_sessions(&self) -> Self {
+        Self { pairs: self.pairs.clone(), sessions: Sessions::default(), ..*self }
+    }
+
     /// The next page of `scan`.
     pub fn scan(&self, scan: &Scan) -> Page {
         self.pairs.scan(scan)

@@ -28,8 +28,8 @@ mod write;
 pub(crate) use self::batch::BatchBuilder;
 pub use self::batch::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, WriteBatch};
 pub use self::command::{
-    Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
-    SessionId, Write,
+    Command, Fingerprint, LOG_TIME_STEP_MAX, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId,
+    SessionError, SessionId, Write,
 };
 pub use self::leftovers::Leased;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
@@ -37,7 +37,8 @@ pub use self::machine::StateMachine;
 pub use self::prefix::Prefixed;
 pub use self::query::history::{Effect, History, Observer};
 pub use self::query::read_snapshot::{
-    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshots, SnapshotRead, SnapshotRequest, SnapshotResponse,
+    HeldStates, ReadSnapshotId, ReadSnapshotLimits, ReadSnapshots, SnapshotRead, SnapshotRequest,
+    SnapshotResponse,
 };
 pub use self::query::scan::{Keys, PAGE_BYTES, PAGE_PAIRS, Page, Pair, Scan};
 pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey, WithTtl};

@@ -14,6 +14,7 @@ use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
 use super::monitor::ClusterView;
 use super::replica::Anchor;
 use super::stop::StopReason;
+use crate::clerk::machine::Lent;
 use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
@@ -210,6 +211,13 @@ pub trait Host {
     /// As [`reply`](Self::reply) for each response, in order.
     fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
         responses.into_iter().for_each(|(client, response)| self.reply(client, response));
+    }
+    /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
+    /// may see it.
+    fn lend(&mut self, _lent: Option<Lent>) {}
+    /// The number of reads that lent maps have served, for metrics only.
+    fn lent_reads(&self) -> u64 {
+        0
     }
     /// Starts a background job.
     fn start(&mut self, job: Job);

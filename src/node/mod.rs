@@ -416,7 +416,7 @@ impl Node {
         }
         self.shared.crashed.store(true, Ordering::Release);
         drop(lock(&self.peers).take());
-        self.shared.inbox.close();
+        self.shared.close();
     }
 }
 

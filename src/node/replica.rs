@@ -6,6 +6,7 @@ mod apply;
 mod earlier_runs;
 mod expiry;
 mod leaving;
+mod lending;
 mod log_growth;
 mod members;
 mod no_lead;
@@ -36,6 +37,7 @@ use raftmap_storage::{Counters, SealedSegment};
 use self::earlier_runs::Cleanup;
 use self::expiry::Expiry;
 use self::leaving::Leaving;
+use self::lending::Loan;
 pub use self::log_growth::LogGrowth;
 use self::members::MemberRequests;
 use self::no_lead::NoLead;
@@ -104,6 +106,8 @@ pub struct Replica {
     waiting: Waiting,
     watches: Watches,
     read_snapshots: ReadSnapshots,
+    /// `Some` while the map is lent.
+    loan: Option<Loan>,
     member_requests: MemberRequests,
     accounting: Accounting,
     snapshot: SnapshotState,
@@ -179,6 +183,7 @@ impl Replica {
             membership,
             watches,
             read_snapshots: ReadSnapshots::new(config.read_snapshots),
+            loan: None,
             member_requests: MemberRequests::default(),
             accounting: Accounting::default(),
             evicted: Evicted::new(sealed),
@@ -245,6 +250,7 @@ impl Replica {
                 self.hand_over(now);
             }
             Input::Stop => {
+                self.withdraw(host);
                 self.membership.stop(&self.raft, host);
                 for Asker { client, id } in self.rounds.take().iter().flat_map(Queued::askers) {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
@@ -261,6 +267,10 @@ impl Replica {
     /// # Errors
     /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
     pub fn advance(&mut self, now: Duration, host: &mut impl Host) -> Result<Advanced, StopReason> {
+        self.carry_out_ready(now, host).inspect_err(|_| self.withdraw(host))
+    }
+
+    fn carry_out_ready(&mut self, now: Duration, host: &mut impl Host) -> Result<Advanced, StopReason> {
         self.check_fault()?;
         self.hand_over(now);
         self.answer_members(host);
@@ -297,6 +307,7 @@ impl Replica {
 
     /// The order is the one that Raft requires: send messages, persist, apply.
     fn carry_out(&mut self, now: Duration, ready: Ready, host: &mut impl Host) -> Result<(), StopReason> {
+        self.check_loan(host);
         if let Some(Contradiction { leader, committed, shown }) = ready.contradiction {
             let why = format!(
                 "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
@@ -336,6 +347,8 @@ impl Replica {
             self.waiting.lost_from(from, host);
         }
         if let Some(snapshot) = ready.restore {
+            // Or the end of the loan would drop the old map on this thread.
+            self.withdraw(host);
             self.restore(snapshot, host)?;
         }
         // Before anything is acknowledged: the cluster id is recorded first.

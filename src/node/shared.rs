@@ -11,6 +11,7 @@ use super::io::inbox::{Bounds, Inbox};
 use super::membership::Admission;
 use super::monitor::timings::Timings;
 use super::stop::StopReason;
+use crate::clerk::connection::shelf::Shelf;
 use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::members::NodeInfo;
@@ -32,6 +33,8 @@ pub struct Shared {
     pub node_info: Mutex<NodeInfo>,
     /// The latencies that the replica has recorded.
     pub timings: Timings,
+    /// The map, while it is lent to the in-process client.
+    pub(crate) shelf: Arc<Shelf>,
     fault: Mutex<Option<StopReason>>,
     admission: Mutex<Option<Arc<Admission>>>,
 }
@@ -64,6 +67,12 @@ impl Shared {
     /// Stops the node for this reason, after responding to all pending requests.
     pub fn stop_for(&self, fault: StopReason) {
         self.set_fault(fault);
+        self.close();
+    }
+
+    /// Takes no more requests, and serves no more reads from the lent map.
+    pub fn close(&self) {
+        self.shelf.close();
         self.inbox.close();
     }
 
@@ -98,7 +107,7 @@ pub struct CloseOnDrop(pub Arc<Shared>);
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.0.inbox.close();
+        self.0.close();
     }
 }
 

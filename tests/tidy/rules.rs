@@ -360,6 +360,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
     ),
     (&["sysctl"], &["src/node/start/memory.rs"]),
     (&["imbl"], &["src/kv", "src/clerk/watch/cursor.rs"]),
+    (&["arc_swap"], &["src/clerk/connection/shelf.rs"]),
     (&["smallvec"], &["src/kv", "src/clerk"]),
     (&["forkguard"], &["src/clerk/fork.rs"]),
     (&["pollster"], &["src/blocking/executor.rs"]),

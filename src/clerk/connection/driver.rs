@@ -11,9 +11,10 @@ use tokio::sync::{Notify, oneshot};
 
 use super::flush::Flushers;
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
+use super::shelf::{Borrower, Loan};
 use crate::clerk::fork::Origin;
 use crate::clerk::machine::id_map::IdMap;
-use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, Unsent};
+use crate::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, Unsent};
 use crate::clerk::{WINDOW, clock};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
@@ -41,6 +42,7 @@ pub(in crate::clerk) struct Shared {
     origin: Origin,
     /// What a forked child has in place of `state`, whose lock it may never get: a client that has ended.
     stand_in: OnceLock<Box<Mutex<State>>>,
+    pub(in crate::clerk) borrower: Borrower,
 }
 
 /// The state machine, with its callers and connections.
@@ -87,6 +89,7 @@ impl Shared {
             closing: Notify::new(),
             origin: Origin::here(),
             stand_in: OnceLock::new(),
+            borrower: Borrower::default(),
         });
         tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
         shared
@@ -102,11 +105,23 @@ impl Shared {
     /// Applies one input to the state machine, and carries out its outputs.
     pub(in crate::clerk) fn act<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration) -> T) -> T {
         let mut state = self.lock();
+        self.borrower.report(&mut state.machine);
         let result = input(&mut state, self.now());
+        self.borrower.update(&state.machine);
         let work = state.collect();
         drop(state);
         self.carry_out(work);
         result
+    }
+
+    /// Applies `read` to the map that the in-process node has lent: see [`Borrower::read`].
+    pub(in crate::clerk) fn read_lent<T>(
+        &self,
+        reads: Reads,
+        bound: Option<u64>,
+        read: impl FnOnce(&Arc<Loan>) -> Option<T>,
+    ) -> Option<T> {
+        self.borrower.read(reads, bound, || self.now(), read)
     }
 
     fn carry_out(self: &Arc<Self>, work: Work) {
@@ -223,7 +238,7 @@ impl Shared {
     }
 
     pub(in crate::clerk) fn cluster_changes(&self) -> u64 {
-        self.lock().machine.cluster_changes()
+        self.borrower.cluster_changes().unwrap_or_else(|| self.lock().machine.cluster_changes())
     }
 
     fn now(&self) -> Duration {

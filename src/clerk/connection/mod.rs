@@ -6,3 +6,4 @@ pub(super) mod driver;
 pub(super) mod flush;
 pub(crate) mod link;
 pub(super) mod pool;
+pub(crate) mod shelf;

@@ -230,6 +230,11 @@ impl Machine {
             answer.index().is_some() || matches!(answer, Answer::Opened { .. } | Answer::Granted);
     }
 
+    /// Records that the cluster has returned data.
+    pub(super) fn note_use(&mut self) {
+        self.cluster.is_used = true;
+    }
+
     /// Whether this client has a cluster id and the remote server may yet turn out to have another one.
     pub(super) fn is_unidentified(&self, server: ServerId) -> bool {
         self.cluster.id.is_some()

@@ -34,7 +34,7 @@ pub enum Reads {
 impl Machine {
     /// Starts a read.
     pub fn read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
-        let is_within = |age| self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age);
+        let is_within = |age| self.read_floor().is_within(age, now);
         let what = match (&query, reads) {
             // A watch or mirror continues from its own index. The leader is the first to know of a change.
             (Query::WatchRequest(watch), _) if watch.through != Through::Nothing => {

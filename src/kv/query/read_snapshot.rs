@@ -2,10 +2,11 @@
 //!
 //! A read snapshot shares its pages with the map, so it takes memory only as writes replace them.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use imbl::OrdMap;
 use raftmap_storage::types::Index;
 use serde::{Deserialize, Serialize};
 
@@ -101,8 +102,19 @@ impl Default for ReadSnapshotLimits {
 #[derive(Debug)]
 pub struct ReadSnapshots {
     limits: ReadSnapshotLimits,
-    /// Each state with its expiry time, by the member's clock.
-    held: BTreeMap<ReadSnapshotId, (Pairs, Duration)>,
+    held: HeldStates,
+    revision: u64,
+}
+
+/// The states of a member's read snapshots, each with its expiry time by the member's clock. A clone is one pointer.
+#[derive(Clone, Debug, Default)]
+pub struct HeldStates(OrdMap<ReadSnapshotId, (Arc<Pairs>, Duration)>);
+
+impl HeldStates {
+    /// Reads from a state, if it is held.
+    pub fn read(&self, id: ReadSnapshotId, read: &SnapshotRead) -> Option<SnapshotResponse> {
+        self.0.get(&id).map(|(pairs, _)| pairs.read(read))
+    }
 }
 
 impl SnapshotRequest {
@@ -145,18 +157,30 @@ impl SnapshotRequest {
 impl ReadSnapshots {
     /// Holds none yet.
     pub fn new(limits: ReadSnapshotLimits) -> Self {
-        Self { limits, held: BTreeMap::new() }
+        Self { limits, held: HeldStates::default(), revision: 0 }
+    }
+
+    /// The states that are held now.
+    pub fn states(&self) -> HeldStates {
+        self.held.clone()
+    }
+
+    /// A number that changes whenever a read snapshot is opened or released.
+    pub fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// How many are held.
     pub fn count(&self) -> usize {
-        self.held.len()
+        self.held.0.len()
     }
 
     /// An upper bound of the memory that they keep alive beside `map`, in bytes.
     pub fn bytes(&self, map: &StateMachine) -> u64 {
-        let oldest = self.held.values().next();
-        oldest.map_or(0, |(pairs, _)| map.pairs.tree.retained.bytes.saturating_sub(pairs.tree.retained.bytes))
+        let oldest = self.held.0.get_min();
+        oldest.map_or(0, |(_, (pairs, _))| {
+            map.pairs.tree.retained.bytes.saturating_sub(pairs.tree.retained.bytes)
+        })
     }
 
     /// Serves a request at the member whose applied state is `map`. Also returns the index of the state that it is about.
@@ -167,21 +191,22 @@ impl ReadSnapshots {
         request: &SnapshotRequest,
     ) -> (Index, SnapshotResponse) {
         match request {
-            SnapshotRequest::Open { .. } if self.held.len() >= self.limits.count => {
+            SnapshotRequest::Open { .. } if self.held.0.len() >= self.limits.count => {
                 (map.applied_index(), SnapshotResponse::TooMany)
             }
             SnapshotRequest::Open { token } => {
                 let id = ReadSnapshotId { index: map.applied_index(), token: *token };
                 let pairs = Pairs { tree: map.pairs.tree.clone(), ..Pairs::default() };
                 map.pairs.tree.retained.newest = Some(id.index.0);
-                self.held.insert(id, (pairs, now.saturating_add(self.limits.lifetime)));
+                self.held.0.insert(id, (pairs.into(), now.saturating_add(self.limits.lifetime)));
+                self.revision += 1;
                 (id.index, SnapshotResponse::Opened)
             }
             SnapshotRequest::Read(id, read) => {
-                (id.index, self.held.get(id).map_or(SnapshotResponse::Gone, |(pairs, _)| pairs.read(read)))
+                (id.index, self.held.read(*id, read).unwrap_or(SnapshotResponse::Gone))
             }
             SnapshotRequest::Close(id) => {
-                self.held.remove(id);
+                self.release(*id);
                 self.keep_within_memory(map);
                 (id.index, SnapshotResponse::Gone)
             }
@@ -190,20 +215,34 @@ impl ReadSnapshots {
 
     /// Releases those whose lifetime is over.
     pub fn expire(&mut self, now: Duration) {
-        self.held.retain(|_, (_, until)| now < *until);
+        let expired = self.held.0.iter().filter(|(_, (_, until))| *until <= now).map(|(id, _)| *id);
+        expired.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id));
+    }
+
+    fn release(&mut self, id: ReadSnapshotId) {
+        self.revision += u64::from(self.held.0.remove(&id).is_some());
     }
 
     /// Releases the oldest while the writes to `map` have left them more memory than they may keep.
     pub fn keep_within_memory(&mut self, map: &mut StateMachine) {
-        while self.bytes(map) > self.limits.bytes as u64 {
-            self.held.pop_first();
+        while self.bytes(map) > self.limits.bytes as u64
+            && let Some((oldest, _)) = self.held.0.get_min()
+        {
+            self.release(*oldest);
         }
-        map.pairs.tree.retained.newest = self.held.keys().next_back().map(|id| id.index.0);
+        map.pairs.tree.retained.newest = self.held.0.get_max().map(|(id, _)| id.index.0);
     }
 
     /// Releases all, because the map is replaced: each would keep the whole old map alive.
     pub fn clear(&mut self) {
-        self.held.clear();
+        (self.held, self.revision) = (HeldStates::default(), self.revision + 1);
+    }
+}
+
+impl StateMachine {
+    /// Reads from this state, as from a read snapshot of it.
+    pub fn read(&self, read: &SnapshotRead) -> SnapshotResponse {
+        self.pairs.read(read)
     }
 }
 

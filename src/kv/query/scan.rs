@@ -17,6 +17,9 @@ pub const PAGE_PAIRS: u32 = 10_000;
 /// The maximum size of a page's keys and values: 1 MiB. The first pair is always included, whatever its size.
 pub const PAGE_BYTES: u64 = 1024 * 1024;
 
+/// The most pairs for which a page has room from the start: the limit of a scan says little about its range.
+const PREALLOCATED_PAIRS: usize = 16;
+
 /// Which keys to read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scan {
@@ -201,16 +204,23 @@ impl Pairs {
 
 type Located<'a> = (&'a StoredPage, StoredPair<'a>);
 
+/// Keys and values are slices of the stored pages: a stored page costs one allocation, and its pairs none.
 fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
-    let (limit, mut page, mut bytes) = (limit.clamp(1, PAGE_PAIRS) as usize, Page::default(), 0);
+    let (limit, mut bytes) = (limit.clamp(1, PAGE_PAIRS) as usize, 0);
+    let mut page = Page { pairs: Vec::with_capacity(limit.min(PREALLOCATED_PAIRS)), more: false };
+    let mut current: Option<(&StoredPage, Option<Bytes>)> = None;
     for (from, pair) in pairs {
         bytes += pair.key.len() as u64 + pair.value.len() as u64;
         page.more = page.pairs.len() == limit || (bytes > PAGE_BYTES && !page.pairs.is_empty());
         if page.more {
             break;
         }
-        let key = Bytes::copy_from_slice(pair.key);
-        page.pairs.push(Pair { key, value: from.value(pair), version: pair.version });
+        current.take_if(|(stored, _)| stored.records().as_ptr() != from.records().as_ptr());
+        let (key, value) = match current.get_or_insert_with(|| (from, from.shared())) {
+            (_, Some(records)) => (records.slice_ref(pair.key), records.slice_ref(pair.value)),
+            (_, None) => (Bytes::copy_from_slice(pair.key), from.value(pair)),
+        };
+        page.pairs.push(Pair { key, value, version: pair.version });
     }
     page
 }

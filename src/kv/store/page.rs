@@ -103,6 +103,11 @@ impl Page {
         page.slice(end - pair.value.len()..end)
     }
 
+    /// The records without a copy, for a scan to slice. `None` for the page of a long pair: its key must not keep it alive.
+    pub(in crate::kv) fn shared(&self) -> Option<Bytes> {
+        (self.0.len() <= PAGE_BYTES).then(|| Bytes::from_owner(Arc::clone(&self.0)))
+    }
+
     /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
     /// if any, and the pages split off, which belong after this one.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {

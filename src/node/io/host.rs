@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::peers::PeerOutput;
 use super::state_files::StateFiles;
+use crate::clerk::machine::Lent;
 use crate::node::log::threads::WriterHandle;
 use crate::node::membership::files::{NotStored, StateFile};
 use crate::node::membership::revocation;
@@ -136,6 +137,14 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
         self.shared.clients.reply_all(responses);
+    }
+
+    fn lend(&mut self, lent: Option<Lent>) {
+        self.shared.shelf.put(lent);
+    }
+
+    fn lent_reads(&self) -> u64 {
+        self.shared.shelf.reads()
     }
 
     fn start(&mut self, job: Job) {

@@ -33,12 +33,17 @@ impl Replica {
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.stages.committed(last, now);
+        self.withdraw(host);
         let mut unsent = Unsent { answers: Responses::default(), indexes: 0, since: host.time() };
         let applied = committed.chunks(kv::PREFETCH_KEYS).try_for_each(|entries| {
             let commands = entries.iter().filter_map(|entry| entry.payload.strip_prefix(&[entry::COMMAND]));
             self.map.prefetch(commands);
             entries.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut unsent))
         });
+        if applied.is_ok() {
+            // Before the responses, so that a caller who reads next finds the map.
+            self.lend(host);
+        }
         self.send_answers(&mut unsent, host);
         applied?;
         self.raft.applied(last);

@@ -94,6 +94,8 @@ impl Replica {
             };
             cost += self.answer(now, read, host, &mut responses);
         }
+        // Every `advance` ends here. Before the responses, so that a new read snapshot is lent when its client learns of it.
+        self.lend(host);
         host.reply_all(responses);
         // Watches have their own budget, so that neither they nor reads starve the other.
         let (mut cost, is_leader) = (0, self.soft.role == RoleKind::Leader);

@@ -96,7 +96,7 @@ impl Replica {
             ("node_write_batches", self.counts.write_batches),
             ("node_asked_write", self.counts.writes),
             ("node_asked_transaction", self.counts.transactions),
-            ("node_asked_read", self.counts.reads),
+            ("node_asked_read", self.counts.reads + host.lent_reads()),
             ("node_asked_watch", self.counts.watches),
             ("node_asked_other", self.counts.others),
             ("raft_regressions", self.regressions.0),

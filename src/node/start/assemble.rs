@@ -53,7 +53,7 @@ pub(in crate::node) fn run<F: Fs>(
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes(usual, usable));
     let shared = Arc::new(Shared::new(Bounds { peer_bytes, client_bytes, ..usual }));
     // Closing the inbox stops any thread that was started before an error.
-    assemble(fs, options, network, opened, &shared).inspect_err(|_| shared.inbox.close())
+    assemble(fs, options, network, opened, &shared).inspect_err(|_| shared.close())
 }
 
 fn assemble<F: Fs>(
@@ -79,6 +79,7 @@ fn assemble<F: Fs>(
     };
     let clients = LocalClients::new(shared.clone(), serve::owner(identity.name()));
     let clerk = own_clerk(&options, endpoint.clone(), &clients);
+    clerk.read_from(shared.shelf.clone());
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
     let progress = arrivals.progress();

@@ -1,0 +1,138 @@
+//! Where the in-process node puts its lent map, and how its client reads there. A read takes no lock, and writes to no cache line
+//! that another reader uses.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwapOption;
+use raftmap_storage::types::Index;
+
+use crate::clerk::machine::{Lent, Machine, ReadFloor, Reads};
+
+/// The counters of reads. Threads take them in turn, and share one only beyond this many.
+const STRIPES: usize = 16;
+
+/// Holds a node's lent map.
+#[derive(Debug, Default)]
+pub(crate) struct Shelf {
+    loan: ArcSwapOption<Loan>,
+    is_closed: AtomicBool,
+    reads: [Stripe; STRIPES],
+}
+
+#[derive(Debug)]
+pub(in crate::clerk) struct Loan {
+    pub(in crate::clerk) lent: Lent,
+    pub(in crate::clerk) since: Instant,
+}
+
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Stripe(AtomicU64);
+
+impl Shelf {
+    /// Replaces the lent map. `None` withdraws it.
+    pub(crate) fn put(&self, lent: Option<Lent>) {
+        self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: Instant::now() })));
+    }
+
+    /// Ends all loans, also one that the replica is about to make. Call it before the data directory is unlocked: another node
+    /// may then acknowledge newer writes.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+    }
+
+    /// The number of reads that were served here.
+    pub(crate) fn reads(&self) -> u64 {
+        self.reads.iter().map(|stripe| stripe.0.load(Ordering::Relaxed)).sum()
+    }
+
+    fn count_read(&self) {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES);
+        self.reads[STRIPE.try_with(|stripe| *stripe).unwrap_or(0)].0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// A client's access to the shelf, with copies of what its state machine knows. On cache lines apart from the client's lock.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(in crate::clerk) struct Borrower {
+    shelf: OnceLock<Arc<Shelf>>,
+    /// One more than the client's count of cluster changes, once it is in its own node's cluster, which it never leaves. Before
+    /// that 0.
+    cluster: AtomicU64,
+    /// [`ReadFloor::seen`].
+    seen: AtomicU64,
+    /// [`ReadFloor::confirmed`], as one more than its nanoseconds; 0: never.
+    confirmed: AtomicU64,
+    /// The highest index that a caller has read here and the state machine has not been told; 0: none.
+    unreported: AtomicU64,
+}
+
+impl Borrower {
+    pub(in crate::clerk) fn attach(&self, shelf: Arc<Shelf>) {
+        let _attached_once = self.shelf.set(shelf);
+    }
+
+    /// Tells the state machine what callers have read. Call it under the client's lock, before each input.
+    pub(super) fn report(&self, machine: &mut Machine) {
+        let index = self.unreported.load(Ordering::SeqCst);
+        if index > 0 {
+            machine.has_read_lent(Index(index));
+            let _raised_meanwhile =
+                self.unreported.compare_exchange(index, 0, Ordering::SeqCst, Ordering::SeqCst);
+        }
+    }
+
+    /// Copies what the state machine knows. Call it under the client's lock, after each input and before any call ends.
+    pub(super) fn update(&self, machine: &Machine) {
+        if !machine.own_node_has_id() {
+            return;
+        }
+        let ReadFloor { seen, confirmed } = machine.read_floor();
+        let confirmed = confirmed.map_or(0, |at| u64::try_from(at.as_nanos() + 1).unwrap_or(0));
+        // In this order: a reader loads them in the opposite one, so that `seen` is at least as new as the others.
+        let copies = [
+            (&self.seen, seen.0),
+            (&self.confirmed, confirmed),
+            (&self.cluster, machine.cluster_changes() + 1),
+        ];
+        for (copy, value) in copies {
+            if copy.load(Ordering::Relaxed) != value {
+                copy.store(value, Ordering::Release);
+            }
+        }
+    }
+
+    /// The client's count of cluster changes, if it is final.
+    pub(super) fn cluster_changes(&self) -> Option<u64> {
+        self.cluster.load(Ordering::Acquire).checked_sub(1)
+    }
+
+    /// Applies `read` to the lent map, if that is as fresh as `reads` requires. `bound`: the count of cluster changes that the
+    /// caller belongs to.
+    pub(super) fn read<T>(
+        &self,
+        reads: Reads,
+        bound: Option<u64>,
+        now: impl FnOnce() -> Duration,
+        read: impl FnOnce(&Arc<Loan>) -> Option<T>,
+    ) -> Option<T> {
+        let (shelf, changes) = (self.shelf.get()?, self.cluster_changes()?);
+        let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);
+        let floor = ReadFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
+        let guard = shelf.loan.load();
+        let loan = guard.as_ref().filter(|loan| loan.lent.serves(reads, floor, now))?;
+        if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
+            return None;
+        }
+        let (result, index) = (read(loan)?, loan.lent.map.applied_index());
+        if index > floor.seen && index.0 > self.unreported.load(Ordering::SeqCst) {
+            self.unreported.fetch_max(index.0, Ordering::SeqCst);
+        }
+        shelf.count_read();
+        Some(result)
+    }
+}

@@ -1,0 +1,89 @@
+//! The map that the in-process node lends to its client, and which reads it may serve.
+//!
+//! The replica decides when the map is lent (`node/replica/lending.rs`). A read that the loan does not serve goes through the
+//! replica's inbox, as that of a remote client does.
+
+use std::time::Duration;
+
+use raftmap_storage::types::Index;
+
+use super::{Machine, Reads};
+use crate::kv::{HeldStates, LOG_TIME_STEP_MAX, LogTime, SnapshotRequest, StateMachine, Wanted};
+use crate::wire::client::{Answer, Query};
+
+/// A node's applied state. It shares its memory with the node's map, and never changes.
+#[derive(Clone, Debug)]
+pub struct Lent {
+    /// The map, without its sessions.
+    pub map: StateMachine,
+    /// The node's read snapshots.
+    pub snapshots: HeldStates,
+    /// The node alone is a quorum, and has applied all that is committed. The loan ends before either changes.
+    pub is_linearizable: bool,
+    /// A leader's log time at the start of the loan. On any other node TTLs are measured from the last entry.
+    pub clock: Option<LogTime>,
+}
+
+/// What a client knows of the log, and so what its reads must see.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadFloor {
+    /// The highest log index that the client knows.
+    pub seen: Index,
+    /// When its latest quorum-confirmed read began: `seen` covers all writes that were acknowledged before then.
+    pub confirmed: Option<Duration>,
+}
+
+impl ReadFloor {
+    /// Whether `seen` covers every write that was acknowledged more than `age` before `now`.
+    pub(super) fn is_within(self, age: Duration, now: Duration) -> bool {
+        self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age)
+    }
+}
+
+impl Lent {
+    /// Whether this state is as fresh as `reads` requires, for a client with this floor.
+    pub fn serves(&self, reads: Reads, floor: ReadFloor, now: impl FnOnce() -> Duration) -> bool {
+        let needs_no_quorum = || match reads {
+            Reads::Newest => false,
+            Reads::Within(age) => floor.is_within(age, now()),
+            Reads::Own | Reads::Any => true,
+        };
+        self.map.applied_index() >= floor.seen && (self.is_linearizable || needs_no_quorum())
+    }
+
+    /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, or waits.
+    pub fn answer(&self, query: &Query, age: impl FnOnce() -> Duration) -> Option<Answer> {
+        let (map, index) = (&self.map, self.map.applied_index());
+        Some(match query {
+            Query::Get { key } => Answer::Got { index, found: map.get(key) },
+            Query::Scan(scan) => Answer::Page { index, page: map.scan(scan) },
+            Query::Len => Answer::Len { index, pairs: map.len() as u64 },
+            Query::Select(select) => {
+                let clock = self.clock.filter(|_| matches!(select.wanted, Wanted::Ttls(_)));
+                let passed = || age().min(LOG_TIME_STEP_MAX).as_millis() as u64;
+                let now = clock.map_or(map.log_time(), |clock| LogTime(clock.0.saturating_add(passed())));
+                Answer::Selected { index, selected: map.select(select, now) }
+            }
+            Query::Snapshot(request) => match &**request {
+                SnapshotRequest::Read(id, read) => {
+                    Answer::Snapshot { index: id.index, response: self.snapshots.read(*id, read)? }
+                }
+                SnapshotRequest::Open { .. } | SnapshotRequest::Close(_) => return None,
+            },
+            Query::WatchRequest(_) | Query::Entry { .. } => return None,
+        })
+    }
+}
+
+impl Machine {
+    /// What this client's reads must see.
+    pub fn read_floor(&self) -> ReadFloor {
+        ReadFloor { seen: self.seen, confirmed: self.confirmed }
+    }
+
+    /// Records that a caller has read a lent map at `index`, so that no later read sees less.
+    pub fn has_read_lent(&mut self, index: Index) {
+        self.note_use();
+        self.saw_in_response(index);
+    }
+}
