@@ -1,0 +1,87 @@
+"""For `compare --only private`: a private map beside LMDB, fjall and redb, in alternating runs."""
+
+import itertools
+import os
+import resource
+import shutil
+import statistics
+import subprocess
+from collections.abc import Iterator
+from typing import Any
+
+from common import HERE, lines
+
+Result = dict[str, Any]
+
+MANIFEST = os.path.join(HERE, "others", "private-load", "Cargo.toml")
+ENGINES = {"raftmap": "raftmap", "lmdb": "LMDB", "fjall": "fjall", "redb": "redb"}
+LOADS = ("read", "write", "load", "open", "idle")
+# Each row's words, its load, its field, and the engine that its ratio is taken against.
+ROWS = [
+    ("`get`, ns", "read", "get_ns", "lmdb"),
+    ("gets of two threads, times those of one", "read", "two_threads", None),
+    ("a pair of a whole scan, ns", "read", "scan_ns", "fjall"),
+    ("ten pairs from a key, ns", "read", "ten_ns", "fjall"),
+    ("one writer's median put, µs", "write", "p50_us", "fjall"),
+    ("loading 1M sorted pairs from one thread, ms of CPU", "load", "cpu_ms", "fjall"),
+    ("open, put and close of a map with one pair, µs of CPU", "open", "cpu_us", "fjall"),
+    ("the same: KiB written", "open", "written_kib", "redb"),
+    ("the same: KiB of its directory", "open", "directory_kib", "redb"),
+    ("idle: wake-ups a second", "idle", "wake_ups", None),
+    ("idle: threads, with the program's own", "idle", "threads", None),
+    ("release build of a one-line program after its dependencies, s of CPU", "build", "cpu_s", "redb"),
+]
+ROUNDS = itertools.count()
+
+
+def build_seconds(engine: str, target: str) -> float:
+    def cpu() -> float:
+        used = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return used.ru_utime + used.ru_stime
+
+    example = f"one-line-{engine}"
+    words = ["--quiet", "--release", "--manifest-path", MANIFEST, "--target-dir", target]
+    # An argument that differs from the last one makes cargo compile this program, and nothing else.
+    fresh = f"-Cmetadata={os.urandom(4).hex()}"
+    before = cpu()
+    subprocess.run(["cargo", "rustc", *words, "--example", example, "--", fresh], check=True)
+    return cpu() - before
+
+
+def run(program: str, target: str, data: str) -> Iterator[tuple[str, Result]]:
+    """One round. Every other round takes the engines in the opposite order."""
+    engines = list(ENGINES)[:: -1 if next(ROUNDS) % 2 else 1]
+    for load, engine in itertools.product(LOADS, engines):
+        yield f"{engine} {load}", lines(program, engine, f"{data}/map", load)[0]
+        shutil.rmtree(f"{data}/map")
+        os.sync()
+    for engine in engines:
+        if engine != "lmdb":
+            yield f"{engine} build", {"cpu_s": build_seconds(engine, target)}
+
+
+def shown(figure: float) -> str:
+    return f"{figure:,.0f}" if figure >= 20 or figure == int(figure) else f"{figure:.1f}"
+
+
+def table(found: list[Result]) -> str:
+    """Empty if nothing was measured."""
+
+    def figures(engine: str, load: str, field: str) -> dict[int, float]:
+        ours = (row for row in found if (row["system"], row["what"]) == ("private", f"{engine} {load}"))
+        return {row["round"]: row[field] for row in ours}
+
+    rows = []
+    for words, load, field, rival in ROWS:
+        each = {engine: figures(engine, load, field) for engine in ENGINES}
+        medians = {engine: statistics.median(side.values()) for engine, side in each.items() if side}
+        cells = [shown(medians[engine]) if engine in medians else "" for engine in ENGINES]
+        ratio = ""
+        if rival and (rounds := each["raftmap"].keys() & each[rival].keys()):
+            ratios = [each["raftmap"][turn] / each[rival][turn] for turn in rounds]
+            spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+            ratio = f"{medians['raftmap'] / medians[rival]:.2f} of {ENGINES[rival]} ({spread})"
+        if medians:
+            rows.append(f"| {' | '.join([words, *cells, ratio])} |\n")
+    head = f"| | {' | '.join(ENGINES.values())} | ratio |\n|---|---|---|---|---|---|\n"
+    return head + "".join(rows) if rows else ""
