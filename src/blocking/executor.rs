@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
 
@@ -22,6 +23,8 @@ impl Executor {
         builder
             .worker_threads(1)
             .thread_name("raftmap-client")
+            // The threads of an open or a name lookup do not stay.
+            .thread_keep_alive(Duration::from_secs(1))
             .on_thread_start(|| IS_CLIENT_THREAD.set(true));
         Ok(Self(Some(builder.enable_all().build()?)))
     }

@@ -36,9 +36,9 @@ macro_rules! forward {
             forward!(@$how self.runtime, self.inner.$name($($argument),*))
         }
     )*};
-    (@wait $runtime:expr, $call:expr) => { $runtime.wait($call) };
-    (@timed $runtime:expr, $call:expr) => { $runtime.wait_timed($call) };
-    (@open $runtime:expr, $call:expr) => { $runtime.wait_timed($call).map(|inner| $runtime.wrap(inner)) };
+    (@wait $runtime:expr, $call:expr) => { $runtime.call($call) };
+    (@timed $runtime:expr, $call:expr) => { $runtime.call_timed($call) };
+    (@open $runtime:expr, $call:expr) => { $runtime.call_timed($call).map(|inner| $runtime.wrap(inner)) };
     (@wrap $runtime:expr, $call:expr) => { $runtime.wrap($call) };
     (@direct $runtime:expr, $call:expr) => { $call };
 }

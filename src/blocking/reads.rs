@@ -56,7 +56,7 @@ impl Iterator for Pairs {
     type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.next(&mut self.inner)
+        self.runtime.call(self.inner.next())
     }
 }
 

@@ -4,12 +4,14 @@ use std::io;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_core::Stream;
 use tokio::sync::OnceCell;
 
 use super::executor::{Executor, with_context};
+use crate::clerk::connection::inline;
 use crate::clerk::fork::ProcessBound;
 use crate::cluster::{Fault, Monitor, StopReason};
 use crate::settings::DEFAULT_DEADLINE;
@@ -114,6 +116,22 @@ impl Runtime {
             return closed.clone();
         }
         self.wait_timed(self.inner.closed.get_or_init(|| self.inner.close(stop))).clone()
+    }
+
+    /// As [`wait`](Self::wait), for a call of the map: this thread may run the replica. A call that ends at once, as a read of a
+    /// lent map does, writes to no memory that the map's other threads use.
+    #[inline]
+    pub(super) fn call<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(tokio::task::unconstrained(future));
+        inline::allow(|| match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(result) => result,
+            Poll::Pending => self.inner.wait(future),
+        })
+    }
+
+    /// As [`wait_timed`](Self::wait_timed), for a call of the map: this thread may run the replica.
+    pub(super) fn call_timed<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        inline::allow(|| self.wait_timed(future))
     }
 
     /// Waits for a future that uses no timer and spawns no task.

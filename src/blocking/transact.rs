@@ -97,7 +97,7 @@ impl Runtime {
                 (Poll::Pending, Turn::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
                 (Poll::Pending, Turn::Call | Turn::Ran { .. }) => Poll::Pending,
             });
-            let Some(attempt) = self.wait_timed(step)? else { return Ok(()) };
+            let Some(attempt) = self.call_timed(step)? else { return Ok(()) };
             swap(Turn::Ran { is_ok: body(attempt) });
         }
     }

@@ -48,7 +48,7 @@ use self::calls::{Call, Calls, Change, State, What};
 use self::cluster::Cluster;
 pub use self::cluster::ServerInfo;
 use self::id_map::IdMap;
-pub use self::lent::{Lent, ReadFloor};
+pub use self::lent::{Lent, LentClock, ReadFloor};
 use self::members::Lessons;
 use self::read_snapshots::Holders;
 pub use self::reads::Reads;

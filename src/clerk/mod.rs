@@ -35,7 +35,7 @@ mod tests;
 mod world;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,8 +45,9 @@ use tokio::sync::oneshot;
 pub use self::attempt::Attempt;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
 pub(crate) use self::connection::driver::LinkEvents;
-use self::connection::driver::Shared;
+use self::connection::driver::{Shared, State};
 use self::connection::flush::{self, Route};
+use self::connection::inline::InlineReplica;
 use self::connection::link::{Connector, LocalServer};
 use self::connection::shelf::Shelf;
 use self::deadline::NEVER;
@@ -150,6 +151,11 @@ impl Clerk {
         flush::start(&self.shared, Route::InProcess, runtime);
     }
 
+    /// Lets blocking callers run this replica on their own threads.
+    pub(crate) fn run_inline(&self, replica: Weak<dyn InlineReplica>) {
+        let _set_once = self.shared.replica.set(replica);
+    }
+
     /// Lets reads use the map that the in-process node lends.
     pub(crate) fn read_from(&self, shelf: Arc<Shelf>) {
         self.shared.borrower.attach(shelf);
@@ -206,28 +212,32 @@ impl Clerk {
         begin: impl FnOnce(&mut Machine, Duration, Duration) -> CallId,
     ) -> (CallId, oneshot::Receiver<Ending>) {
         let (sender, receiver) = oneshot::channel();
-        let id = self.shared.act(|state, now| {
+        let mut id = NO_CALL;
+        let input = |state: &mut State, now: Duration| {
             if self.is_forked() {
-                return NO_CALL;
+                return;
             }
             if self.shared.is_closed() {
                 let _received_below = sender.send(Ending::NotDone(Refusal::Stopping));
-                return NO_CALL;
+                return;
             }
             if !state.machine.own_node_has_id() {
                 state.identify_own_node(now);
             }
             if self.bound.is_some_and(|changes| changes != state.machine.cluster_changes()) {
                 let _received_below = sender.send(Ending::ClusterChanged);
-                return NO_CALL;
+                return;
             }
-            let id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
+            id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
             if self.bound.is_some() {
                 state.machine.bind(id);
             }
             state.callers.insert(id, sender);
-            id
-        });
+        };
+        match self.has_deadline() || self.is_forked() {
+            true => self.shared.act(input),
+            false => self.shared.act_and_serve(input),
+        }
         (id, receiver)
     }
 }

@@ -27,10 +27,6 @@ use crate::codec::{self, CodecError, octets};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogTime(pub u64);
 
-/// The most log time that passes between two readings of a leader's clock. A leader reads it more often, so a longer gap means
-/// that its process was paused, and perhaps all others too.
-pub const LOG_TIME_STEP_MAX: std::time::Duration = std::time::Duration::from_secs(1);
-
 impl LogTime {
     /// Whether something last used at `self` has expired by `now`. The boundary counts as expired.
     pub(super) fn is_over(self, ttl_ms: u64, now: Self) -> bool {

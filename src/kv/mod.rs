@@ -28,8 +28,8 @@ mod write;
 pub(crate) use self::batch::BatchBuilder;
 pub use self::batch::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, WriteBatch};
 pub use self::command::{
-    Command, Fingerprint, LOG_TIME_STEP_MAX, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId,
-    SessionError, SessionId, Write,
+    Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
+    SessionId, Write,
 };
 pub use self::leftovers::Leased;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};

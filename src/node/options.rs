@@ -7,6 +7,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::OpenOptions;
+use super::io::worker::Threading;
 use super::replica::LogGrowth;
 use crate::config::{NodeConfig, ticks};
 use crate::raft::Version;
@@ -100,6 +101,11 @@ impl From<NodeConfig> for NodeOptions {
 }
 
 impl NodeOptions {
+    /// When the node's background threads exist.
+    pub(super) fn threading(&self) -> Threading {
+        if self.private.is_some() { Threading::OnDemand } else { Threading::Permanent }
+    }
+
     /// A node with these settings, and everything else at its default.
     pub fn of(config: NodeConfig) -> Self {
         Self {

@@ -5,6 +5,7 @@
 mod apply;
 mod earlier_runs;
 mod expiry;
+mod idle;
 mod leaving;
 mod lending;
 mod log_growth;
@@ -36,6 +37,7 @@ use raftmap_storage::{Counters, SealedSegment};
 
 use self::earlier_runs::Cleanup;
 use self::expiry::Expiry;
+pub use self::idle::SLEEP_TICKS_MAX;
 use self::leaving::Leaving;
 use self::lending::Loan;
 pub use self::log_growth::LogGrowth;
@@ -494,20 +496,6 @@ impl Replica {
     /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.
     fn is_disk_full(&self) -> bool {
         self.raft.no_space() || self.snapshot.no_space()
-    }
-
-    /// The number of ticks until one does something, at least 1. While nothing is pending, ticks may be deferred and coalesced.
-    pub fn acts_in(&self) -> u32 {
-        let is_quiet = self.held().waiting == 0 && self.leaving.is_none() && !self.membership.is_busy();
-        if is_quiet
-            && self.member_requests.is_empty()
-            && self.soft.leader.is_some()
-            && !self.map.has_expired_keys()
-        {
-            self.raft.acts_in()
-        } else {
-            1
-        }
     }
 
     /// How many requests and snapshots this replica holds. None is held forever.

@@ -1,14 +1,14 @@
 //! Stops a node's threads in order, when any of them ends or the runtime that started the node does.
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use raftmap_net::Peers;
 use raftmap_storage::fs::Fs;
 use tokio::sync::watch;
-use tokio::task::JoinHandle as Task;
+use tokio::task::{JoinError, JoinHandle as Task};
 
 use super::io::runtime::{GOODBYE, OwnRuntime};
+use super::io::worker::{self, Threading, WorkerEnd};
 use super::log::threads::WriterThreads;
 use super::shared::Shared;
 use super::stop::StopReason;
@@ -16,7 +16,7 @@ use super::stop::StopReason;
 pub(super) struct Threads<F: Fs> {
     pub(super) replica: Task<Result<(), StopReason>>,
     pub(super) writer: WriterThreads<F>,
-    pub(super) jobs: JoinHandle<()>,
+    pub(super) jobs: [WorkerEnd; 2],
 }
 
 /// Stops the node's threads in order when the replica's task ends, for any reason. The returned channel then turns `true`.
@@ -25,17 +25,19 @@ pub(super) fn watch_over<F: Fs>(
     peers: Arc<Peers>,
     shared: Arc<Shared>,
     runtime: OwnRuntime,
+    threading: Threading,
 ) -> std::io::Result<watch::Receiver<bool>> {
     let (ended, receiver) = watch::channel(false);
-    std::thread::Builder::new().name("raftmap-watch".into()).spawn(move || {
+    let (Threads { replica, writer, jobs }, handle) = (threads, runtime.handle().clone());
+    let mut stop = Some(move |replica: Result<Result<(), StopReason>, JoinError>| {
+        let _runtime = runtime;
         let thread = |name: &str| Some(StopReason::Thread(name.into()));
-        let replica = runtime.handle().block_on(threads.replica);
         let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
-        drop(threads.writer.stop);
-        let writer = threads.writer.writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let chores =
-            threads.writer.chores.join().map_or_else(|_| thread("the segment maintenance thread"), |()| None);
-        let jobs = threads.jobs.join().map_or_else(|_| thread("the snapshot writer"), |()| None);
+        let WriterThreads { writer, chores, stop } = writer;
+        drop(stop);
+        let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
+        let chores = thread("the segment maintenance thread").filter(|_| chores.join());
+        let jobs = thread("the snapshot writer").filter(|_| jobs.map(WorkerEnd::join).contains(&true));
         // The log writer's error takes precedence, because it says what to do.
         if let Some(found) = writer.or(replica).or(chores).or(jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
@@ -45,7 +47,10 @@ pub(super) fn watch_over<F: Fs>(
         ended.send_replace(true);
         // Dropping a node does not wait, so keep the runtime alive until its connections have been notified.
         std::thread::sleep(GOODBYE);
-    })?;
+    });
+    let run = move |replica| stop.take().into_iter().zip([replica]).for_each(|(stop, replica)| stop(replica));
+    let (stopper, _detached) = worker::start("raftmap-watch", threading, run)?;
+    handle.spawn(async move { stopper.send(replica.await) });
     Ok(receiver)
 }
 

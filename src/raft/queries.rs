@@ -127,6 +127,16 @@ impl Raft {
         !configuration.is_joint() && first.any(|voter| voter.id == self.core.id())
     }
 
+    /// Whether no tick has an effect before the next input: this node leads a cluster of one, all is committed, and the cluster
+    /// version is final.
+    pub fn is_at_rest(&self) -> bool {
+        let (core, configuration) = (&self.core, self.core.configuration());
+        matches!(&self.role, Role::Leader(leader) if leader.peers().is_empty())
+            && core.committed == core.log.last().index
+            && !configuration.is_joint()
+            && configuration.cluster_version >= core.config.max_protocol
+    }
+
     /// The number of members with a lower id than this node's.
     pub fn rank(&self) -> usize {
         self.core.configuration().members.range(..self.core.id()).count()

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::flush::Flushers;
+use super::inline::{self, InlineReplica};
 use super::link::{Connector, Handed, Link, Listener, LocalServer};
 use super::shelf::{Borrower, Loan};
 use crate::clerk::fork::Origin;
@@ -43,6 +44,8 @@ pub(in crate::clerk) struct Shared {
     /// What a forked child has in place of `state`, whose lock it may never get: a client that has ended.
     stand_in: OnceLock<Box<Mutex<State>>>,
     pub(in crate::clerk) borrower: Borrower,
+    /// The replica of a private map.
+    pub(in crate::clerk) replica: OnceLock<Weak<dyn InlineReplica>>,
 }
 
 /// The state machine, with its callers and connections.
@@ -90,6 +93,7 @@ impl Shared {
             origin: Origin::here(),
             stand_in: OnceLock::new(),
             borrower: Borrower::default(),
+            replica: OnceLock::new(),
         });
         tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
         shared
@@ -112,6 +116,16 @@ impl Shared {
         drop(state);
         self.carry_out(work);
         result
+    }
+
+    /// As [`act`](Self::act), for the start of a call without a deadline: a blocking caller may also run the replica.
+    pub(in crate::clerk) fn act_and_serve(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration)) {
+        let Some(replica) = self.replica.get().filter(|_| inline::take_permission()).and_then(Weak::upgrade)
+        else {
+            return self.act(input);
+        };
+        let mut input = Some(input);
+        replica.run_after(&mut || input.take().into_iter().for_each(|input| self.act(input)));
     }
 
     /// Applies `read` to the map that the in-process node has lent: see [`Borrower::read`].

@@ -4,6 +4,7 @@ pub(super) mod connect;
 pub(crate) mod direct;
 pub(super) mod driver;
 pub(super) mod flush;
+pub(crate) mod inline;
 pub(crate) mod link;
 pub(super) mod pool;
 pub(crate) mod shelf;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::{Machine, Reads};
-use crate::kv::{HeldStates, LOG_TIME_STEP_MAX, LogTime, SnapshotRequest, StateMachine, Wanted};
+use crate::kv::{HeldStates, LogTime, SnapshotRequest, StateMachine, Wanted};
 use crate::wire::client::{Answer, Query};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
@@ -20,8 +20,17 @@ pub struct Lent {
     pub snapshots: HeldStates,
     /// The node alone is a quorum, and has applied all that is committed. The loan ends before either changes.
     pub is_linearizable: bool,
-    /// A leader's log time at the start of the loan. On any other node TTLs are measured from the last entry.
-    pub clock: Option<LogTime>,
+    /// A leader's clock. On any other node TTLs are measured from the last entry.
+    pub clock: Option<LentClock>,
+}
+
+/// Log time during a loan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LentClock {
+    /// At the start of the loan.
+    pub log_time: LogTime,
+    /// The leader renews the loan within this time, unless its process is paused, and then log time stands still too.
+    pub runs_for: Duration,
 }
 
 /// What a client knows of the log, and so what its reads must see.
@@ -60,8 +69,9 @@ impl Lent {
             Query::Len => Answer::Len { index, pairs: map.len() as u64 },
             Query::Select(select) => {
                 let clock = self.clock.filter(|_| matches!(select.wanted, Wanted::Ttls(_)));
-                let passed = || age().min(LOG_TIME_STEP_MAX).as_millis() as u64;
-                let now = clock.map_or(map.log_time(), |clock| LogTime(clock.0.saturating_add(passed())));
+                let now = clock.map_or(map.log_time(), |LentClock { log_time, runs_for }| {
+                    LogTime(log_time.0.saturating_add(age().min(runs_for).as_millis() as u64))
+                });
                 Answer::Selected { index, selected: map.select(select, now) }
             }
             Query::Snapshot(request) => match &**request {

@@ -1,58 +1,142 @@
-//! The replica's task: feeds it inputs from the inbox and clock ticks, and carries out the results. It shares the node's own
-//! runtime with the network's tasks, so a request needs no thread switch.
+//! Runs the replica: feeds it inputs from the inbox and clock ticks, and carries out the results.
+//!
+//! That is the job of one task, which shares the node's own runtime with the network's tasks, so that a request needs no thread
+//! switch. While the task sleeps, a blocking caller of a private map may take a few turns in its place: a lone write is then
+//! proposed, synced and applied on its caller's thread.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::inbox::Inbox;
-use crate::config::TICK;
+use super::ticker::Ticker;
+use crate::clerk::connection::inline::InlineReplica;
 use crate::node::replica::{Advanced, Host, Input, Replica};
+use crate::node::shared::{Shared, lock};
 use crate::node::stop::StopReason;
 use crate::wire::client::{Refusal, Response};
 
-/// Runs until the inbox is closed, the replica may leave, a crash is requested, or the replica fails. On return every pending
-/// request has had a response, except after a crash.
-pub async fn run(
-    mut replica: Replica,
-    inbox: &Inbox,
-    crashed: &AtomicBool,
-    host: &mut impl Host,
-) -> Result<(), StopReason> {
-    let started = Instant::now();
-    let result = work(&mut replica, started, inbox, crashed, host).await;
-    if !crashed.load(Ordering::Acquire) {
-        inbox.close();
-        let unread = inbox.drain().unwrap_or_default();
-        unread.into_iter().for_each(|input| refuse(input, host));
-        replica.step(started.elapsed(), Input::Stop, host);
-    }
-    result
+/// The turns that a caller takes at most: one proposes and syncs its write, the next applies it and responds.
+const CALLER_TURNS: usize = 2;
+
+/// A replica with its host and its clock.
+pub struct Driver<H> {
+    shared: Arc<Shared>,
+    /// `None` once the task has ended.
+    engine: Mutex<Option<Engine<H>>>,
 }
 
-async fn work(
-    replica: &mut Replica,
+struct Engine<H> {
+    replica: Replica,
+    host: H,
+    ticker: Ticker,
     started: Instant,
-    inbox: &Inbox,
-    crashed: &AtomicBool,
-    host: &mut impl Host,
-) -> Result<(), StopReason> {
-    let (mut ticker, mut advanced) = (Ticker::new(Duration::ZERO), Advanced::Wholly);
-    loop {
-        let wait = match advanced {
-            Advanced::Wholly => ticker.doze(replica).saturating_sub(started.elapsed()),
-            Advanced::Partly => Duration::ZERO,
+    /// When the task wakes up by itself.
+    armed: Duration,
+    next: Next,
+}
+
+/// What follows a turn.
+enum Next {
+    /// Wait for an input or a tick.
+    Sleep,
+    /// Another turn, at once.
+    Turn,
+    End(Result<(), StopReason>),
+}
+
+impl<H: Host> Driver<H> {
+    /// A driver for the inbox of `shared`. Nothing happens before [`run`](Self::run).
+    pub fn new(replica: Replica, host: H, shared: Arc<Shared>) -> Self {
+        let (ticker, started) = (Ticker::new(Duration::ZERO), Instant::now());
+        let engine = Engine { replica, host, ticker, started, armed: Duration::ZERO, next: Next::Sleep };
+        Self { shared, engine: Mutex::new(Some(engine)) }
+    }
+
+    /// The replica's task. Runs until the inbox is closed, the replica may leave, a crash is requested, or the replica fails. On
+    /// return every pending request has had a response, except after a crash or a panic. Also returns the host.
+    pub async fn run(&self) -> (Result<(), StopReason>, Option<H>) {
+        let mut wait = lock(&self.engine).as_mut().and_then(Engine::arm);
+        while let Some(time) = wait {
+            self.shared.inbox.wait(time).await;
+            wait = lock(&self.engine).as_mut().and_then(|engine| {
+                engine.turn(&self.shared);
+                engine.arm()
+            });
+        }
+        let engine = lock(&self.engine).take();
+        engine.map_or((Ok(()), None), |engine| engine.end(&self.shared))
+    }
+
+    /// Takes a caller's turns. Returns whether the task may sleep on.
+    fn take_turns(&self) -> bool {
+        let Ok(mut engine) = self.engine.try_lock() else { return false };
+        let Some(engine) = engine.as_mut() else { return false };
+        for _ in 0..CALLER_TURNS {
+            if self.shared.inbox.has_inputs() {
+                engine.turn(&self.shared);
+            }
+        }
+        matches!(engine.next, Next::Sleep) && engine.ticker.doze(&engine.replica) >= engine.armed
+    }
+}
+
+impl<H: Host + Send> InlineReplica for Driver<H> {
+    fn run_after(&self, submit: &mut dyn FnMut()) {
+        let Some(mut stand_in) = self.shared.inbox.stand_in() else { return submit() };
+        submit();
+        stand_in.is_done = self.take_turns();
+    }
+}
+
+impl<H: Host> Engine<H> {
+    /// Takes all inputs and the ticks that are due, and carries out their effects.
+    fn turn(&mut self, shared: &Shared) {
+        if matches!(self.next, Next::End(_)) {
+            return;
+        }
+        let inputs = shared.inbox.drain().filter(|_| !shared.crashed.load(Ordering::Acquire));
+        let Some(inputs) = inputs else { return self.next = Next::End(Ok(())) };
+        // This may be the application's thread, which a bug of the replica must not unwind.
+        let advanced = catch_unwind(AssertUnwindSafe(|| {
+            self.ticker.step(self.started.elapsed(), inputs, &mut self.replica, &mut self.host);
+            self.replica.advance(self.started.elapsed(), &mut self.host)
+        }));
+        self.next = match advanced {
+            Err(_) => Next::End(Err(StopReason::Thread("the replica".into()))),
+            Ok(Err(fault)) => Next::End(Err(fault)),
+            Ok(Ok(_)) if self.replica.may_leave() => Next::End(Ok(())),
+            Ok(Ok(Advanced::Wholly)) => Next::Sleep,
+            Ok(Ok(Advanced::Partly)) => Next::Turn,
         };
-        inbox.wait(wait).await;
-        let inputs = inbox.drain();
-        if crashed.load(Ordering::Acquire) {
-            return Ok(());
+        if matches!(self.next, Next::End(_)) {
+            shared.close();
         }
-        let Some(inputs) = inputs else { return Ok(()) };
-        ticker.step(started.elapsed(), inputs, replica, host);
-        advanced = replica.advance(started.elapsed(), host)?;
-        if replica.may_leave() {
-            return Ok(());
+    }
+
+    /// How long the task waits for an input. `None`: it ends.
+    fn arm(&mut self) -> Option<Duration> {
+        self.armed = match self.next {
+            Next::Sleep => self.ticker.doze(&self.replica),
+            Next::Turn => Duration::ZERO,
+            Next::End(_) => return None,
+        };
+        Some(self.armed.saturating_sub(self.started.elapsed()))
+    }
+
+    fn end(mut self, shared: &Shared) -> (Result<(), StopReason>, Option<H>) {
+        let result = match self.next {
+            Next::End(result) => result,
+            Next::Sleep | Next::Turn => Ok(()),
+        };
+        // After a panic the replica's state is unknown.
+        let has_panicked = matches!(result, Err(StopReason::Thread(_)));
+        if !shared.crashed.load(Ordering::Acquire) && !has_panicked {
+            let unread = shared.inbox.drain().unwrap_or_default();
+            unread.into_iter().for_each(|input| refuse(input, &mut self.host));
+            self.replica.step(self.started.elapsed(), Input::Stop, &mut self.host);
         }
+        (result, Some(self.host))
     }
 }
 
@@ -60,83 +144,5 @@ async fn work(
 fn refuse(input: Input, host: &mut impl Host) {
     if let Input::Client { client, request, .. } = input {
         request.ids().for_each(|id| host.reply(client, Response { id, body: Err(Refusal::Stopping) }));
-    }
-}
-
-/// Maximum of late ticks that are made up for, so that a busy leader still sends heartbeats. Less than the shortest election
-/// timeout, because no message is received between them.
-pub const LATE_MAX: u32 = 3;
-
-/// Maximum of ticks that an idle node coalesces: waking up costs more than the work of an idle tick.
-const TOGETHER_MAX: u32 = 8;
-
-/// Turns a host's clock into ticks.
-#[derive(Debug)]
-pub struct Ticker {
-    next: Duration,
-    /// This many ticks from `next` on are no-ops, and are deferred until the next wake-up.
-    idle: u32,
-}
-
-impl Ticker {
-    /// For a replica that starts `now`.
-    pub fn new(now: Duration) -> Self {
-        Self { next: now + TICK, idle: 0 }
-    }
-
-    /// When the task must wake up for the next tick.
-    pub fn wake_at(&self) -> Duration {
-        self.next + TICK * self.idle
-    }
-
-    /// For an idle replica: defers the ticks that would do nothing, and returns [`wake_at`](Self::wake_at).
-    pub fn doze(&mut self, replica: &Replica) -> Duration {
-        self.idle = replica.acts_in().clamp(1, TOGETHER_MAX) - 1;
-        self.wake_at()
-    }
-
-    /// Gives the replica its inputs and the ticks that are due. Returns the number of ticks.
-    pub fn step(
-        &mut self,
-        now: Duration,
-        inputs: impl IntoIterator<Item = Input>,
-        replica: &mut Replica,
-        host: &mut impl Host,
-    ) -> u32 {
-        let mut put_off = 0;
-        while put_off < self.idle && self.next <= now {
-            replica.step(now, Input::Tick, host);
-            (put_off, self.next) = (put_off + 1, self.next + TICK);
-        }
-        // Inputs go before any tick that acts, so that after a pause the leader is heard before the election timeout fires.
-        inputs.into_iter().for_each(|input| replica.step(now, input, host));
-        let (ticks, next) = due(self.next, now);
-        (0..ticks).for_each(|_| replica.step(now, Input::Tick, host));
-        *self = Self { next, idle: 0 };
-        put_off + ticks
-    }
-}
-
-/// The number of ticks due at `now` if the next was due at `next`, and when the following tick is due. Ticks missed during a
-/// pause of the process are skipped: time in which no message could be received must not count towards a timeout.
-pub fn due(next: Duration, now: Duration) -> (u32, Duration) {
-    let Some(late) = now.checked_sub(next) else { return (0, next) };
-    let ticks = late.as_nanos() / TICK.as_nanos() + 1;
-    match u32::try_from(ticks) {
-        Ok(ticks) if ticks <= LATE_MAX => (ticks, next + TICK * ticks),
-        _ => (LATE_MAX, now + TICK),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ticks_keep_pace_and_a_pause_swallows_them() {
-        assert_eq!(due(TICK, TICK / 2), (0, TICK));
-        assert_eq!(due(TICK, TICK), (1, TICK * 2));
-        assert_eq!(due(TICK, TICK * 3 + TICK / 2), (3, TICK * 4));
-        assert_eq!(due(TICK, TICK * 100), (LATE_MAX, TICK * 101));
     }
 }

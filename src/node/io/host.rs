@@ -102,8 +102,8 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn delete_quarantine(&mut self) {
         let files = self.files.clone();
-        // Detached: nothing waits for the deletion.
-        tokio::task::spawn_blocking(move || files.delete_quarantine());
+        // Detached: nothing waits for the deletion. Without a thread, the next start deletes the files.
+        let _detached = std::thread::Builder::new().spawn(move || files.delete_quarantine());
     }
 
     fn snapshot_progress(&self) -> Option<(u64, u64)> {

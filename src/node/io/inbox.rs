@@ -158,6 +158,16 @@ impl Inbox {
         tokio::task::yield_now().await;
     }
 
+    /// Lets this thread stand in for the replica's task, if that sleeps: no input wakes the task until the result is dropped.
+    pub fn stand_in(&self) -> Option<StandIn<'_>> {
+        std::mem::take(&mut self.lock().sleeping).then(|| StandIn { inbox: self, is_done: false })
+    }
+
+    /// Whether an input waits.
+    pub fn has_inputs(&self) -> bool {
+        !self.lock().inputs.is_empty()
+    }
+
     /// Takes everything that waits. `None` once closed and empty.
     pub fn drain(&self) -> Option<VecDeque<Input>> {
         let mut state = self.lock();
@@ -199,6 +209,25 @@ impl Inbox {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A thread that runs the replica in place of its task. Dropping it wakes the task, unless nothing is left to do.
+#[derive(Debug)]
+pub struct StandIn<'a> {
+    inbox: &'a Inbox,
+    /// The replica needs no turn before the task's own timer.
+    pub is_done: bool,
+}
+
+impl Drop for StandIn<'_> {
+    fn drop(&mut self) {
+        let mut state = self.inbox.lock();
+        state.sleeping = self.is_done && state.inputs.is_empty();
+        if !state.sleeping {
+            drop(state);
+            self.inbox.filled.notify_one();
+        }
     }
 }
 

@@ -14,3 +14,5 @@ pub(super) mod renewal;
 pub(super) mod runtime;
 pub mod serve;
 pub mod state_files;
+pub mod ticker;
+pub mod worker;

@@ -19,14 +19,14 @@ pub(in crate::node) struct OwnRuntime(Arc<Inner>);
 struct Inner(Option<Runtime>, Handle);
 
 impl OwnRuntime {
-    /// Uses half of the processors: the log writer and other work have their own threads.
+    /// Uses half of the processors: the log writer and other work have their own threads. Without a network, one thread is enough.
     ///
     /// # Errors
     /// The system is out of threads or file descriptors.
-    pub(in crate::node) fn start() -> io::Result<Self> {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    pub(in crate::node) fn start(has_network: bool) -> io::Result<Self> {
+        let processors = || std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
-            .worker_threads((processors / 2).clamp(1, THREADS_MAX))
+            .worker_threads(if has_network { (processors() / 2).clamp(1, THREADS_MAX) } else { 1 })
             .thread_name("raftmap-node")
             .enable_all()
             .build()?;

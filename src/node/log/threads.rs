@@ -13,6 +13,7 @@ use raftmap_storage::{Chore, StoreError, Wal};
 
 use super::writer::{LogWriter, Order, Step, Turn};
 use crate::node::io::inbox::Lane;
+use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
 use crate::node::replica::Input;
 use crate::node::shared::{CloseOnDrop, Shared, lock};
 use crate::node::stop::StopReason;
@@ -70,7 +71,7 @@ pub struct WriterThreads<F: Fs> {
     /// Ends with the fault that stopped the log, if one did.
     pub writer: JoinHandle<Option<StopReason>>,
     /// Ends after the writer.
-    pub chores: JoinHandle<()>,
+    pub chores: WorkerEnd,
     /// Drop it before waiting for them.
     pub stop: StopOnDrop<F>,
 }
@@ -79,19 +80,15 @@ pub struct WriterThreads<F: Fs> {
 pub fn start<F: Fs>(
     wal: Wal<F>,
     shared: Arc<Shared>,
+    threading: Threading,
 ) -> std::io::Result<(WriterHandle<F>, WriterThreads<F>)> {
     let (orders, received) = channel();
-    let (chores, to_do) = channel::<Chore<F>>();
     let done = orders.clone();
-    // The end of either thread stops the node: a leader without a disk must not stay leader.
+    // A panic of either thread stops the node: a leader without a disk must not stay leader.
     let close = CloseOnDrop(shared.clone());
-    let chores_thread = std::thread::Builder::new().name("raftmap-chores".into()).spawn(move || {
-        let _close = close;
-        while let Ok(chore) = to_do.recv() {
-            if done.send(Call::Order(Order::ChoreDone(chore.run()))).is_err() {
-                return;
-            }
-        }
+    let (chores, chores_end) = worker::start("raftmap-chores", threading, move |chore: Chore<F>| {
+        let _owned = &close;
+        let _stopped = done.send(Call::Order(Order::ChoreDone(chore.run())));
     })?;
     let log = LogWriter::new(wal);
     let close = CloseOnDrop(shared.clone());
@@ -102,7 +99,7 @@ pub fn start<F: Fs>(
         work(&writer, &received).err().map(|error| StopReason::Storage(crate::node::stop::chain(&error)))
     })?;
     let stop = StopOnDrop(orders);
-    Ok((handle, WriterThreads { writer: writer_thread, chores: chores_thread, stop }))
+    Ok((handle, WriterThreads { writer: writer_thread, chores: chores_end, stop }))
 }
 
 /// The log's thread. It holds the writer's lock except while it sleeps.
@@ -138,7 +135,7 @@ struct Writer<F: Fs> {
     shared: Arc<Shared>,
     /// The latest batch that the writer has taken.
     taken: Option<BatchNumber>,
-    chores: Sender<Chore<F>>,
+    chores: WorkSender<Chore<F>>,
     started: Instant,
 }
 
@@ -156,7 +153,7 @@ impl<F: Fs> Writer<F> {
     fn turn(&mut self) -> Step {
         let Turn { tell, chore, step } = self.log.turn(self.now());
         tell.into_iter().for_each(|input| self.tell(input));
-        chore.into_iter().for_each(|chore| self.hand_out(chore));
+        chore.into_iter().for_each(|chore| self.chores.send(chore));
         step
     }
 
@@ -174,10 +171,6 @@ impl<F: Fs> Writer<F> {
         let news = self.log.synced(synced, self.now());
         news.into_iter().for_each(|input| self.tell(input));
         Ok(())
-    }
-
-    fn hand_out(&self, chore: Chore<F>) {
-        let _stopped = self.chores.send(chore);
     }
 
     fn tell(&self, input: Input) {
@@ -209,7 +202,7 @@ mod tests {
             raftmap_storage::open(fs.clone(), Path::new("/log"), identity, options)
         };
         let (wal, _) = open().unwrap();
-        let started = start(wal, Arc::default()).unwrap();
+        let started = start(wal, Arc::default(), Threading::Permanent).unwrap();
         assert!(open().is_err(), "in use");
         drop(started);
         let end = Instant::now() + Duration::from_secs(60);

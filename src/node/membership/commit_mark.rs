@@ -38,6 +38,11 @@ impl CommitMarks {
     pub(super) fn new(mark: Option<CommitMark>) -> Self {
         Self { unconfirmed: mark, ..Self::default() }
     }
+
+    /// Whether `COMMIT` has the latest mark.
+    pub(super) fn is_written(&self) -> bool {
+        self.written == self.applied
+    }
 }
 
 impl Membership {

@@ -4,7 +4,11 @@
 
 use std::time::Duration;
 
-use crate::kv::{LOG_TIME_STEP_MAX, LogTime, StateMachine};
+use crate::kv::{LogTime, StateMachine};
+
+/// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
+/// was paused, and perhaps all others too.
+pub(super) const STEP_MAX: Duration = Duration::from_secs(1);
 
 /// Ticks between two entries that only advance log time.
 const PAUSE_TICKS: u32 = 100;
@@ -59,7 +63,7 @@ impl Expiry {
 
     /// The log time for an entry created `now`. Must also be called at each tick.
     pub(super) fn stamp(&mut self, now: Duration) -> LogTime {
-        self.led += now.saturating_sub(self.seen).min(LOG_TIME_STEP_MAX);
+        self.led += now.saturating_sub(self.seen).min(STEP_MAX);
         self.seen = self.seen.max(now);
         let led = u64::try_from(self.led.as_millis()).unwrap_or(u64::MAX);
         self.latest = self.latest.max(LogTime(self.base.0.saturating_add(led)));

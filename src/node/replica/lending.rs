@@ -9,9 +9,9 @@
 
 use raftmap_storage::types::Index;
 
+use super::expiry::STEP_MAX;
 use super::{Host, Replica};
-use crate::clerk::machine::Lent;
-use crate::kv::LogTime;
+use crate::clerk::machine::{Lent, LentClock};
 use crate::raft::RoleKind;
 
 /// What the replica remembers of the current loan.
@@ -20,7 +20,7 @@ pub(super) struct Loan {
     terms: Terms,
     /// The revision of the read snapshots.
     snapshots: u64,
-    clock: Option<LogTime>,
+    clock: Option<LentClock>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,11 @@ impl Replica {
     /// The terms on which the map could be lent now.
     fn terms(&self) -> Option<Terms> {
         let (applied, state) = (self.map.applied(), self.raft.soft_state());
-        if self.check_fault().is_err() || !self.has_cluster() || applied.index < self.found {
+        if self.check_fault().is_err()
+            || !self.has_cluster()
+            || applied.index < self.found
+            || self.awaits_cleanup()
+        {
             return None;
         }
         let is_linearizable = state.role == RoleKind::Leader
@@ -47,7 +51,11 @@ impl Replica {
     /// Lends the map if it may be lent, or brings the loan up to date.
     pub(super) fn lend(&mut self, host: &mut impl Host) {
         let has_clock = self.soft.role == RoleKind::Leader && self.map.ttls_len() > 0;
-        let (snapshots, clock) = (self.read_snapshots.revision(), has_clock.then(|| self.expiry.latest()));
+        let clock = has_clock.then(|| LentClock {
+            log_time: self.expiry.latest(),
+            runs_for: self.private_time.as_ref().and(self.clock_sleep()).unwrap_or_default() + STEP_MAX,
+        });
+        let snapshots = self.read_snapshots.revision();
         let loan = self.terms().map(|terms| Loan { terms, snapshots, clock });
         if std::mem::replace(&mut self.loan, loan) != loan {
             host.lend(loan.map(|loan| Lent {

@@ -74,6 +74,12 @@ impl ParkedRequests {
         }
     }
 
+    /// Ticks until the first request times out.
+    pub(super) fn acts_in(&self) -> Option<u32> {
+        let (due, _) = self.parked.keys().next()?;
+        Some(u32::try_from(due.saturating_sub(self.ticks)).unwrap_or(u32::MAX))
+    }
+
     /// Wakes the requests that have timed out. The map has applied everything up to `applied`.
     pub(super) fn tick(&mut self, applied: u64) {
         self.ticks += 1;

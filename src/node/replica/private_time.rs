@@ -8,9 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Term;
 
-use super::expiry::{Duties, Expiry};
+use super::expiry::{Duties, Expiry, STEP_MAX};
 use super::{Host, Replica};
-use crate::config::ticks;
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
 use crate::raft::RoleKind;
 use crate::wire::client::Refusal;
@@ -84,15 +83,15 @@ impl PrivateTime {
 }
 
 impl Replica {
-    /// The number of ticks until a TTL, a session or the cleanup needs one, at least 1. `None`: no tick is needed for them. A private
-    /// map may sleep for that long, and its log time loses nothing.
-    pub fn expiry_acts_in(&self) -> Option<u32> {
-        if self.cleanup.is_some() {
-            return Some(1);
-        }
+    /// How long this node may sleep before a TTL or a session needs a tick. `None`: neither ever does.
+    pub(super) fn clock_sleep(&self) -> Option<Duration> {
         let sleep = self.expiry.due_in(&self.map)?;
-        let follows_wall_clock = self.private_time.as_ref().is_some_and(|time| time.wall_clock.is_some());
-        Some(ticks(if follows_wall_clock { sleep.min(WALL_SLEEP_MAX) } else { sleep }).max(1))
+        Some(match &self.private_time {
+            Some(PrivateTime { wall_clock: None, .. }) => sleep,
+            Some(PrivateTime { wall_clock: Some(_), .. }) => sleep.min(WALL_SLEEP_MAX),
+            // Any other leader takes a longer gap for a pause of its process.
+            None => sleep.min(STEP_MAX * 9 / 10),
+        })
     }
 
     /// Brings the log time of a private map up to date, before it is read.

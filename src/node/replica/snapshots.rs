@@ -44,6 +44,11 @@ impl SnapshotState {
         self.pause = self.pause.saturating_sub(1);
     }
 
+    /// Whether no retry waits for ticks.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.pause == 0
+    }
+
     pub(super) fn no_space(&self) -> bool {
         self.no_space
     }

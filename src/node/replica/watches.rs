@@ -53,6 +53,11 @@ impl Watches {
         self.parked.changed(index, key);
     }
 
+    /// Ticks until the wait of a request is over, if one waits.
+    pub(super) fn acts_in(&self) -> Option<u32> {
+        self.parked.acts_in()
+    }
+
     pub(super) fn tick(&mut self, applied: u64) {
         self.parked.tick(applied);
     }

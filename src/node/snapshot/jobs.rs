@@ -5,9 +5,7 @@
 use std::mem::discriminant;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -24,6 +22,7 @@ use crate::kv::{Image, RestoreError, StateMachine};
 use crate::node::io::inbox::{Inbox, Lane};
 use crate::node::io::peers;
 use crate::node::io::state_files::StateFiles;
+use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
 use crate::node::log::evicted::ReadJob;
 use crate::node::membership::files::StateFile;
 use crate::node::replica::{Input, Job};
@@ -66,8 +65,8 @@ type Unwritten = Arc<Mutex<Vec<StateFile>>>;
 
 /// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
 pub struct JobSender {
-    jobs: Sender<Job>,
-    read_jobs: Sender<Short>,
+    jobs: WorkSender<Job>,
+    read_jobs: WorkSender<Short>,
     unwritten: Unwritten,
     shared: Arc<Shared>,
     /// How many digests wait.
@@ -84,10 +83,7 @@ impl JobSender {
                 return self.images.hold(asker, image, &configuration);
             }
             Job::GivePart { asker, image, offset } => return self.images.part(asker, image, offset),
-            Job::ReadEvicted(read_job) => {
-                let _stopping = self.read_jobs.send(Short::ReadJob(read_job));
-                return;
-            }
+            Job::ReadEvicted(read_job) => return self.read_jobs.send(Short::ReadJob(read_job)),
             Job::Digest { client, id, .. } if self.digests.load(Ordering::Relaxed) >= DIGESTS_MAX => {
                 return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
@@ -96,7 +92,7 @@ impl JobSender {
             }
             Job::WriteSnapshot { .. } | Job::SendSnapshot { .. } | Job::Discard { .. } => {}
         }
-        let _stopping = self.jobs.send(job);
+        self.jobs.send(job);
     }
 
     /// Lets the snapshot that is being written pause once, unless a digest waits behind it.
@@ -109,45 +105,32 @@ impl JobSender {
     /// Writes a file in the background, replacing earlier content that is still queued.
     pub fn store(&self, file: StateFile) {
         let mut unwritten = lock(&self.unwritten);
-        if unwritten.is_empty() {
-            let _stopping = self.read_jobs.send(Short::Store);
-        }
+        let is_first = unwritten.is_empty();
         unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
         unwritten.push(file);
+        drop(unwritten);
+        if is_first {
+            self.read_jobs.send(Short::Store);
+        }
     }
 }
 
 impl<F: Fs> Jobs<F> {
-    /// Starts the threads. They end when the sender is dropped.
-    pub fn start(self) -> std::io::Result<(JobSender, JoinHandle<()>)> {
-        let unwritten = Unwritten::default();
-        let (read_jobs, reader) = start_reader(self.shared.clone(), self.files.clone(), unwritten.clone())?;
-        let (jobs, received) = channel();
-        let (shared, digests) = (self.shared.clone(), Arc::<AtomicUsize>::default());
+    /// Starts the two workers. They end when the sender is dropped.
+    pub fn start(self, threading: Threading) -> std::io::Result<(JobSender, [WorkerEnd; 2])> {
+        let (shared, unwritten) = (self.shared.clone(), Unwritten::default());
+        let (read_jobs, reader) = start_reader(&shared, self.files.clone(), unwritten.clone(), threading)?;
         let images = Images::new(shared.clone(), self.cluster);
-        let pause = PauseRequest::default();
-        let sender = JobSender {
-            jobs,
-            read_jobs,
-            unwritten,
-            shared,
-            digests: digests.clone(),
-            images,
-            pause: pause.clone(),
-        };
-        let thread = std::thread::Builder::new().name("raftmap-jobs".into()).spawn(move || {
-            let _close = CloseOnDrop(self.shared.clone());
-            for job in received {
-                if matches!(job, Job::Digest { .. }) {
-                    digests.fetch_sub(1, Ordering::Relaxed);
-                }
-                self.run(job, &pause);
+        let (digests, pause) = (Arc::<AtomicUsize>::default(), PauseRequest::default());
+        let (close, waiting, asked) = (CloseOnDrop(shared.clone()), digests.clone(), pause.clone());
+        let (jobs, writer) = worker::start("raftmap-jobs", threading, move |job| {
+            let _owned = &close;
+            if matches!(job, Job::Digest { .. }) {
+                waiting.fetch_sub(1, Ordering::Relaxed);
             }
-            if let Err(panic) = reader.join() {
-                std::panic::resume_unwind(panic);
-            }
+            self.run(job, &asked);
         })?;
-        Ok((sender, thread))
+        Ok((JobSender { jobs, read_jobs, unwritten, shared, digests, images, pause }, [writer, reader]))
     }
 
     fn run(&self, job: Job, pause: &PauseRequest) {
@@ -177,24 +160,22 @@ impl<F: Fs> Jobs<F> {
 }
 
 fn start_reader<F: Fs>(
-    shared: Arc<Shared>,
+    shared: &Arc<Shared>,
     files: StateFiles<F>,
     unwritten: Unwritten,
-) -> std::io::Result<(Sender<Short>, JoinHandle<()>)> {
-    let (sender, read_jobs) = channel();
-    let thread = std::thread::Builder::new().name("raftmap-older".into()).spawn(move || {
-        let _close = CloseOnDrop(shared.clone());
-        for short in read_jobs {
-            match short {
-                Short::ReadJob(read_job) => run_read_job(read_job, &shared.inbox),
-                Short::Store => {
-                    let waiting = std::mem::take(&mut *lock(&unwritten));
-                    waiting.iter().for_each(|file| drop(files.store(file)));
-                }
+    threading: Threading,
+) -> std::io::Result<(WorkSender<Short>, WorkerEnd)> {
+    let (close, shared) = (CloseOnDrop(shared.clone()), shared.clone());
+    worker::start("raftmap-older", threading, move |short| {
+        let _owned = &close;
+        match short {
+            Short::ReadJob(read_job) => run_read_job(read_job, &shared.inbox),
+            Short::Store => {
+                let waiting = std::mem::take(&mut *lock(&unwritten));
+                waiting.iter().for_each(|file| drop(files.store(file)));
             }
         }
-    })?;
-    Ok((sender, thread))
+    })
 }
 
 fn run_read_job(read_job: ReadJob, inbox: &Inbox) {
@@ -365,8 +346,11 @@ mod tests {
 
     #[test]
     fn only_the_latest_content_of_each_file_waits_for_a_slow_disk() {
-        let (shared, (read_jobs, woken)) = (Arc::<Shared>::default(), channel());
-        let (jobs, images) = (channel().0, Images::new(shared.clone(), ClusterId([1; 16])));
+        let (shared, (wake, woken)) = (Arc::<Shared>::default(), std::sync::mpsc::channel());
+        let (read_jobs, _) =
+            worker::start("reader", Threading::OnDemand, move |_| wake.send(()).unwrap()).unwrap();
+        let (jobs, _) = worker::start("writer", Threading::OnDemand, drop).unwrap();
+        let images = Images::new(shared.clone(), ClusterId([1; 16]));
         let (unwritten, digests, pause) = Default::default();
         let sender = JobSender { jobs, read_jobs, unwritten, shared, digests, images, pause };
         let commit = |checksum| StateFile::Commit {
@@ -378,7 +362,8 @@ mod tests {
             sender.store(commit(checksum));
         }
         assert_eq!(*lock(&sender.unwritten), [StateFile::Peers([].into()), commit(99)]);
-        assert_eq!(woken.try_iter().count(), 1);
+        drop(sender);
+        assert_eq!(woken.iter().count(), 1);
     }
 
     #[test]

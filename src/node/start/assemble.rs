@@ -8,7 +8,6 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle as Task;
 
 use super::memory;
 use super::open::Opened;
@@ -16,6 +15,7 @@ use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::error::StartError;
+use crate::node::io::driver::Driver;
 use crate::node::io::host::{self, LiveHost};
 use crate::node::io::inbox::Bounds;
 use crate::node::io::local::LocalClients;
@@ -24,10 +24,9 @@ use crate::node::io::reachability::Reachability;
 use crate::node::io::renewal::Renewal;
 use crate::node::io::runtime::OwnRuntime;
 use crate::node::io::serve::Service;
-use crate::node::io::{driver, leader_client, serve};
+use crate::node::io::{leader_client, serve};
 use crate::node::log::threads;
 use crate::node::options::NodeOptions;
-use crate::node::replica::Replica;
 use crate::node::shared::{CloseOnDrop, Shared};
 use crate::node::shutdown::{Threads, outlive, watch_over};
 use crate::node::snapshot::jobs::Jobs;
@@ -87,7 +86,7 @@ fn assemble<F: Fs>(
         PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
 
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
-    let runtime = OwnRuntime::start().map_err(no_thread)?;
+    let runtime = OwnRuntime::start(options.private.is_none()).map_err(no_thread)?;
     let (soft_sender, soft) = watch::channel(replica.soft_state());
     let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current()));
     let service =
@@ -96,7 +95,8 @@ fn assemble<F: Fs>(
     // Use the newest configuration: after a restart a node does not know which one is committed.
     peers.revoke(&replica.raft().configuration().revoked);
 
-    let (writer, writer_threads) = threads::start(wal, shared.clone()).map_err(no_thread)?;
+    let (writer, writer_threads) =
+        threads::start(wal, shared.clone(), options.threading()).map_err(no_thread)?;
     let jobs = Jobs {
         fs,
         dir: config.dir.clone(),
@@ -106,7 +106,7 @@ fn assemble<F: Fs>(
         guard,
         files: files.clone(),
     };
-    let (jobs, jobs_thread) = jobs.start().map_err(no_thread)?;
+    let (jobs, job_workers) = jobs.start(options.threading()).map_err(no_thread)?;
     let peer_output = PeerOutput { peers: peers.clone() };
     host::dial(&peers, &admission);
     peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
@@ -126,9 +126,18 @@ fn assemble<F: Fs>(
         progress,
         memory: options.memory,
     };
-    let replica = start_replica(replica, host, runtime.handle());
-    let threads = Threads { replica, writer: writer_threads, jobs: jobs_thread };
-    let ended = watch_over(threads, peers.clone(), shared.clone(), runtime.clone()).map_err(no_thread)?;
+    let driver = Arc::new(Driver::new(replica, host, shared.clone()));
+    if options.private.is_some() {
+        clerk.run_inline(Arc::downgrade(&driver) as _);
+    }
+    let close = CloseOnDrop(shared.clone());
+    let replica = runtime.handle().spawn(async move {
+        let _close = close;
+        driver.run().await.0
+    });
+    let threads = Threads { replica, writer: writer_threads, jobs: job_workers };
+    let ended = watch_over(threads, peers.clone(), shared.clone(), runtime.clone(), options.threading())
+        .map_err(no_thread)?;
     tokio::spawn(outlive(shared.clone(), ended.clone()));
     let (shared, peers) = (shared.clone(), Mutex::new(Some(peers)));
     let listen = config.listen.into();
@@ -194,16 +203,4 @@ fn start_network<F: Fs>(
     let on_dead = Box::new(move |reason| shared.stop_for(StopReason::Network(reason)));
     let peers = Peers::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
     Ok(Arc::new(peers))
-}
-
-fn start_replica<F: Fs>(
-    replica: Replica,
-    mut host: LiveHost<F>,
-    runtime: &Handle,
-) -> Task<Result<(), StopReason>> {
-    runtime.spawn(async move {
-        let shared = host.shared.clone();
-        let _close = CloseOnDrop(shared.clone());
-        driver::run(replica, &shared.inbox, &shared.crashed, &mut host).await
-    })
 }

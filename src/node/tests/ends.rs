@@ -1,11 +1,10 @@
 //! How a replica ends: everybody who waits is answered.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use super::*;
-use crate::node::io::driver;
-use crate::node::io::inbox::{Inbox, Lane, Refused};
+use crate::node::io::driver::Driver;
+use crate::node::io::inbox::{Lane, Refused};
 use crate::node::shared::Shared;
 
 #[test]
@@ -27,13 +26,15 @@ fn stopping_answers_everyone() {
 async fn a_fault_ends_the_task_and_answers_everyone() {
     let mut world = World::new(1, Limits::default(), None);
     let session = world.open(0);
-    let (replica, mut tray) = world.nodes.pop().expect("one node");
-    let inbox = Inbox::default();
+    let (replica, tray) = world.nodes.pop().expect("one node");
+    let shared = Arc::<Shared>::default();
+    let inbox = &shared.inbox;
     let request = Request { id: 77, body: append(session, 1, "x") };
     let ask = Input::Client { client: CLIENT, owner: OWNER, request };
     inbox.push(Lane::Own, ask).expect("open");
     inbox.push(Lane::Own, Input::Failed(StopReason::Storage("broken".into()))).expect("open");
-    let ended = driver::run(replica, &inbox, &AtomicBool::new(false), &mut tray).await;
+    let (ended, tray) = Driver::new(replica, tray, shared.clone()).run().await;
+    let tray = tray.expect("it has run once");
     let fault = ended.expect_err("it cannot go on");
     assert!(fault.to_string().contains("broken"));
     let answer = tray.replies.iter().find(|response| response.id == 77).expect("it is answered");
@@ -46,13 +47,14 @@ async fn a_fault_ends_the_task_and_answers_everyone() {
 async fn a_dead_network_ends_the_task_too_and_is_why() {
     let mut world = World::new(1, Limits::default(), None);
     let session = world.open(0);
-    let (replica, mut tray) = world.nodes.pop().expect("one node");
-    let shared = Shared::default();
+    let (replica, tray) = world.nodes.pop().expect("one node");
+    let shared = Arc::<Shared>::default();
     let request = Request { id: 77, body: append(session, 1, "x") };
     shared.inbox.push(Lane::Own, Input::Client { client: CLIENT, owner: OWNER, request }).expect("open");
     shared.stop_for(StopReason::Network("a task panicked".into()));
     shared.stop_for(StopReason::Network("another one did, for that".into()));
-    let ended = driver::run(replica, &shared.inbox, &shared.crashed, &mut tray).await;
+    let (ended, tray) = Driver::new(replica, tray, shared.clone()).run().await;
+    let tray = tray.expect("it has run once");
     ended.expect("it ends as if asked to");
     assert!(tray.replies.iter().any(|response| response.id == 77), "{:?}", tray.replies);
     let fault = shared.fault().expect("it has a reason");

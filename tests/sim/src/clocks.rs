@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::io::driver::LATE_MAX;
+use raftmap::node::io::ticker::LATE_MAX;
 use raftmap::storage::types::Batch;
 
 use crate::process::TICK;

@@ -1,0 +1,34 @@
+//! Lets a blocking caller run the in-process replica on its own thread, which saves a lone write two thread switches.
+//!
+//! A hung disk then holds the caller. So this is only for calls without a deadline, and never for async callers.
+
+use std::cell::Cell;
+
+/// The replica of a private map.
+pub(crate) trait InlineReplica: Send + Sync {
+    /// Calls `submit`, which sends a request. If the replica is idle, it then serves that request on this thread.
+    fn run_after(&self, submit: &mut dyn FnMut());
+}
+
+thread_local! {
+    /// This thread is within a blocking call that has not sent a request yet.
+    static MAY_BLOCK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a blocking call. Only its first request may block the thread: a call with more of them sends them side by side.
+#[inline]
+pub(crate) fn allow<T>(call: impl FnOnce() -> T) -> T {
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            MAY_BLOCK.set(self.0);
+        }
+    }
+    let _outer_call = Restore(MAY_BLOCK.replace(true));
+    call()
+}
+
+/// Uses up this thread's permission to block.
+pub(super) fn take_permission() -> bool {
+    MAY_BLOCK.take()
+}

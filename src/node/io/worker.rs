@@ -1,0 +1,170 @@
+//! A background thread that works through a queue in order. A member's threads are permanent. Those of a private map exist only
+//! while there is work, so that an idle map leaves none in its process.
+
+use std::collections::VecDeque;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::node::shared::lock;
+
+/// How long a thread that is started on demand waits for more work.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// When a worker has a thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Threading {
+    /// From its start on, so that a process that runs out of threads later does not delay heartbeats.
+    Permanent,
+    /// While it has work. If no thread can be started then, the sender does the work.
+    OnDemand,
+}
+
+/// Queues work, and never waits while a thread can be had. Dropping it lets the thread end.
+pub struct WorkSender<T: Send + 'static>(Arc<Worker<T>>);
+
+/// Waits for the end of a worker.
+pub struct WorkerEnd(Box<dyn FnOnce() -> bool + Send>);
+
+struct Worker<T> {
+    name: &'static str,
+    state: Mutex<State<T>>,
+    changed: Condvar,
+}
+
+struct State<T> {
+    queue: VecDeque<T>,
+    /// `None` while a thread has it, and after it has panicked.
+    run: Option<Box<dyn FnMut(T) + Send>>,
+    has_thread: bool,
+    has_sender: bool,
+    has_panicked: bool,
+}
+
+/// Starts a worker that passes each item to `run`. If `run` panics, it is dropped, and gets no further item.
+///
+/// # Errors
+/// A permanent thread could not be started.
+pub fn start<T: Send + 'static>(
+    name: &'static str,
+    threading: Threading,
+    run: impl FnMut(T) + Send + 'static,
+) -> io::Result<(WorkSender<T>, WorkerEnd)> {
+    let has_thread = threading == Threading::Permanent;
+    let state = State {
+        queue: VecDeque::new(),
+        run: Some(Box::new(run)),
+        has_thread,
+        has_sender: true,
+        has_panicked: false,
+    };
+    let worker = Arc::new(Worker { name, state: Mutex::new(state), changed: Condvar::new() });
+    if has_thread {
+        worker.spawn(Duration::MAX)?;
+    }
+    Ok((WorkSender(worker.clone()), WorkerEnd(Box::new(move || worker.join()))))
+}
+
+impl<T: Send + 'static> WorkSender<T> {
+    /// Queues an item. A worker that has panicked takes none; the node is stopping then.
+    pub fn send(&self, item: T) {
+        let mut state = lock(&self.0.state);
+        if state.has_panicked {
+            return;
+        }
+        state.queue.push_back(item);
+        let had_thread = std::mem::replace(&mut state.has_thread, true);
+        drop(state);
+        if had_thread {
+            self.0.changed.notify_all();
+        } else if self.0.spawn(LINGER).is_err() {
+            self.0.work(Duration::ZERO);
+        }
+    }
+}
+
+impl<T: Send + 'static> Drop for WorkSender<T> {
+    fn drop(&mut self) {
+        lock(&self.0.state).has_sender = false;
+        self.0.changed.notify_all();
+    }
+}
+
+impl WorkerEnd {
+    /// Waits until the sender is dropped and all work is done, then drops what the worker owns. Returns whether it panicked.
+    pub fn join(self) -> bool {
+        (self.0)()
+    }
+}
+
+impl<T: Send + 'static> Worker<T> {
+    fn spawn(self: &Arc<Self>, linger: Duration) -> io::Result<()> {
+        let worker = self.clone();
+        std::thread::Builder::new().name(self.name.into()).spawn(move || worker.work(linger)).map(drop)
+    }
+
+    fn work(&self, linger: Duration) {
+        let mut run = lock(&self.state).run.take();
+        loop {
+            let is_idle =
+                |state: &mut State<T>| state.queue.is_empty() && state.has_sender && !state.has_panicked;
+            let waited = self.changed.wait_timeout_while(lock(&self.state), linger, is_idle);
+            let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            let Some(item) = state.queue.pop_front() else {
+                (state.run, state.has_thread) = (run, false);
+                return self.changed.notify_all();
+            };
+            drop(state);
+            if run.as_mut().is_some_and(|run| catch_unwind(AssertUnwindSafe(|| run(item))).is_err()) {
+                lock(&self.state).has_panicked = true;
+                run = None;
+            }
+        }
+    }
+
+    fn join(&self) -> bool {
+        let waited = self.changed.wait_while(lock(&self.state), |state| state.has_sender || state.has_thread);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        let (run, has_panicked) = (state.run.take(), state.has_panicked);
+        drop(state);
+        drop(run);
+        has_panicked
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use super::*;
+
+    #[test]
+    fn work_is_done_in_order_across_the_end_of_a_thread() {
+        let (done, results) = channel();
+        let run = move |item| done.send((item, std::thread::current().id())).unwrap();
+        let (sender, end) = start("test", Threading::OnDemand, run).unwrap();
+        assert!(!lock(&sender.0.state).has_thread);
+        (0..100).for_each(|item| sender.send(item));
+        drop(sender.0.changed.wait_while(lock(&sender.0.state), |state| state.has_thread).unwrap());
+        (100..200).for_each(|item| sender.send(item));
+        drop(sender);
+        assert!(!end.join());
+        let results: Vec<_> = results.iter().collect();
+        assert!(results.iter().map(|(item, _)| *item).eq(0..200));
+        assert_ne!(results[99].1, results[100].1);
+    }
+
+    #[test]
+    fn a_panic_drops_what_the_worker_owns_and_is_reported() {
+        for threading in [Threading::Permanent, Threading::OnDemand] {
+            let (done, results) = channel();
+            let run = move |item| done.send(if item == 2 { panic!("planted") } else { item }).unwrap();
+            let (sender, end) = start("test", threading, run).unwrap();
+            (1..=3).for_each(|item| sender.send(item));
+            assert_eq!(results.iter().collect::<Vec<_>>(), [1]);
+            drop(sender);
+            assert!(end.join());
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! How long an idle replica may sleep. Its host defers the ticks meanwhile, and delivers them together when it wakes up.
+
+use super::Replica;
+use crate::config::ticks;
+
+/// The most ticks that a replica with peers defers: waking up costs more than the work of an idle tick.
+const TOGETHER_MAX: u32 = 8;
+/// The longest sleep while a timer counts ticks. After a longer one the host delivers this many ticks, so that each periodic check,
+/// such as that of the memory limit, runs before the next request.
+pub const SLEEP_TICKS_MAX: u32 = 300;
+
+impl Replica {
+    /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
+    pub fn acts_in(&self) -> u32 {
+        let is_quiet = self.held().waiting == 0
+            && self.leaving.is_none()
+            && self.cleanup.is_none()
+            && !self.membership.is_busy()
+            && self.member_requests.is_empty()
+            && self.soft.leader.is_some()
+            && !self.map.has_expired_keys();
+        if !is_quiet {
+            return 1;
+        }
+        let is_at_rest = self.raft.is_at_rest()
+            && self.membership.is_at_rest()
+            && self.snapshot.is_at_rest()
+            && !self.is_disk_full();
+        if !is_at_rest {
+            return self.raft.acts_in().min(TOGETHER_MAX);
+        }
+        let read_snapshots = (self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);
+        let counted = [self.watches.acts_in(), read_snapshots].map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
+        counted
+            .into_iter()
+            .chain([self.clock_sleep().map(ticks)])
+            .flatten()
+            .min()
+            .map_or(u32::MAX, |ticks| ticks.max(1))
+    }
+}
