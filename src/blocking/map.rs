@@ -194,6 +194,9 @@ impl Map {
         /// # Ok(()) }
         /// ```
         wrap fn pairs(keys: Keys) -> Pairs;
+        /// Iterates over a range in descending key order. Each page shows the map at the time when it is read.
+        #[doc(alias("rev", "reverse", "last", "pairs_back"))]
+        wrap fn range_back(keys: Keys) -> Pairs;
         /// Opens a read snapshot: all its reads see the map as it is now. Nothing is copied, and writers do not wait for it.
         ///
         /// ```

@@ -66,6 +66,9 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         wait fn range(range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>>;
         /// An iterator over the pairs of a range in ascending key order. It may see writes that happen meanwhile.
         wrap fn pairs(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
+        /// Iterates over a range in descending key order. Each page shows the map at the time when it is read.
+        #[doc(alias("rev", "reverse", "last", "pairs_back"))]
+        wrap fn range_back(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
         /// Opens a read snapshot: all its reads see this map as it is now.
         open fn snapshot() -> Result<TypedSnapshot<K, V>>;
         /// Copies this map into the process, and keeps the copy up to date in the background. Returns once it is complete.
@@ -165,7 +168,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedPairs<K, V> {
     type Item = Result<(K, V)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.next(&mut self.inner)
+        self.runtime.call(self.inner.next())
     }
 }
 

@@ -7,11 +7,12 @@ use std::task::{Context, Poll, ready};
 use futures_core::Stream;
 
 use super::error::Result;
-use super::{Clerk, Snapshot};
-use crate::kv::{Keys, PAGE_PAIRS, Page, Pair, Scan, SnapshotRead};
+use super::{Clerk, Snapshot, unexpected};
+use crate::kv::{Keys, PAGE_PAIRS, Page, Pair, Scan, SnapshotRead, SnapshotResponse};
+use crate::wire::client::Answer;
 
 /// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
-const FIRST_PAGE_PAIRS: u32 = 64;
+const FIRST_PAGE_PAIRS: u32 = 16;
 
 /// The pairs of a range, from [`Clerk::pairs`] or a [`Snapshot`]. Holds one page at a time, and ends after the first error.
 #[must_use = "nothing is read until the stream is polled"]
@@ -28,12 +29,13 @@ pub struct Pairs {
 #[derive(Clone)]
 pub(super) enum Source {
     Map(Clerk),
+    MapBack(Clerk),
     Snapshot(Snapshot, fn(Scan) -> SnapshotRead),
 }
 
 impl Clerk {
     /// The pairs of a range in ascending key order, read page by page. Each page is linearizable by itself, so the stream may
-    /// see writes that happen meanwhile. A [`snapshot`](Self::snapshot) reads all pages from one state, in either direction.
+    /// see writes that happen meanwhile. A [`snapshot`](Self::snapshot) reads all pages from one state.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -49,6 +51,34 @@ impl Clerk {
     #[doc(alias("iter", "range"))]
     pub fn pairs(&self, keys: Keys) -> Pairs {
         Pairs::new(Source::Map(self.with_one_cluster()), keys)
+    }
+
+    /// As [`pairs`](Self::pairs), in descending key order. A server must be of version 0.3.0 or later.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// map.put_many([("log/1", "start"), ("log/2", "stop")]).await?;
+    /// let last = map.range_back(raftmap::Keys::prefix("log/")).next().await.ok_or("empty")??;
+    /// assert_eq!(last.value, "stop");
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("rev", "reverse", "last", "pairs_back"))]
+    pub fn range_back(&self, keys: Keys) -> Pairs {
+        Pairs::new(Source::MapBack(self.with_one_cluster()), keys)
+    }
+
+    /// A page in descending key order. A server reads backwards only in a read snapshot.
+    async fn scan_back(&self, scan: Scan) -> Result<Page> {
+        let lent = self
+            .lent_state(&scan)
+            .await?
+            .map(|loan| self.read_state(&loan, SnapshotRead::PageBack, scan.clone()));
+        match lent {
+            Some(Answer::Snapshot { response: SnapshotResponse::Page(page), .. }) => Ok(page),
+            Some(other) => Err(unexpected(&other)),
+            None => self.snapshot().await?.page(SnapshotRead::PageBack(scan)).await,
+        }
     }
 }
 
@@ -87,7 +117,7 @@ impl Pairs {
 impl Source {
     fn clerk(&self) -> &Clerk {
         match self {
-            Self::Map(clerk) => clerk,
+            Self::Map(clerk) | Self::MapBack(clerk) => clerk,
             Self::Snapshot(snapshot, _) => snapshot.clerk(),
         }
     }
@@ -95,6 +125,7 @@ impl Source {
     async fn page(self, scan: Scan) -> Result<Page> {
         match self {
             Self::Map(clerk) => clerk.scan(scan).await,
+            Self::MapBack(clerk) => clerk.scan_back(scan).await,
             Self::Snapshot(snapshot, read) => snapshot.page(read(scan)).await,
         }
     }

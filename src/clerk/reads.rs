@@ -9,7 +9,7 @@ use tokio::task::coop::consume_budget;
 use super::connection::shelf::Loan;
 use super::error::Result;
 use super::{Clerk, Reads, copy, too_large, unexpected};
-use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, Versioned};
+use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, SnapshotRead, Versioned};
 use crate::wire::client::{Answer, Query};
 
 impl Clerk {
@@ -163,12 +163,19 @@ impl Clerk {
         }
     }
 
-    /// A log index that covers every write acknowledged before this call, as a quorum confirms. Reads no key.
+    /// A log index that covers every write acknowledged before this call, as a quorum confirms. Reads no key, but
+    /// always asks the leader, and so also shows that the leader responds.
     ///
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn read_index(&self) -> Result<u64> {
-        self.index(Reads::Newest).await
+        match self
+            .call(|machine, now, deadline| machine.read(now, deadline, Query::Len, Reads::Newest))
+            .await?
+        {
+            Answer::Len { index, .. } => Ok(index.0),
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// The index of a state that is as fresh as `reads` requires.
@@ -225,15 +232,32 @@ impl Clerk {
         Ok(answer)
     }
 
+    /// The lent map, to be read in place of a read snapshot within the range of `scan`.
+    pub(super) async fn lent_state(&self, scan: &Scan) -> Result<Option<Arc<Loan>>> {
+        check_key_length(self.prefix.len() + scan.longest_key())?;
+        consume_budget().await;
+        Ok(self.read_lent(self.reads, |loan| Some(loan.clone())))
+    }
+
+    /// Reads from a [`lent_state`](Self::lent_state), as a server would from a read snapshot.
+    pub(super) fn read_state(&self, loan: &Loan, read: fn(Scan) -> SnapshotRead, mut scan: Scan) -> Answer {
+        scan.put_behind(&self.prefix);
+        let map = &loan.lent.map;
+        let mut answer = Answer::Snapshot { index: map.applied_index(), response: map.read(&read(scan)) };
+        self.strip_prefix(&mut answer);
+        answer
+    }
+
     /// Applies `read` to the map that the in-process node has lent. `None`: there is none that is as fresh as `reads` requires.
     pub(super) fn read_lent<T>(&self, reads: Reads, read: impl FnOnce(&Arc<Loan>) -> Option<T>) -> Option<T> {
+        self.check_usable().ok()?;
         self.shared.read_lent(reads, self.bound, read)
     }
 }
 
-pub(super) type Reading<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+type Reading<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-pub(super) fn check_key_length(longest: usize) -> Result<()> {
+fn check_key_length(longest: usize) -> Result<()> {
     match longest > KEY_BYTES_MAX as usize {
         true => Err(too_large(&LimitError::KeyTooLong { length: longest as u64, limit: KEY_BYTES_MAX })),
         false => Ok(()),

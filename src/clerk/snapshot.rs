@@ -71,7 +71,15 @@ impl Clerk {
     /// # Errors
     /// As [`snapshot`](Self::snapshot) and [`Snapshot::count`].
     pub async fn count(&self, keys: Keys) -> Result<u64> {
-        self.snapshot().await?.count(keys).await
+        let Some(loan) = self.lent_state(&Scan { keys: keys.clone(), after: None, limit: 1 }).await? else {
+            return self.snapshot().await?.count(keys).await;
+        };
+        let part = |scan| async {
+            // The parts of a large range let the thread's other tasks run between them.
+            tokio::task::coop::consume_budget().await;
+            Ok(self.read_state(&loan, SnapshotRead::Count, scan))
+        };
+        count_in_parts(keys, part).await
     }
 }
 
@@ -124,18 +132,7 @@ impl Snapshot {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn count(&self, keys: Keys) -> Result<u64> {
-        let (mut scan, mut count) = (Scan { keys, after: None, limit: u32::MAX }, 0_u64);
-        loop {
-            match self.read(SnapshotRead::Count(scan.clone())).await? {
-                Answer::Snapshot { response: SnapshotResponse::Counted { pairs, last }, .. } => {
-                    (count, scan.after) = (count.saturating_add(pairs), last)
-                }
-                other => return Err(unexpected(&other)),
-            }
-            if scan.after.is_none() {
-                return Ok(count);
-            }
-        }
+        count_in_parts(keys, |scan| self.read(SnapshotRead::Count(scan))).await
     }
 
     /// A handle to this snapshot whose keys are under the prefix of `clerk`.
@@ -166,6 +163,25 @@ impl Snapshot {
                 Err(Error::SnapshotExpired)
             }
             result => result,
+        }
+    }
+}
+
+/// Adds up the parts of a count, which must all come from one state.
+async fn count_in_parts<F: Future<Output = Result<Answer>>>(
+    keys: Keys,
+    part: impl Fn(Scan) -> F,
+) -> Result<u64> {
+    let (mut scan, mut count) = (Scan { keys, after: None, limit: u32::MAX }, 0_u64);
+    loop {
+        match part(scan.clone()).await? {
+            Answer::Snapshot { response: SnapshotResponse::Counted { pairs, last }, .. } => {
+                (count, scan.after) = (count.saturating_add(pairs), last)
+            }
+            other => return Err(unexpected(&other)),
+        }
+        if scan.after.is_none() {
+            return Ok(count);
         }
     }
 }

@@ -33,6 +33,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         TypedPairs { map: self.clone(), pairs: self.clerk.pairs(self.keys(range)) }
     }
 
+    /// As [`pairs`](Self::pairs), in descending key order.
+    #[doc(alias("rev", "reverse", "last", "pairs_back"))]
+    pub fn range_back(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
+        TypedPairs { map: self.clone(), pairs: self.clerk.range_back(self.keys(range)) }
+    }
+
     /// As [`Clerk::snapshot`](crate::Clerk::snapshot).
     ///
     /// ```
