@@ -18,4 +18,6 @@ mod loading;
 mod lock;
 mod options;
 mod read_only;
+mod reads;
 mod runs;
+mod threads;

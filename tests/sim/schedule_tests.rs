@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raftmap::cluster::StopReason;
 use raftmap::node::replica::Input;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
 use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Start, Status};
 use raftmap::storage::model::ModelFs;
@@ -596,6 +597,36 @@ fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
         let voters: Vec<u64> = configuration.voters().map(|incarnation| incarnation.id.0).collect();
         assert_eq!((voters, configuration.members.len()), (vec![1, 2, 3], 4), "seed {seed}");
         world.to_the_end();
+    }
+}
+
+/// A learner first, whom the sole voter tells of commits, and crashes. With three voters the founder is paused while it leads.
+#[test]
+fn a_sole_voter_lends_its_map_until_it_has_grown_to_three() {
+    for seed in 0..4 {
+        let mut world = World::new(Setup { speaks: Speaks::Second, safety: LONG, ..quiet(seed, 1) });
+        let lends =
+            |world: &World| world.nodes[0].life.as_ref().is_some_and(|life| life.lends_newest.is_some());
+        step_until(&mut world, lends);
+        world.install(NodeId(4), ModelFs::new(seed), WantedRole::Copy);
+        step_until(&mut world, |world| world.watch.configuration().is_some_and(|all| all.members.len() == 2));
+        for _ in 0..3 {
+            run_for(&mut world, Duration::from_secs(1));
+            step_until(&mut world, lends);
+            world.die(0);
+            step_until(&mut world, lends);
+        }
+        for id in [2, 3] {
+            world.install(NodeId(id), ModelFs::new(seed + id), WantedRole::Vote { replacing: None });
+        }
+        let has_grown = |all: &Configuration| all.voters().count() == 3 && !all.is_joint();
+        step_until(&mut world, |world| world.watch.configuration().is_some_and(|all| has_grown(all)));
+        assert!(!lends(&world), "seed {seed}");
+        let (lives, done) = (world.nodes[0].lives, world.done);
+        world.nodes[0].life.as_mut().expect("it runs").paused = Some(Vec::new());
+        world.after(Duration::from_secs(4), Event::Resume(0, lives));
+        run_for(&mut world, Duration::from_secs(6));
+        assert!(world.leader() != Some(0) && world.done > done + 20, "seed {seed}");
     }
 }
 

@@ -162,6 +162,7 @@ impl World {
                 }
             }
         }
+        self.check_loans_for(at);
         let client = &mut self.clients[at];
         let flush = self.setup.packs.filter(|_| client.machine.unflushed() > 0).map(|wait| self.now + wait);
         if let Some(wake) = client.machine.wake_at().into_iter().chain(flush).min()

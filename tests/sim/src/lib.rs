@@ -26,6 +26,7 @@ pub mod history;
 pub mod incarnations;
 pub mod less;
 pub mod life;
+pub mod loans;
 pub mod marks;
 pub mod meetings;
 pub mod members;

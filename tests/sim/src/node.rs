@@ -7,9 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::node::io::driver::Ticker;
+use raftmap::clerk::machine::Lent;
 use raftmap::node::io::inbox::{Bounds, Inbox};
 use raftmap::node::io::state_files::StateFiles;
+use raftmap::node::io::ticker::Ticker;
 use raftmap::node::log::evicted::ReadJob;
 use raftmap::node::membership::Question;
 use raftmap::node::membership::files::{NotStored, StateFile};
@@ -169,6 +170,10 @@ pub struct Life {
     pub is_dismissed: bool,
     /// What the operator's world knows of it.
     pub run: Run,
+    /// The map that it lends to in-process readers.
+    pub lent: Option<Lent>,
+    /// The index at which they read linearizably. Unlike `lent`, it changes in the order of the replica's other effects.
+    pub lends_newest: Option<Index>,
     /// Checked up to here.
     pub committed: Index,
     pub applied: Index,
@@ -203,6 +208,7 @@ pub enum Effect {
     AskLeader(Question),
     DeleteQuarantine,
     Forgot(String),
+    LendNewest(Option<Index>),
 }
 
 /// What a replica wants done, of each kind in its order.
@@ -216,9 +222,16 @@ pub struct Tray {
     pub files: Option<Arc<StateFiles<ModelFs>>>,
     /// The memory of that node.
     pub memory: Option<u64>,
+    /// Its lent map.
+    pub lent: Option<Lent>,
 }
 
 impl Host for Tray {
+    fn lend(&mut self, lent: Option<Lent>) {
+        self.others.push(Effect::LendNewest(lent.as_ref().and_then(crate::loans::newest)));
+        self.lent = lent;
+    }
+
     fn memory(&self) -> Option<u64> {
         self.memory
     }
@@ -422,6 +435,8 @@ impl Node {
             missed: Duration::ZERO,
             committed: opened.replica.raft().snapshot_index(),
             looked: 0,
+            lent: None,
+            lends_newest: None,
             applied: opened.replica.map().applied_index(),
             replica: opened.replica,
             writer: Writer::new(opened.wal),

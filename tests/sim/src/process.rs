@@ -104,7 +104,7 @@ impl World {
             return;
         }
         let mut tray = std::mem::take(&mut self.tray);
-        tray.files = Some(life.files.clone());
+        (tray.files, tray.lent) = (Some(life.files.clone()), life.lent.take());
         // When the faults are over, the members get more memory.
         tray.memory = self.setup.memory.filter(|_| self.calm.is_none());
         let ticks =
@@ -117,13 +117,14 @@ impl World {
             life.waits_for_disk = true;
             self.trace.sometimes("a follower synced a batch on the spot");
         }
-        tray.files = None;
+        (tray.files, life.lent) = (None, tray.lent.take());
         let number = self.nodes[at].lives;
         self.effects(at, &mut tray);
         self.tray = tray;
         if self.nodes[at].life.is_none() || self.nodes[at].lives != number {
             return;
         }
+        self.check_own_loan(at, advanced.is_err());
         match advanced {
             Ok(Advanced::Wholly) => {}
             Ok(Advanced::Partly) => self.filled(at),
@@ -226,6 +227,9 @@ impl World {
                 Effect::Reply(client, response) => self.reply(at, client, response),
                 Effect::Start(job) => self.start_job(at, job),
                 Effect::Changed(state) => self.changed(at, state),
+                Effect::LendNewest(index) => {
+                    self.nodes[at].life.iter_mut().for_each(|life| life.lends_newest = index)
+                }
                 Effect::Forgot(why) if self.has_operator() => {
                     self.files(at, |files| files.note_rollback(&why))
                 }
@@ -239,6 +243,7 @@ impl World {
                     self.files(at, StateFiles::delete_quarantine);
                 }
             }
+            self.check_loans();
         }
     }
 
@@ -307,6 +312,7 @@ impl World {
 
     fn send(&mut self, at: usize, outbound: &Outbound) {
         let to = self.behind(at, outbound.to);
+        self.check_loan_beside(at, outbound);
         self.must(self.nodes[at].mishaps.may_say(&outbound.message.body));
         if self.setup.watched {
             let checked = self.watch.sent(&mut self.nodes, at, to, outbound);

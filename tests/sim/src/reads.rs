@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::storage::types::{Index, Term};
+use raftmap::storage::types::{Index, NodeId, Term};
 
 use crate::incarnations;
 
@@ -69,6 +69,22 @@ impl Reads {
     /// The connection is gone, and with it its questions.
     pub fn forget(&mut self, connection: u64) {
         self.asked.retain(|(of, _), _| *of != connection);
+    }
+
+    /// The leader of `term` lends the state at `index` to linearizable reads, one of which may begin now.
+    pub fn lent(&self, id: NodeId, term: Term, index: Index) -> Result<(), String> {
+        let (acknowledged, (newest, _)) = (self.acknowledged, self.leads);
+        if index < acknowledged {
+            return Err(format!(
+                "{id} lends entry {index} as the newest, and {acknowledged} was acknowledged"
+            ));
+        }
+        if newest > term {
+            return Err(format!(
+                "{id} lends its map as the newest in term {term}, and term {newest} has a leader"
+            ));
+        }
+        Ok(())
     }
 
     /// A read gets its answer.

@@ -1,0 +1,44 @@
+//! Which threads a private map has, and when they run.
+
+#![cfg(target_os = "linux")]
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use support::{DEADLINE, eventually_blocking, pause_blocking};
+
+use crate::child::isolated;
+
+/// The name of each of the map's threads, and how often it has gone to sleep.
+fn sleeps() -> Vec<(String, u64)> {
+    let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+    let statuses = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("status")));
+    let of_one = |status: String| {
+        let fields: BTreeMap<_, _> = status.lines().filter_map(|line| line.split_once(":\t")).collect();
+        (fields["Name"].to_owned(), fields["voluntary_ctxt_switches"].parse().unwrap())
+    };
+    let mut all: Vec<_> = statuses.map(of_one).filter(|(name, _)| name.starts_with("raftmap")).collect();
+    all.sort();
+    all
+}
+
+/// The requests that the replica has taken on the caller's thread never woke its task.
+#[test]
+fn a_blocking_caller_runs_the_replica_unless_it_has_a_deadline() {
+    isolated(|dir| {
+        let map = Map::open(dir).unwrap();
+        let node_sleeps = || sleeps().into_iter().find(|(name, _)| name == "raftmap-node").unwrap().1;
+        // Opening a read snapshot is a request that needs no disk, whose speed would decide who syncs.
+        let wake_ups = |map: &Map| {
+            let (before, mut snapshots) = (node_sleeps(), Vec::new());
+            for _ in 0..100 {
+                pause_blocking(Duration::from_millis(1));
+                snapshots.push(map.snapshot().unwrap());
+            }
+            node_sleeps() - before
+        };
+        eventually_blocking("calls that leave the task asleep", || wake_ups(&map) < 20);
+        assert!(wake_ups(&map.with_deadline(DEADLINE)) >= 50);
+    });
+}
