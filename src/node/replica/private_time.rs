@@ -84,7 +84,7 @@ impl PrivateTime {
 
 impl Replica {
     /// How long this node may sleep before a TTL or a session needs a tick. `None`: neither ever does.
-    pub(super) fn clock_sleep(&self) -> Option<Duration> {
+    pub(in crate::node) fn clock_sleep(&self) -> Option<Duration> {
         let sleep = self.expiry.due_in(&self.map)?;
         Some(match &self.private_time {
             Some(PrivateTime { wall_clock: None, .. }) => sleep,

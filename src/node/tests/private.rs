@@ -48,7 +48,7 @@ impl World {
     fn sleep(&mut self, time: Duration) -> u32 {
         let (end, mut woken) = (self.now + time, 0);
         while self.now < end {
-            let asked = self.nodes[0].0.expiry_acts_in().map_or(Duration::MAX, |ticks| TICK * ticks);
+            let asked = self.nodes[0].0.clock_sleep().map_or(Duration::MAX, |sleep| sleep.max(TICK));
             let slept = asked.min(end - self.now);
             self.nodes[0].1.wall_ms.iter_mut().for_each(|ms| *ms += slept.as_millis() as u64);
             self.now += slept;
