@@ -106,7 +106,7 @@ async fn the_keys_of_leases_go_and_other_keys_with_a_ttl_stay() {
         let token = hold_all(&first).await;
         first.put_for("cached", "", DAY).await.unwrap();
         // An item of a queue looks just like the key of a lock.
-        let _done = first.commit(raftmap::Transaction::new().insert_for("queue/", "", DAY)).await.unwrap();
+        let _done = first.commit(raftmap::Transaction::new().push_for("queue/", "", DAY)).await.unwrap();
         let held_at = first.put("filler", "").await.unwrap();
         while snapshots && first.node.node_status().await.unwrap().snapshot.0 < held_at {
             first.put("filler", [0; 10_000]).await.unwrap();

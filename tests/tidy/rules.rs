@@ -356,6 +356,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/http/connections.rs",
             "src/redis/connection_limit.rs",
             "src/cli/terminal/stderr.rs",
+            "benches/others/private-load",
         ],
     ),
     (&["sysctl"], &["src/node/start/memory.rs"]),
