@@ -76,4 +76,4 @@ pub use recover::{Recovered, open, open_keeping};
 pub use salvage::{Piece, Salvaged, salvage};
 pub use sealed::{SealedSegment, find};
 pub use verify::{DumpLine, Finding, Part, Summary, dump, in_use, verify};
-pub use wal::{Chore, ChoreDone, Counters, DirGuard, Stats, Synced, Wal};
+pub use wal::{Chore, ChoreDone, Counters, DirGuard, Reclaim, Reclaimed, Stats, Synced, Wal};

@@ -39,6 +39,14 @@ impl Options {
         Self { segment_bytes, payload_max, spares: 1, batch_bytes: 4 * 1024 * 1024 }
     }
 
+    /// These settings with segments of about `segment_bytes`, for opening a log that [grows](crate::Wal::grow_to) to them.
+    #[must_use]
+    pub fn starting_at(self, segment_bytes: u64) -> Self {
+        let least = segment::capacity_for(0);
+        let segment_bytes = segment_bytes.min(self.segment_bytes).max(least);
+        Self { segment_bytes: segment_bytes - segment_bytes % segment::HEADER_LEN, payload_max: 0, ..self }
+    }
+
     pub(crate) fn validate(&self) -> Result<(), OpenError> {
         let refuse = |what: String| Err(OpenError::Options { what });
         if self.payload_max > PAYLOAD_MAX {

@@ -13,9 +13,11 @@
 //!    any part of them that a crash leaves is an ordinary torn tail.
 
 mod chore;
+mod growth;
 mod latch;
 mod pace;
 mod queue;
+mod reclaim;
 mod recycle;
 mod stats;
 mod write;
@@ -28,6 +30,7 @@ use std::sync::{Arc, Mutex};
 pub use chore::{Chore, ChoreDone};
 pub(crate) use latch::Latch;
 pub(crate) use pace::Pace;
+pub use reclaim::{Reclaim, Reclaimed};
 pub use stats::{Counters, Stats};
 
 use crate::error::StoreError;
@@ -40,7 +43,9 @@ use crate::sealed::{SealedSegment, Table};
 use crate::segment::{self, HEADER_LEN, Header, IoFailed};
 use crate::state::LogState;
 use crate::types::{Batch, DiskId, Entry, Index, Position};
+use growth::Growth;
 use queue::Queue;
+use reclaim::Reclaiming;
 use recycle::Pool;
 use write::Write;
 
@@ -55,6 +60,9 @@ pub struct Wal<F: Fs> {
     fs: F,
     dir: PathBuf,
     options: Options,
+    /// `None`: all new segments have one size.
+    growth: Option<Growth>,
+    reclaiming: Option<Reclaiming>,
     /// The first payload byte of entries that require [`Format::Configurations`].
     keep: Option<u8>,
     /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
@@ -66,7 +74,7 @@ pub struct Wal<F: Fs> {
     live: VecDeque<Live>,
     /// Preallocated segments, with consecutive ids that follow the active segment's.
     spares: VecDeque<Spare<F>>,
-    /// Spares left by an earlier run, with their sizes. Each is recreated before it is used.
+    /// Spares that an earlier run left or this one gave up, with their sizes. Each is unlinked, or recreated before it is used.
     stale: Vec<(SegmentId, u64)>,
     /// Purged segments that are kept for reuse.
     pool: Pool<F>,
@@ -83,7 +91,7 @@ pub struct Wal<F: Fs> {
     unsynced_witness: bool,
     /// Reused for every write. Belongs to the unfinished one, if there is one.
     buffer: Vec<u8>,
-    chore_out: bool,
+    chore_out: Option<chore::Kind>,
     pace: Arc<Pace>,
     /// The number of chore steps that [`Wal::chore_got_on`] has reported.
     steps_told: u64,
@@ -218,6 +226,8 @@ impl<F: Fs> Wal<F> {
             fs: from.fs,
             dir: from.dir,
             options: from.options,
+            growth: None,
+            reclaiming: None,
             keep: from.keep,
             format: Format::First,
             disk: from.disk,
@@ -234,7 +244,7 @@ impl<F: Fs> Wal<F> {
             durable: from.durable,
             unsynced_witness: false,
             buffer: Vec::new(),
-            chore_out: false,
+            chore_out: None,
             pace: Arc::default(),
             steps_told: 0,
             no_space: NoSpace::Fine,
@@ -290,7 +300,7 @@ impl<F: Fs> Wal<F> {
 
     /// Whether anything waits for [`Wal::sync`].
     pub fn queued(&self) -> bool {
-        !self.queue.is_empty() || self.unfinished.is_some()
+        !self.queue.is_empty() || self.unfinished.is_some() || self.must_seal()
     }
 
     /// Allows a chore that found no space to be retried. Call it about twice a second after [`ChoreDone::no_space`]. A purge that
@@ -311,16 +321,19 @@ impl<F: Fs> Wal<F> {
 
     /// On a nearly full disk, the frame bytes that are sure to fit into the allocated segments, not counting the queue. `None` if
     /// the disk has room for plenty more segments. Accept no more than this: a vote cannot overtake entries that wait for space.
+    ///
+    /// A [growing](Wal::grow_to) log always gives these bytes. It looks at the disk too seldom to promise more.
     pub fn places(&self) -> Option<u64> {
         // Only the last segment counts. Any other may be sealed early, for a frame that does not fit or after a snapshot.
         let last = self.spares.back().map(|spare| spare.header.capacity - segment::CAPACITY_MIN);
         let is_nearly_full = self.free / self.options.segment_bytes < PLENTY;
-        is_nearly_full.then(|| last.unwrap_or(self.room()).saturating_sub(FOR_VOTES))
+        (is_nearly_full || self.growth.is_some())
+            .then(|| last.unwrap_or(self.room()).saturating_sub(FOR_VOTES))
     }
 
     /// Whether an entry may wait for the next segment: that is ready, or the disk is not known to lack the space for it.
     pub fn expects_spare(&self) -> bool {
-        let lacks_space = self.no_space() || (1..self.options.segment_bytes).contains(&self.free);
+        let lacks_space = self.no_space() || (1..self.capacity_min()).contains(&self.free);
         !self.spares.is_empty() || !lacks_space
     }
 

@@ -4,14 +4,16 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use super::growth::capacity_within;
 use super::recycle::{Keep, Kept, Source, Used};
 use super::{Latch, NoSpace, Pace, Spare, Wal};
 use crate::error::{StoreError, is_no_space, lacks_descriptors};
 use crate::fs::Fs;
-use crate::lsn::SegmentId;
+use crate::lsn::{Lsn, SegmentId};
 use crate::node_file;
 use crate::segment::{self, Header, ID_END, IoFailed};
 use crate::snapshot;
@@ -39,11 +41,20 @@ struct Site<F: Fs> {
 
 enum Work<F: Fs> {
     /// Create the segment `id`, replacing any file that an earlier run left under its name.
-    Spare { id: SegmentId, capacity: u64, source: Source<F> },
+    Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: Source<F> },
     /// Unlink or keep the segments before `start`, oldest first, and unlink the snapshot files below `base`.
     Purge { start: SegmentId, base: Position, keep: Keep },
     /// Unlink segments that were kept for reuse.
     Release(VecDeque<Kept<F>>),
+    /// Unlink a stale spare.
+    Discard(SegmentId),
+}
+
+/// What the outstanding chore does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Creating,
+    Deleting,
 }
 
 /// The outcome of a [`Chore`].
@@ -69,6 +80,7 @@ enum Done<F: Fs> {
         kept: Vec<Kept<F>>,
     },
     Released,
+    Discarded(SegmentId),
     /// The file system needs free space even to unlink.
     NotPurged,
     /// A transient shortage of another resource; nothing was done.
@@ -90,14 +102,19 @@ impl<F: Fs> ChoreDone<F> {
 impl<F: Fs> Wal<F> {
     /// The next chore to run, if any; `None` while another chore is outstanding.
     pub fn next_chore(&mut self) -> Option<Chore<F>> {
-        if self.chore_out || self.chores_wait || self.latch.is_set() {
+        if self.chore_out.is_some() || self.chores_wait || self.latch.is_set() {
             return None;
         }
+        self.give_up_files();
         let work = match self.pace.is_awaited() {
-            true => self.spare().or_else(|| self.purge()).or_else(|| self.release()),
-            false => self.purge().or_else(|| self.spare()).or_else(|| self.release()),
-        }?;
-        self.chore_out = true;
+            true => self.spare().or_else(|| self.purge()),
+            false => self.purge().or_else(|| self.spare()),
+        };
+        let work = work.or_else(|| self.release()).or_else(|| self.discard())?;
+        self.chore_out = Some(match work {
+            Work::Spare { .. } => Kind::Creating,
+            Work::Purge { .. } | Work::Release(_) | Work::Discard(_) => Kind::Deleting,
+        });
         let lock = Arc::clone(&self.lock);
         let site = Site {
             fs: self.fs.clone(),
@@ -116,7 +133,7 @@ impl<F: Fs> Wal<F> {
     /// [`StoreError::Failed`] after a failure.
     pub fn chore_done(&mut self, done: ChoreDone<F>) -> Result<(), StoreError> {
         self.latch.check()?;
-        self.chore_out = false;
+        self.chore_out = None;
         match done.0 {
             Done::Spare { spare, free, recycled } => {
                 self.stale.retain(|&(id, _)| id != spare.header.id);
@@ -135,6 +152,7 @@ impl<F: Fs> Wal<F> {
             Done::NotPurged => self.purge_waits = true,
             Done::PutOff => self.chores_wait = true,
             Done::Released => self.made_room(),
+            Done::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
             Done::Purged { start, base, kept } => {
                 self.live.retain(|segment| segment.id >= start);
                 self.swept = base.unwrap_or(self.swept);
@@ -159,22 +177,33 @@ impl<F: Fs> Wal<F> {
     fn spare(&mut self) -> Option<Work<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
         let wanted = self.spares.len() < self.options.spares && self.no_space != NoSpace::Wait && id < ID_END;
-        let capacity = self.options.segment_bytes;
-        wanted.then(|| Work::Spare { id, capacity, source: self.pool.source(capacity) })
+        (wanted && self.wants_spare()).then(|| {
+            let sizes = self.next_capacity();
+            Work::Spare { id, source: self.pool.source(*sizes.end()), sizes }
+        })
+    }
+
+    /// Every open would read a stale spare that no new one replaces.
+    fn discard(&self) -> Option<Work<F>> {
+        let &(id, _) = self.stale.iter().max().filter(|_| !self.wants_spare() && !self.purge_waits)?;
+        Some(Work::Discard(id))
     }
 
     /// A segment may be deleted once recovery would start after it: at the newest segment from which on the log has every entry
     /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
     /// cut.
     fn purge(&self) -> Option<Work<F>> {
-        if self.purge_waits {
-            return None;
-        }
+        let start = self.purge_start(self.durable).filter(|_| !self.purge_waits)?;
+        Some(Work::Purge { start, base: self.settled.base(), keep: self.keep(start) })
+    }
+
+    /// The oldest segment to keep once all before `durable` is durable, if any file is obsolete then.
+    pub(super) fn purge_start(&self, durable: Lsn) -> Option<SegmentId> {
         let base = self.settled.base();
-        let starts = |segment: &&super::Live| segment.before <= base.index && segment.open() < self.durable;
+        let starts = |segment: &&super::Live| segment.before <= base.index && segment.open() < durable;
         let start = self.live.iter().rev().find(starts)?.id;
         let wanted = self.live.front().is_some_and(|oldest| oldest.id < start) || self.swept != base;
-        wanted.then(|| Work::Purge { start, base, keep: self.keep(start) })
+        wanted.then_some(start)
     }
 }
 
@@ -192,9 +221,10 @@ impl<F: Fs> Site<F> {
     fn run(&self, work: Work<F>) -> Result<ChoreDone<F>, StoreError> {
         self.latch.check()?;
         let done = node_file::still_of(&self.fs, &self.dir, self.disk).and_then(|_| match work {
-            Work::Spare { id, capacity, source } => self.spare(id, capacity, source),
+            Work::Spare { id, sizes, source } => self.spare(id, &sizes, source),
             Work::Purge { start, base, keep } => self.purge(start, base, keep),
             Work::Release(kept) => self.release(kept),
+            Work::Discard(id) => self.discard(id),
         });
         match done {
             Err(failed) if is_shortage(&failed) => {
@@ -209,7 +239,12 @@ impl<F: Fs> Site<F> {
 
     /// Creates a spare. On a full disk it unlinks the stale spare of the same name and retries: at startup that may be the only
     /// space.
-    fn spare(&self, id: SegmentId, capacity: u64, source: Source<F>) -> Result<Done<F>, IoFailed> {
+    fn spare(
+        &self,
+        id: SegmentId,
+        sizes: &RangeInclusive<u64>,
+        source: Source<F>,
+    ) -> Result<Done<F>, IoFailed> {
         match source {
             Source::New => {}
             Source::Replacing(kept) => drop(kept),
@@ -223,7 +258,7 @@ impl<F: Fs> Site<F> {
         }
         let mut unlinked = None;
         loop {
-            match self.make_spare(id, capacity) {
+            match self.make_spare(id, sizes) {
                 Ok(done) => return Ok(done),
                 Err(failed) if !failed.lacks_space() => return Err(failed),
                 Err(_) if unlinked.is_none() && self.unlink_left(id)? => unlinked = Some(id),
@@ -244,9 +279,20 @@ impl<F: Fs> Site<F> {
         Ok(true)
     }
 
-    fn make_spare(&self, id: SegmentId, capacity: u64) -> Result<Done<F>, IoFailed> {
+    fn discard(&self, id: SegmentId) -> Result<Done<F>, IoFailed> {
+        match self.unlink(&self.dir.join(segment::file_name(id))) {
+            Err(failed) if failed.lacks_space() => return Ok(Done::NotPurged),
+            gone => gone?,
+        };
+        self.fs.sync_dir(&self.dir).map_err(IoFailed::naming("sync", &self.dir))?;
+        Ok(Done::Discarded(id))
+    }
+
+    fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<Done<F>, IoFailed> {
         let failed = |op| IoFailed::before(op, &self.dir);
-        let Some(free) = self.free()?.checked_sub(capacity) else {
+        let free = self.free()?;
+        let capacity = capacity_within(sizes, free);
+        let Some(free) = free.checked_sub(capacity) else {
             return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));
         };
         let salt = segment::salt(&self.fs).map_err(failed("generate a salt for"))?;

@@ -56,6 +56,8 @@ impl Op {
 pub(super) struct Queue {
     /// The last frame of each batch carries the batch number.
     ops: VecDeque<(Op, Option<u64>)>,
+    /// The length of all queued frames.
+    bytes: u64,
     /// The log's state after the last queued frame.
     planned: LogState,
     /// The number of indexes that an entry with this payload spans.
@@ -64,7 +66,7 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn new(state: LogState) -> Self {
-        Self { ops: VecDeque::new(), planned: state, span_of: |_| 1 }
+        Self { ops: VecDeque::new(), bytes: 0, planned: state, span_of: |_| 1 }
     }
 
     /// Queues the whole batch, or nothing on error.
@@ -86,6 +88,7 @@ impl Queue {
             let ends = ops.peek().is_none().then_some(number);
             self.ops.push_back((op, ends));
         }
+        self.bytes += self.ops.range(before..).map(|(op, _)| op.frame_len()).sum::<u64>();
         if self.ops.len() == before {
             self.ops.push_back((Op::Nothing, Some(number)));
         }
@@ -96,12 +99,16 @@ impl Queue {
         self.ops.is_empty()
     }
 
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub(super) fn front(&self) -> Option<&Op> {
         self.ops.front().map(|(op, _)| op)
     }
 
     pub(super) fn pop(&mut self) -> Option<(Op, Option<u64>)> {
-        self.ops.pop_front()
+        self.ops.pop_front().inspect(|(op, _)| self.bytes -= op.frame_len())
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::queue::Op;
+use super::reclaim::Reclaiming;
 use super::{Active, Latch, Live, Spare, Synced, Wal};
 use crate::error::{StoreError, is_no_space};
 use crate::fs::{File, Fs, write_all_at};
@@ -104,7 +105,7 @@ impl<F: Fs> Wal<F> {
             self.append_front(&mut filled.through);
         }
         // SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
-        if (filled.blocked || self.wants_rotation())
+        if (filled.blocked || self.wants_rotation() || self.must_seal() && self.queue.is_empty())
             && let Some(spare) = self.spares.front()
         {
             let end = self.end();
@@ -240,6 +241,9 @@ impl<F: Fs> Wal<F> {
         let Some(Spare { header, file }) = self.spares.pop_front() else { return Ok(None) };
         self.counters.bytes += self.buffer.len() as u64;
         self.counters.rotations += 1;
+        if self.is_rotating() {
+            self.reclaiming = Some(Reclaiming::Rotated);
+        }
         self.live.push_back(Live { id: header.id, bytes: header.capacity, before: self.written.last.index });
         let next = Active {
             path,

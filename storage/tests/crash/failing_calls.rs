@@ -67,7 +67,7 @@ fn run(nth: u64, effect: Effect) -> Option<(ModelFs, World)> {
 fn check_latch(world: &mut World, act: Act, nth: u64, effect: Effect) {
     world.fs.heal();
     match act {
-        Sync | SyncOnce | Chores | RunChore | Idle => {
+        Sync | SyncOnce | Chores | RunChore | Idle | GiveBack(_) => {
             let wal = world.wal();
             let pushed = wal.push(u64::MAX, Batch::default());
             let all =

@@ -24,6 +24,7 @@ mod failing_calls;
 mod failing_syncs;
 mod flipped_bits;
 mod ghosts;
+mod growth;
 mod no_place;
 mod random;
 mod recycling;

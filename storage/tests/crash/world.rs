@@ -10,7 +10,7 @@ use raftmap_storage::types::{
     SnapshotMark, Term,
 };
 use raftmap_storage::{
-    Chore, ChoreDone, Identity, OpenError, Options, Recovered, Wal, find, open, open_keeping,
+    Chore, ChoreDone, Identity, OpenError, Options, Reclaim, Recovered, Wal, find, open, open_keeping,
 };
 
 use crate::story::{Item, State, Story};
@@ -61,6 +61,8 @@ pub(crate) enum Act {
     TakeChore,
     /// That thread does the chore; the log has not heard of it yet.
     RunChore,
+    /// Begins a step of giving space back, and runs syncs and chores until it has ended.
+    GiveBack(Reclaim),
     /// The last witness is made durable.
     Idle,
     /// Clean stop, and opened again.
@@ -85,6 +87,8 @@ pub(crate) struct Moment {
 pub(crate) struct World {
     pub(crate) fs: ModelFs,
     pub(crate) options: Options,
+    /// Whether the segments grow from the smallest size to that of `options`.
+    grows: bool,
     pub(crate) wal: Option<Wal<ModelFs>>,
     pub(crate) story: Story,
     next_number: u64,
@@ -203,6 +207,13 @@ impl World {
         Ok(world)
     }
 
+    /// The same, with segments that grow to those of `options`.
+    pub(crate) fn growing(fs: ModelFs, options: Options, photos: bool) -> Result<Self, String> {
+        let mut world = Self { options, grows: true, ..Self::closed(fs, photos) };
+        world.open()?;
+        Ok(world)
+    }
+
     /// Goes on with what `fs` holds, which is `state`: a story that begins there.
     pub(crate) fn take_over(fs: ModelFs, state: &State) -> Result<Self, String> {
         let story = Story::beginning_with(state.clone());
@@ -215,6 +226,7 @@ impl World {
         Self {
             fs,
             options: options(),
+            grows: false,
             wal: None,
             story: Story::default(),
             next_number: 1,
@@ -240,7 +252,11 @@ impl World {
             self.fs.keep_photos();
         }
         self.note();
-        let (mut wal, state) = open_and_read_with(&self.fs, self.options)?;
+        let first = if self.grows { self.options.starting_at(0) } else { self.options };
+        let (mut wal, state) = open_and_read_with(&self.fs, first)?;
+        if self.grows {
+            wal.grow_to(self.options).map_err(text)?;
+        }
         wal.recycle_segments(2 * self.options.segment_bytes);
         let at = self.story.place(&state)?;
         self.story.settle(at);
@@ -296,6 +312,7 @@ impl World {
                 Ok(())
             }
             Act::RunChore => self.run_chore(),
+            Act::GiveBack(step) => self.give_back(step),
             Act::Idle => self.quiet(),
             Act::Reopen => self.wal().idle().map_err(text).and_then(|()| self.recover_on(self.fs.clone())),
             Act::Kill => self.recover_on(self.fs.kill()),
@@ -410,6 +427,19 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    fn give_back(&mut self, step: Reclaim) -> Result<(), String> {
+        self.wal().reclaim(step);
+        for _ in 0..4 {
+            self.chores()?;
+            self.sync()?;
+            if self.wal().reclaimed().is_some() {
+                return Ok(());
+            }
+            self.wal().idle().map_err(text)?;
+        }
+        Err(format!("{step:?} does not end"))
     }
 
     /// Nothing has come for a while.

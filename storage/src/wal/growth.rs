@@ -1,0 +1,71 @@
+//! The size of the next segment, and when it is created.
+//!
+//! By default every segment has [`Options::segment_bytes`], and the spares are created at once. A *growing* log begins with a
+//! small segment, doubles the size with each new one, and creates a spare only when the active segment is about to fill up. So a
+//! short run with few writes creates no file.
+
+use std::ops::RangeInclusive;
+
+use super::{FOR_VOTES, NoSpace, Wal};
+use crate::error::OpenError;
+use crate::fs::Fs;
+use crate::options::Options;
+use crate::segment::{CAPACITY_MIN, HEADER_LEN};
+
+/// A growing log wants a spare at the latest when its active segment has this little room.
+const ROOM_MIN: u64 = 2 * FOR_VOTES;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Growth {
+    /// The size of the smallest segment.
+    pub(super) least: u64,
+    /// The bytes that the log had written when it last shrank. What it has written since predicts what it will write.
+    pub(super) since: u64,
+}
+
+impl<F: Fs> Wal<F> {
+    /// Lets the segments double in size, from that with which the log was opened up to that of `options`, which replace the
+    /// log's. Queued frames that need a larger segment get one. Open the log with [`Options::starting_at`].
+    ///
+    /// # Errors
+    /// [`OpenError::Options`], or the disk does not tell its free space.
+    pub fn grow_to(&mut self, options: Options) -> Result<(), OpenError> {
+        options.validate()?;
+        let least = self.options.segment_bytes.min(options.segment_bytes);
+        self.growth = Some(Growth { least, since: self.counters.bytes });
+        self.options = options;
+        self.free =
+            self.fs.available_space(&self.dir).map_err(OpenError::io("get the free space of", &self.dir))?;
+        Ok(())
+    }
+
+    /// Whether the log is to have its spares now.
+    pub(super) fn wants_spare(&self) -> bool {
+        let Some(Growth { since, .. }) = self.growth else { return true };
+        let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + ROOM_MIN;
+        // Only a new spare shows that a full disk has room again.
+        self.room() < expected || self.no_space != NoSpace::Fine || self.is_rotating()
+    }
+
+    /// The sizes that the next spare may have: the end of the range, or less if the disk is short of space.
+    pub(super) fn next_capacity(&self) -> RangeInclusive<u64> {
+        let most = self.options.segment_bytes;
+        let Some(Growth { least, .. }) = self.growth else { return most..=most };
+        let waiting = if self.queue.bytes() > self.room() { self.queue.bytes() } else { 0 };
+        let needed = (CAPACITY_MIN + waiting).next_multiple_of(HEADER_LEN).clamp(least, most);
+        let last = self.spares.back().map_or(self.active.header.capacity, |spare| spare.header.capacity);
+        let doubled = if self.is_rotating() { least } else { (2 * last).next_multiple_of(HEADER_LEN) };
+        needed..=doubled.clamp(needed, most)
+    }
+
+    /// The size of the smallest segment that this log creates.
+    pub(super) fn capacity_min(&self) -> u64 {
+        self.growth.map_or(self.options.segment_bytes, |growth| growth.least)
+    }
+}
+
+/// The size of a new spare on a disk with `free` bytes. It takes more than a quarter of them only if it must: a snapshot needs
+/// space too.
+pub(super) fn capacity_within(sizes: &RangeInclusive<u64>, free: u64) -> u64 {
+    (free / 4 / HEADER_LEN * HEADER_LEN).clamp(*sizes.start(), *sizes.end())
+}

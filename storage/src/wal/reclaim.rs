@@ -1,0 +1,113 @@
+//! Giving disk space back on request. A purge deletes only whole segments, and never the active one. So the owner first has the
+//! log rotate, then records a snapshot of all entries before the new segment, and then waits for the purge.
+
+use super::{NoSpace, Wal};
+use crate::fs::Fs;
+
+/// A step of giving disk space back: see [`Wal::reclaim`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reclaim {
+    /// Continues the log in a new segment of the smallest size, unless the active one is that small and has no entry.
+    Rotate,
+    /// Deletes the segments and snapshots that the current snapshot has made obsolete, the segments that are kept for reuse, and
+    /// the spares that a growing log does not need yet.
+    Purge,
+}
+
+/// How a step of [`Wal::reclaim`] has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reclaimed {
+    /// It is done.
+    Done,
+    /// The disk lacks the space for it.
+    NoSpace,
+    /// Another resource is short, such as file descriptors.
+    PutOff,
+}
+
+/// How far the requested step has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reclaiming {
+    /// Spares above the smallest size are to be given up, as soon as no chore or write uses them.
+    Clearing,
+    /// The next write seals the active segment, once there is a spare.
+    Sealing,
+    Rotated,
+    Purging,
+}
+
+impl<F: Fs> Wal<F> {
+    /// Begins a step, in place of any earlier one. Syncs and chores carry it out, and [`Wal::reclaimed`] reports its end.
+    pub fn reclaim(&mut self, step: Reclaim) {
+        self.retry_chores();
+        self.growth.iter_mut().for_each(|growth| growth.since = self.counters.bytes);
+        let is_fresh = self.active.header.capacity <= self.capacity_min()
+            && self.live.back().is_some_and(|active| active.before == self.written.last.index);
+        self.reclaiming = Some(match step {
+            Reclaim::Rotate if is_fresh => Reclaiming::Rotated,
+            Reclaim::Rotate => Reclaiming::Clearing,
+            Reclaim::Purge => Reclaiming::Purging,
+        });
+    }
+
+    /// `Some`, once, when the step has ended. It does not wait for a shortage to pass.
+    pub fn reclaimed(&mut self) -> Option<Reclaimed> {
+        let outcome = match self.reclaiming? {
+            Reclaiming::Rotated => Reclaimed::Done,
+            Reclaiming::Purging if !self.has_surplus() => Reclaimed::Done,
+            _ if self.unfinished.is_some() => Reclaimed::NoSpace,
+            _ if self.chores_wait => Reclaimed::PutOff,
+            Reclaiming::Purging if self.purge_waits => Reclaimed::NoSpace,
+            Reclaiming::Sealing if self.spares.is_empty() && self.no_space == NoSpace::Wait => {
+                Reclaimed::NoSpace
+            }
+            Reclaiming::Clearing | Reclaiming::Sealing | Reclaiming::Purging => return None,
+        };
+        self.reclaiming = None;
+        Some(outcome)
+    }
+
+    /// Whether there are files to delete, now or once the active segment's OPEN is durable.
+    fn has_surplus(&self) -> bool {
+        let has_spares = self.chore_out.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
+        self.chore_out == Some(super::chore::Kind::Deleting)
+            || self.purge_start(self.active.header.id.at(self.active.offset)).is_some()
+            || self.pool.bytes() > 0
+            || has_spares && !self.wants_spare()
+    }
+
+    /// Whether the next spare is for a requested rotation.
+    pub(super) fn is_rotating(&self) -> bool {
+        self.reclaiming == Some(Reclaiming::Sealing)
+    }
+
+    /// Whether a requested rotation waits only for a write.
+    pub(super) fn must_seal(&self) -> bool {
+        self.is_rotating() && !self.spares.is_empty()
+    }
+
+    /// Gives up the files that the step has no use for. Call it while no chore runs.
+    pub(super) fn give_up_files(&mut self) {
+        // An unfinished write may have sealed the active segment, and so named the next one.
+        if self.unfinished.is_some() {
+            return;
+        }
+        let gives_up_spares = match self.reclaiming {
+            Some(Reclaiming::Clearing) => {
+                self.reclaiming = Some(Reclaiming::Sealing);
+                self.spares.iter().any(|spare| spare.header.capacity > self.capacity_min())
+                    && self.growth.is_some()
+            }
+            Some(Reclaiming::Purging) => {
+                self.release_kept_segments();
+                !self.wants_spare()
+            }
+            Some(Reclaiming::Sealing | Reclaiming::Rotated) | None => false,
+        };
+        if gives_up_spares {
+            self.stale.extend(self.spares.drain(..).map(|spare| (spare.header.id, spare.header.capacity)));
+        }
+    }
+}
