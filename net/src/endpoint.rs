@@ -47,10 +47,10 @@ impl Bound {
     /// Binds, waiting up to `timeout` while the address is in use. Does not block the runtime, which the current holder of the
     /// address may need in order to shut down.
     pub(crate) async fn patiently(addr: SocketAddr, buffer: usize, timeout: Duration) -> io::Result<Self> {
-        let until = Instant::now() + timeout;
+        let begun = Instant::now();
         loop {
             match Self::new(addr, buffer) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < until => {
+                Err(error) if error.kind() == ErrorKind::AddrInUse && begun.elapsed() < timeout => {
                     tokio::time::sleep(PAUSE).await;
                 }
                 bound => return bound,

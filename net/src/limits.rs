@@ -121,6 +121,7 @@ impl Limits {
             check("within", low_value <= room, (low, low_value as u128), (high, high_value as u128))
         };
         below("keep_alive (ms)", self.keep_alive, "idle (ms)", self.idle)?;
+        below("keep_alive (ms)", self.keep_alive, "a year (ms)", Duration::from_secs(365 * 86_400))?;
         below("backoff_min (ms)", self.backoff_min, "backoff_max (ms)", self.backoff_max)?;
         fits("urgent_frame", self.urgent_frame, "urgent_queue", self.urgent_queue)?;
         fits("log_frame", self.log_frame, "log_queue", self.log_queue)?;

@@ -250,7 +250,7 @@ impl NodeOptions {
 
     /// See [`wait_unit`](Self::wait_unit).
     pub(crate) fn wait_unit_ticks(&self) -> u32 {
-        ticks(self.wait_unit.unwrap_or(self.config.timing.election_max))
+        ticks(self.wait_unit.unwrap_or(self.config.timing.election_max)).max(1)
     }
 
     /// The members by id, this one included, with their addresses.

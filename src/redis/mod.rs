@@ -121,6 +121,9 @@ pub struct Options {
     pub deadline: Duration,
 }
 
+/// A longer time for a command counts as this one, which an `Instant` can hold.
+const DEADLINE_MAX: Duration = Duration::from_secs(365 * 86_400);
+
 /// Why the listener could not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -237,6 +240,7 @@ fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
 /// # Errors
 /// See [`ListenError`].
 pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, ListenError> {
+    let options = &Options { deadline: options.deadline.min(DEADLINE_MAX), ..options.clone() };
     let scripts = Scripts::new(options).map(Arc::new);
     let databases = Database::all(&options.prefixes)?.into_iter();
     let server = Server {

@@ -244,10 +244,10 @@ impl Backoff {
 
     fn next(&mut self) -> Duration {
         let full = self.next;
-        self.next = (full * 2).min(*self.range.end());
+        self.next = full.saturating_mul(2).min(*self.range.end());
         // A new `RandomState` has new random keys: good enough for jitter.
         let spread = RandomState::new().hash_one(()) % 1000;
-        full / 2 + full / 2 * u32::try_from(spread).unwrap_or(0) / 1000
+        full / 2 + full / 2_000 * u32::try_from(spread).unwrap_or(0)
     }
 }
 
