@@ -30,8 +30,9 @@ pub enum Error {
         "the session expired while the write was unresolved: read the data to see whether the write happened"
     )]
     SessionExpired,
-    /// No server responded in time. Retry later, or check the servers.
-    #[error("no server answered within {:?}: is a majority of the nodes up and reachable?", rounded(*deadline))]
+    /// No server responded in time. Retry later, or check that a majority of the nodes is up and reachable. For a private map,
+    /// the disk is slow or the process was paused.
+    #[error("no answer within {:?}: try again, or allow more time", rounded(*deadline))]
     NoAnswer {
         /// The call's deadline.
         deadline: Duration,
@@ -67,7 +68,7 @@ pub enum Error {
     #[error("busy: {0}")]
     Busy(&'static str),
     /// The leader's disk is full. Free some space; reads and elections continue meanwhile.
-    #[error("no space left for the log on the leader's disk: free disk space there; reads still work")]
+    #[error("no space left for the log: free disk space; reads still work")]
     NoSpace,
     /// A key or value is over its limit, or a key is empty; [`limit`](Self::limit) says which.
     #[error("outside the limits: {0}")]
@@ -125,8 +126,8 @@ pub enum Error {
     ClusterChanged,
     /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, deletes and non-growing writes still work.
     #[error(
-        "the write would grow the map beyond its quota, {used} of {quota} bytes are used: delete keys, give the members more \
-         memory, or set a larger quota with `raftmap quota`"
+        "the write would grow the map beyond its quota, {used} of {quota} bytes are used: delete keys, add memory, or set a \
+         larger quota with `set_quota`"
     )]
     #[non_exhaustive]
     QuotaExceeded {
@@ -138,7 +139,7 @@ pub enum Error {
     /// Not done, and a retry cannot help: the [rights](crate::net::identity::Rights) in this client's certificate do not cover
     /// a key of the call.
     #[error(
-        "permission denied: this client's certificate does not allow {} {}\"{}\"; `raftmap cert show` lists its prefixes",
+        "permission denied: this client's certificate does not allow {} {}\"{}\"; `identity::show` lists its prefixes",
         if *is_write { "writing" } else { "reading" },
         if *is_range { "the whole range that starts at " } else { "the key " },
         key.escape_ascii()
@@ -228,12 +229,9 @@ const PASSING: [(Limit, &str); 7] = [
         "a write of unknown outcome blocks the window of 1,024 writes: resolve its Pending, or drop it",
     ),
     (Limit::Sending, "the send queue to the server is full: send less at once"),
-    (Limit::Leader, "the leader's log or queue is full"),
+    (Limit::Leader, "the log or the queue of requests is full: try again shortly"),
     (Limit::Sessions, "the session table is full: close sessions that are done, or wait until one expires"),
-    (
-        Limit::Snapshots,
-        "the member holds 4,096 read snapshots: drop those that are done, or wait until one expires",
-    ),
+    (Limit::Snapshots, "4,096 read snapshots are open: drop those that are done"),
 ];
 
 impl Error {

@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub enum MemberError {
     /// The change was not final before the deadline. A change that has begun continues. Repeating the call is safe.
     #[error(
-        "the membership change was not final in time: waiting for {waits_for}; a change that has begun continues, ask again to \
+        "the change was not final in time: waiting for {waits_for}; a change that has begun continues, ask again to \
          keep waiting"
     )]
     Unfinished {
@@ -303,6 +303,9 @@ impl Clerk {
         let _guard = Forget { shared: &self.shared, id: Some(id) };
         match ending.await.map_err(|_| self.why_gone())? {
             Ending::Done(Answer::Granted) => Ok(None),
+            Ending::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
+                Ok(Some(AdminError::UnderWay { waits_for: "the disk".into() }))
+            }
             Ending::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
             ending => ending.into_result(self.deadline).and_then(|answer| Err(unexpected(&answer))),
         }

@@ -61,6 +61,22 @@ pub(crate) struct Failure {
     details: Map<String, Value>,
 }
 
+/// What the command adds to a message of the library, which knows neither its flags nor that there is a cluster. Each hint is
+/// found by a phrase, because an error may arrive inside another.
+const HINTS: [(&str, &str); 4] = [
+    ("no answer within ", "is a majority of the nodes up and reachable?"),
+    ("no space left for the log", "the full disk is the leader's"),
+    ("beyond its quota", "the command for that is `raftmap quota`"),
+    ("certificate does not allow", "so does `raftmap cert show`"),
+];
+
+fn with_hint(message: String) -> String {
+    match HINTS.iter().find(|(phrase, _)| message.contains(phrase)) {
+        Some((_, hint)) => format!("{message} ({hint})"),
+        None => message,
+    }
+}
+
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl ToString) -> Self {
         Self { exit, message: message.to_string(), details: Map::new() }
@@ -92,10 +108,11 @@ impl Failure {
         if self.message.is_empty() {
             return self.exit;
         }
-        super::terminal::stderr::message(&output::printable(&format!("raftmap: {}", self.message)), true);
+        let message = with_hint(self.message);
+        super::terminal::stderr::message(&output::printable(&format!("raftmap: {message}")), true);
         if style == Style::Json {
             let mut object = self.details;
-            object.insert("error".into(), self.message.into());
+            object.insert("error".into(), message.into());
             object.insert("exit_code".into(), (self.exit as u8).into());
             // If stdout is closed, the exit code still reports the failure.
             let _gone = output::line(&Value::from(object).to_string());
@@ -141,6 +158,20 @@ mod tests {
     fn codes_are_what_the_help_says() {
         let codes = [Exit::Done, Exit::No, Exit::Usage, Exit::Unknown, Exit::NotDone, Exit::Storage];
         assert_eq!(codes.map(|exit| exit as u8), [0, 1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn errors_of_calls_get_the_hints_of_the_command() {
+        use raftmap::wire::client::Refusal;
+        let denied = Refusal::PermissionDenied { key: "k".into(), is_range: false, is_write: true };
+        for (error, hint) in [
+            (raftmap::Error::NoAnswer { deadline: std::time::Duration::ZERO }, "majority"),
+            (raftmap::Error::NoSpace, "the leader's"),
+            (Refusal::QuotaExceeded { used: 2, quota: 1 }.into(), "`raftmap quota`"),
+            (denied.into(), "`raftmap cert show`"),
+        ] {
+            assert!(with_hint(error.to_string()).contains(hint), "{error}");
+        }
     }
 
     #[test]

@@ -74,8 +74,8 @@ impl Replica {
             tracing::warn!(
                 used,
                 quota,
-                "the map is larger than the voters' memory allows with a margin, so its quota is doubled: a member that is rebuilt \
-                 under load may run out of memory; delete keys, or give the members more memory"
+                "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \
+                 delete keys, or add memory"
             );
         }
         accounting.was_found_larger &= automatic.is_some_and(|quota| used > quota / 5 * 4);
@@ -87,8 +87,8 @@ impl Replica {
             tracing::warn!(
                 used,
                 quota,
-                "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, give the members \
-                 more memory, or see raftmap quota"
+                "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, add memory, or \
+                 set a larger quota"
             );
         }
         self.accounting.has_warned &= used > quota / 10 * 7;
