@@ -35,6 +35,11 @@ impl Clerk {
         self.check_usable().err().unwrap_or(Error::RuntimeEnded)
     }
 
+    /// Refuses new calls, and ends those that have had no effect. The writes that were sent go on.
+    pub(crate) fn refuse_calls(&self) {
+        self.shared.refuse_calls();
+    }
+
     /// Refuses new calls, lets the writes that were sent end, and closes the session. Gives up after `timeout`.
     pub(crate) async fn wind_down(&self, timeout: Duration) {
         self.shared.refuse_calls();

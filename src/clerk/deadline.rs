@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The deadline of a call that has none.
-pub(super) const NEVER: Duration = Duration::MAX;
+use super::machine::NEVER;
 
 /// A deadline that has begun to run. Its end is never computed, because an `Instant` cannot hold every `Duration`.
 #[derive(Clone, Copy, Debug)]

@@ -16,6 +16,8 @@
 //! | `read_snapshots` | which server holds each read snapshot                            |
 //! | `sessions` | opening and closing the session                                        |
 //! | `answers`  | what a response or a refusal means for its call, and how calls end     |
+//! | `voids`    | settles a doubtful write that the leader refuses                       |
+//! | `private`  | what differs for a private map                                         |
 //! | `cluster`  | the client's current cluster, and which calls a cluster change ends    |
 //! | `close`    | which calls end when the client is closed                              |
 //! | `members`  | keeps the list of servers up to date                                   |
@@ -29,12 +31,14 @@ pub mod id_map;
 mod lent;
 mod links;
 mod members;
+mod private;
 mod read_only;
 mod read_snapshots;
 mod reads;
 pub mod sequences;
 pub mod servers;
 mod sessions;
+mod voids;
 mod writes;
 
 use std::net::SocketAddr;
@@ -50,11 +54,12 @@ pub use self::cluster::ServerInfo;
 use self::id_map::IdMap;
 pub use self::lent::{Lent, LentClock, ReadFloor};
 use self::members::Lessons;
+pub(super) use self::read_snapshots::CLOSE_TIMEOUT;
 use self::read_snapshots::Holders;
 pub use self::reads::Reads;
 use self::sequences::Numbers;
+use self::servers::Servers;
 pub use self::servers::{Cause, ServerAddress, ServerId, Unreached};
-use self::servers::{SILENCE, Servers};
 use self::sessions::Opening;
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction};
@@ -63,6 +68,8 @@ use crate::wire::members::{Address, AdminError};
 
 /// The first and the longest pause of the exponential backoff while the leader is at a limit.
 const BUSY_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
+/// The deadline of a call that has none, and the time of a timer that is not armed.
+pub(crate) const NEVER: Duration = Duration::MAX;
 /// The most calls in flight per client, including those with an unknown outcome. Further calls are refused without being sent.
 pub(crate) const CALLS_MAX: usize = 65_536;
 
@@ -159,6 +166,7 @@ pub struct Machine {
     /// Every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
     is_read_only: bool,
+    is_private: bool,
     next_call: u64,
     next_request: u64,
     outputs: Vec<Output>,
@@ -198,6 +206,7 @@ impl Machine {
             looked_in_vain: false,
             is_refused_by_all: false,
             is_read_only: false,
+            is_private: false,
             next_call: 1,
             next_request: 1,
             outputs: Vec::new(),
@@ -224,6 +233,7 @@ impl Machine {
             .into_iter()
             .flatten()
             .min()
+            .filter(|at| *at != NEVER)
     }
 
     /// The address of a server; `None` for the in-process node.
@@ -296,11 +306,16 @@ impl Machine {
     /// Retries a call that ended as `Unknown`, with the same sequence number.
     pub fn resume(&mut self, now: Duration, call: CallId, deadline: Duration) {
         self.pass_to(now);
-        let Some(parked) = self.calls.get(call).filter(|call| call.is_parked()) else { return };
+        if let Some(outcome) = self.take_outcome(call) {
+            return self.finish(call, outcome);
+        }
+        let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked()) else { return };
         // A cluster change has removed its sequence number.
-        if !parked.is_numbered_write() {
+        if parked.doubtful && !parked.is_numbered_write() {
             return self.finish(call, Ending::Expired);
         }
+        // There may be room by now.
+        parked.void.iter_mut().for_each(|void| void.is_next = false);
         self.calls.set_deadline(call, deadline);
         self.calls.set_state(call, State::Ready);
         self.pump();
@@ -327,7 +342,9 @@ impl Machine {
             self.outputs.push(Output::Finish(id, Ending::ReadOnly));
             return id;
         }
-        if self.calls.len() + self.batches.writes() >= CALLS_MAX && !call.is_urgent() {
+        // A slow disk must not fail the calls of a private map. Each has a caller that waits, which bounds them.
+        let is_exempt = call.is_urgent() || self.waits_for_ever(call.deadline());
+        if self.calls.len() + self.batches.writes() >= CALLS_MAX && !is_exempt {
             self.outputs.push(Output::Finish(id, Ending::Full(Limit::Calls)));
             return id;
         }
@@ -461,11 +478,12 @@ impl Machine {
         let body = if is_unidentified { cluster::confirmed(body) } else { body };
         let Some(call) = self.calls.get_mut(id) else { return };
         call.is_bound |= !is_unidentified;
-        call.attempts.push(request);
+        call.sent(request, &body);
+        self.holders.asked(&call.what, request);
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.
         let at = self.now + call.what.wait();
-        self.calls.set_state(id, State::Sent { server, at, check: at + SILENCE });
+        self.calls.set_state(id, State::Sent { server, at, check: self.first_check(at) });
         if at == self.now {
             self.servers.asked(self.now, server);
         }
@@ -503,7 +521,7 @@ impl Machine {
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(call) = self.calls.get_mut(id) else { return };
         let latest = call.attempts.last() == Some(&request);
-        call.attempts.retain(|attempt| *attempt != request);
+        call.rule_out(request);
         if !call.is_sent() || !latest {
             return;
         }

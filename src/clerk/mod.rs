@@ -50,7 +50,6 @@ use self::connection::flush::{self, Route};
 use self::connection::inline::InlineReplica;
 use self::connection::link::{Connector, LocalServer};
 use self::connection::shelf::Shelf;
-use self::deadline::NEVER;
 use self::error::{Error, Result};
 use self::fork::ProcessBound;
 pub use self::lease::election::Election;
@@ -59,7 +58,7 @@ pub use self::lease::lock::Lock;
 pub use self::lease::register::Registration;
 pub use self::load::{LoadCause, LoadError, Row};
 pub use self::machine::Reads;
-use self::machine::{CallId, Ending, Machine, ServerAddress};
+use self::machine::{CallId, Ending, Machine, NEVER, ServerAddress};
 pub use self::members::MemberError;
 pub use self::pairs::Pairs;
 pub use self::pending::Pending;
@@ -84,12 +83,15 @@ const NO_CALL: CallId = CallId(0);
 
 /// A client of the replicated map.
 ///
-/// Every call has a deadline and ends in one of three ways: with its result; with an error that means it had no effect and never
+/// By its deadline, a call ends in one of three ways: with its result; with an error that means it had no effect and never
 /// will; or, for writes only, with [`Error::Unknown`]. That error's [`Pending`] retries with the same sequence number, so the
 /// write is applied once. Calling the method again instead would be a new write. A [`resolving`](Self::resolving) client does
 /// that retry by itself. Rarely, a write ends as
 /// [`Error::SessionExpired`], and only reading the data shows its outcome. That happens if it stays unresolved until its session
 /// expires, or while its cluster is bootstrapped again or restored from a copy.
+///
+/// The calls of a [private map](crate::Node::open) have no deadline unless one is set. They wait for the disk, and end as unknown
+/// only if the disk fails or the node [crashes](crate::Node::crash).
 ///
 /// A `tokio::time::timeout` around a write discards its `Pending`, and with it the way to learn the write's outcome. Give the
 /// client a [deadline](Self::with_deadline) instead.
@@ -113,6 +115,17 @@ impl Clerk {
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
         let mut machine = Machine::with_random(servers, WINDOW, random);
         machine.keep_up();
+        Self::of(machine, connector)
+    }
+
+    /// The client of a private map, whose calls have no deadline unless one is set.
+    pub(crate) fn private(connector: Connector) -> Self {
+        let mut machine = Machine::with_random(vec![ServerAddress::Local { alias: None }], WINDOW, random);
+        machine.make_private();
+        Self { deadline: NEVER, is_private: true, ..Self::of(machine, connector) }
+    }
+
+    fn of(machine: Machine, connector: Connector) -> Self {
         let shared = Shared::start(machine, connector);
         flush::start(&shared, Route::Remote, &Handle::current());
         Self {
@@ -124,11 +137,6 @@ impl Clerk {
             bound: None,
             is_private: false,
         }
-    }
-
-    /// Makes this the client of a private map, whose calls have no deadline unless one is set.
-    pub(crate) fn into_private(self) -> Self {
-        Self { deadline: NEVER, is_private: true, ..self }
     }
 
     /// Whether this is the client of a private map: its only server is in this process, and has no network.
@@ -144,6 +152,11 @@ impl Clerk {
     /// Makes every write of this client fail with [`Error::ReadOnly`].
     pub(crate) fn refuse_writes(&self) {
         self.shared.act(|state, _| state.machine.refuse_writes());
+    }
+
+    /// A handle for the client's own requests, which try another server after `deadline`. A private map has no other.
+    pub(super) fn with_own_deadline(&self, deadline: Duration) -> Self {
+        self.with_deadline(if self.is_private { NEVER } else { deadline })
     }
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.

@@ -14,7 +14,8 @@ use crate::wire::client::Answer;
 /// abandons the number: the write may still be executed later, but at most once.
 ///
 /// A session has a window of 1,024 sequence numbers, starting at its lowest unresolved one. If a `Pending` is held while that
-/// many later writes complete, further writes wait for it, and fail with [`Error::Busy`] at their deadline.
+/// many later writes complete, further writes wait for it, and fail with [`Error::Busy`] at their deadline. On a private map
+/// a `Pending` blocks nothing.
 #[derive(Debug)]
 pub struct Pending {
     /// Boxed, to keep every `Result` small.
@@ -25,17 +26,17 @@ pub struct Pending {
 
 /// Why a write's outcome is unknown.
 #[derive(Clone, Copy, Debug)]
-enum Doubt {
+pub(super) enum Doubt {
     Deadline,
     /// The client is closed; or the in-process node has stopped, and the client knows no other server.
     Stopped,
     RuntimeEnded,
 }
 
-impl Pending {
+impl Doubt {
     /// Why the outcome is unknown, and what to do.
-    pub(crate) fn why(&self) -> &'static str {
-        match self.doubt {
+    pub(super) fn why(self) -> &'static str {
+        match self {
             Doubt::Deadline => {
                 "the deadline passed after the write had been sent; resolve its Pending to learn the outcome"
             }
@@ -46,6 +47,12 @@ impl Pending {
                 "the tokio runtime of this client has ended; read the data with a client on a running one"
             }
         }
+    }
+}
+
+impl Pending {
+    pub(crate) fn why(&self) -> &'static str {
+        self.doubt.why()
     }
 
     /// Retries the write with the same sequence number, for at most `deadline`. This executes the write only if it was not
@@ -68,7 +75,8 @@ impl Pending {
     ///
     /// # Errors
     /// [`Error::Unknown`] again if this deadline passes too. [`Error::SessionExpired`] if the session has expired, so that the
-    /// cluster no longer knows the outcome.
+    /// cluster no longer knows the outcome. Any other error, such as [`Error::QuotaExceeded`] or [`Error::NoSpace`], is
+    /// definite: no attempt of the write was executed, and none will be.
     ///
     /// For a transaction the reply is [`Reply::Put`](crate::Reply::Put) if it was applied, and
     /// [`Reply::Mismatch`](crate::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) tells more.
@@ -114,6 +122,11 @@ impl Clerk {
     fn resume(&self, id: CallId, deadline: Duration) -> oneshot::Receiver<Ending> {
         let (sender, receiver) = oneshot::channel();
         self.shared.act(|state, now| {
+            // Also a closed client, which has no outputs, tells what it knows.
+            if let Some(outcome) = state.machine.take_outcome(id) {
+                let _received_below = sender.send(outcome);
+                return;
+            }
             state.callers.insert(id, sender);
             state.machine.resume(now, id, now.saturating_add(deadline));
         });

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::error::{Error, Limit, Result};
+use super::machine::CLOSE_TIMEOUT;
 use super::pairs::{Pairs, Source};
 use super::transactions::{check_read_size, values_too_long};
-use super::{Clerk, copy, random, unexpected};
+use super::{Clerk, Reads, copy, random, unexpected};
 use crate::kv::{
     Keys, Page, ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey,
 };
@@ -16,7 +17,8 @@ use crate::wire::client::{Answer, Query};
 /// The map at one point in time: see [`Clerk::snapshot`]. Cheap to clone. Dropping the last clone releases the state.
 ///
 /// Its calls need no quorum. They fail with [`Error::SnapshotExpired`] after five minutes, once later writes have replaced too
-/// much of its data, or if the member that holds it has stopped or is disconnected.
+/// much of its data, or if the member that holds it has stopped or is disconnected. Those of a
+/// [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in memory until it is dropped.
 #[doc(alias("ReadTransaction", "revision"))]
 #[derive(Clone, Debug)]
 pub struct Snapshot {
@@ -54,11 +56,12 @@ impl Clerk {
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let (clerk, token) = (self.with_one_cluster(), random());
+        let mut opening = Opening { clerk: self, token, taken: None };
         match clerk.read(Query::Snapshot(SnapshotRequest::Open { token }.into()), self.reads).await? {
-            Answer::Snapshot { index, response: SnapshotResponse::Opened } => Ok(Snapshot {
-                open: Arc::new(Open { clerk, id: ReadSnapshotId { index, token } }),
-                prefix: self.prefix.clone(),
-            }),
+            Answer::Snapshot { index, response: SnapshotResponse::Opened } => {
+                let id = *opening.taken.insert(ReadSnapshotId { index, token });
+                Ok(Snapshot { open: Arc::new(Open { clerk, id }), prefix: self.prefix.clone() })
+            }
             Answer::Snapshot { response: SnapshotResponse::TooMany, .. } => {
                 Err(Error::busy(Limit::Snapshots))
             }
@@ -186,10 +189,28 @@ async fn count_in_parts<F: Future<Output = Result<Answer>>>(
     }
 }
 
+/// Closes what an open has left on a member if its future is dropped between the response and the next poll.
+struct Opening<'a> {
+    clerk: &'a Clerk,
+    token: u64,
+    /// The snapshot that the caller gets.
+    taken: Option<ReadSnapshotId>,
+}
+
+impl Drop for Opening<'_> {
+    fn drop(&mut self) {
+        // A stale read may also have opened snapshots on members that turned out to lag.
+        if self.taken.is_none() || self.clerk.reads == Reads::Any {
+            self.clerk.shared.act(|state, now| state.machine.close_snapshots(now, self.token, self.taken));
+        }
+    }
+}
+
 impl Drop for Open {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
         let (close, reads) = (Query::Snapshot(SnapshotRequest::Close(self.id).into()), self.clerk.reads);
-        let _unawaited = self.clerk.begin(|machine, now, deadline| machine.read(now, deadline, close, reads));
+        let clerk = self.clerk.with_own_deadline(CLOSE_TIMEOUT);
+        let _unawaited = clerk.begin(|machine, now, deadline| machine.read(now, deadline, close, reads));
     }
 }

@@ -4,9 +4,12 @@
 mod batches;
 mod cluster;
 mod members;
+mod private;
+mod read_snapshots;
 mod reads;
 mod servers;
 mod sessions;
+mod voids;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -12,11 +12,12 @@ use bytes::Bytes;
 use raftmap_storage::types::{NodeId, Position};
 
 use super::Reads;
-use super::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, Unsent};
+use super::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, ServerInfo, Unsent};
 use crate::kv::{
-    self, Command, Limits, LogTime, Outcome, Owner, Proposal, Restore, StateMachine, Transacted, Transaction,
+    self, Command, Limits, LogTime, Outcome, Owner, Proposal, Restore, SessionId, StateMachine, Transacted,
+    Transaction,
 };
-use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response, answer_to};
+use crate::wire::client::{Answer, Ask, NodeCluster, Query, Refusal, Request, Response, answer_to};
 
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=200;
 /// Milliseconds in which calls begin; then everything comes to its end.
@@ -91,6 +92,12 @@ struct Fates {
     not_done: Vec<u64>,
     /// Nobody was told: they may be there once or not at all.
     unsaid: usize,
+    /// Voids that were executed.
+    voided: usize,
+    /// The token of each number that was executed, and in which log that was.
+    executed: BTreeMap<(SessionId, u64), (u64, usize)>,
+    /// Tokens that were executed, lost when an earlier copy was put back, and then voided: from this log on they are not there.
+    rolled_back: BTreeMap<u64, usize>,
 }
 
 struct World {
@@ -112,6 +119,8 @@ struct World {
     old_servers: bool,
     ttl_ms: u64,
     leader: Option<usize>,
+    /// For the time being, the leader refuses all but voids and retries of executed writes with this.
+    no_room: Option<Refusal>,
     /// By time, then by the order in which they were made.
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
@@ -157,6 +166,7 @@ impl World {
             old_servers: seed % 8 == 7,
             ttl_ms,
             leader: Some(0),
+            no_room: None,
             events: BTreeMap::new(),
             next_event: 0,
             tokens: 0,
@@ -299,7 +309,8 @@ impl World {
                 let Client { machine, links, .. } = &mut self.clerks[clerk];
                 links[server].generation += 1;
                 links[server].up = true;
-                machine.link_up(ms(self.now), ServerId(server));
+                let cluster = if self.old_servers { NodeCluster::Untold } else { NodeCluster::NoId };
+                machine.identify(ms(self.now), ServerId(server), ServerInfo { era: None, cluster });
             }
             Event::Connected { clerk, server, well: false } => {
                 self.clerks[clerk].machine.connect_failed(ms(self.now), ServerId(server), "nobody".into());
@@ -343,6 +354,8 @@ impl World {
         let refusal = if self.leader != Some(at.server) {
             let known = self.leader.filter(|_| self.dice.percent(70));
             Refusal::NotLeader { leader: known.map(|at| (NodeId(at as u64 + 1), address(at))) }
+        } else if let Some(refusal) = self.no_room.clone().filter(|_| self.needs_room(&request.body)) {
+            refusal
         } else if self.dice.percent(3) {
             Refusal::Busy
         } else if self.dice.percent(2) {
@@ -362,6 +375,17 @@ impl World {
             return self.later(delay, Event::Execute { at, request, answered: true });
         };
         self.reply(at, Response { id, body: Err(refusal) });
+    }
+
+    fn needs_room(&self, ask: &Ask) -> bool {
+        let request = match ask.clone() {
+            Ask::Write(write) => kv::Request::Write { owner: OWNER, write },
+            Ask::Transact(transact) if !transact.transaction.is_void() => {
+                kv::Request::Transact { owner: OWNER, transact }
+            }
+            _ => return false,
+        };
+        self.map.recall(&request).is_none()
     }
 
     fn reply(&mut self, at: Place, response: Response) {
@@ -396,17 +420,37 @@ impl World {
                 panic!("{other:?}")
             }
         };
-        if self.old_servers {
-            // They keep no fingerprints, and neither does a snapshot.
+        if self.old_servers || self.seed.is_multiple_of(5) {
+            // Old servers keep no fingerprints, and neither does a snapshot.
             self.map = restored(&self.map);
         }
         let at = Position::new(self.map.applied().index.0 + 1, 1);
-        let outcome = self.map.apply(at, Proposal { at: LogTime(self.now), request });
+        let outcome = self.map.apply(at, Proposal { at: LogTime(self.now), request: request.clone() });
+        self.note(&request, outcome);
         match outcome {
             Outcome::Refused { reason } if self.old_servers && reason != kv::SessionError::SessionExpired => {
                 Err(Refusal::BadRequest { what: reason.to_string() })
             }
             outcome => answer_to(outcome),
+        }
+    }
+
+    fn note(&mut self, request: &kv::Request, outcome: Outcome) {
+        let Some((_, id)) = request.id() else { return };
+        let (number, log) = ((id.session, id.sequence), self.ended.len());
+        match outcome {
+            Outcome::Executed { .. } | Outcome::Transacted { result: Ok(Transacted::Done { .. }), .. } => {
+                if self.map.get(b"log").is_some_and(|found| found.version == self.map.applied_index().0) {
+                    let token = tokens(&self.log()).last().expect("it was appended");
+                    self.fates.executed.insert(number, (token, log));
+                }
+            }
+            Outcome::Transacted { .. } => {
+                self.fates.voided += 1;
+                let earlier = self.fates.executed.get(&number).filter(|(_, its_log)| *its_log < log);
+                self.fates.rolled_back.extend(earlier.map(|(token, its_log)| (*token, its_log + 1)));
+            }
+            _ => {}
         }
     }
 
@@ -449,6 +493,16 @@ impl World {
             47 if self.dice.percent(30) => self.give_up(),
             48 if self.clerks.len() > 1 && self.dice.percent(30) => self.begin_anew(),
             49 if self.dice.percent(30) => self.copy = Some(restored(&self.map)),
+            50 => {
+                let refusals = [
+                    Refusal::NoSpace,
+                    Refusal::QuotaExceeded { used: 1, quota: 1 },
+                    Refusal::TooLarge { what: String::new() },
+                    Refusal::PermissionDenied { key: Bytes::new(), is_range: false, is_write: true },
+                    Refusal::NotAllowed,
+                ];
+                self.no_room = refusals.get(self.dice.below(20) as usize).cloned();
+            }
             _ => {}
         }
     }
@@ -517,19 +571,24 @@ impl World {
 
     fn check(&self) {
         let replay = self.replay();
-        let mut there = BTreeSet::new();
-        for log in self.ended.iter().chain([&self.log()]) {
+        // The last log that has each token.
+        let mut there = BTreeMap::new();
+        for (number, log) in self.ended.iter().chain([&self.log()]).enumerate() {
             let mut once = BTreeSet::new();
             for token in tokens(log) {
                 assert!(once.insert(token), "{replay} {token} was executed twice");
+                there.insert(token, number);
             }
-            there.append(&mut once);
         }
         for token in &self.fates.done {
-            assert!(there.contains(token), "{replay} {token} was acknowledged and is not there");
+            assert!(there.contains_key(token), "{replay} {token} was acknowledged and is not there");
         }
         for token in &self.fates.not_done {
-            assert!(!there.contains(token), "{replay} {token} was said not to be done and is there");
+            let from = self.fates.rolled_back.get(token).unwrap_or(&0);
+            assert!(
+                there.get(token).is_none_or(|last| last < from),
+                "{replay} {token} was said not to be done and is there"
+            );
         }
         assert!(self.clerks.iter().all(|clerk| clerk.machine.calls_under_way() == 0), "{replay}");
     }
@@ -552,7 +611,7 @@ fn no_call_is_told_anything_that_is_not_so() {
     let one = std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = one.map_or(SEEDS, |seed| seed..=seed);
     let (mut done, mut not_done, mut unsaid) = (0, 0, 0);
-    let (mut found, mut missed) = (0, 0);
+    let (mut found, mut missed, mut voided) = (0, 0, 0);
     for seed in seeds {
         let (fates, reads) = World::new(seed).run();
         found += reads.0;
@@ -560,10 +619,12 @@ fn no_call_is_told_anything_that_is_not_so() {
         done += fates.done.len();
         not_done += fates.not_done.len();
         unsaid += fates.unsaid;
+        voided += fates.voided;
     }
     // Worlds in which nothing works, or in which nothing is ever in doubt, would show little.
     let telling = done > 7_000 && not_done > 7_000 && unsaid > 1_500;
     assert!(telling || one.is_some(), "{done} done, {not_done} not done, {unsaid} unsaid");
+    assert!(voided > 200 || one.is_some(), "{voided} voids were executed");
     let telling = found > 5_000 && missed > 100;
     assert!(telling || one.is_some(), "{found} stale reads found all that they had to, {missed} did not");
 }

@@ -23,6 +23,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod void;
 mod write;
 
 pub(crate) use self::batch::BatchBuilder;

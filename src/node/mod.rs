@@ -71,7 +71,8 @@ type Starting = Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>>;
 /// leader, and to the leader otherwise.
 ///
 /// Dropping it stops it abruptly and returns at once, so its data directory may stay locked for a moment. Use
-/// [`shutdown`](Self::shutdown) for a graceful stop.
+/// [`shutdown`](Self::shutdown) for a graceful stop. A [private map](Self::open) first finishes the writes in its log, in the
+/// background.
 #[derive(Debug)]
 pub struct Node {
     clerk: Clerk,
@@ -435,10 +436,12 @@ impl Drop for Node {
             let peers = self.peers.get_mut().map(Option::take).ok();
             return std::mem::forget((peers, self.monitor.clone(), self.soft.clone(), self._runtime.clone()));
         }
-        self.stop_at_once();
-        if self.is_offline {
-            self.clerk.close();
+        if !self.is_offline {
+            return self.stop_at_once();
         }
+        // Other handles may have writes in flight, and no other member could tell their outcome.
+        self.clerk.refuse_calls();
+        let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
     }
 }
 

@@ -5,6 +5,7 @@
 mod apply;
 mod earlier_runs;
 mod expiry;
+mod full_disk;
 mod idle;
 mod leaving;
 mod lending;
@@ -129,6 +130,8 @@ pub struct Replica {
     proposed_id_in: Term,
     /// The node is asked to stop.
     leaving: Option<Leaving>,
+    /// The voids that this node has appended since its disk filled up.
+    voids: u32,
     /// Members that lost acknowledged entries: how many since the start, and the latest.
     regressions: (u64, Option<Regression>),
 }
@@ -209,6 +212,7 @@ impl Replica {
             found,
             proposed_id_in: Term(0),
             leaving: None,
+            voids: 0,
             regressions: (0, None),
         };
         replica.let_log_follow_map();

@@ -245,9 +245,25 @@ impl Raft {
     /// # Errors
     /// [`ProposeError`]: nothing was done.
     pub fn propose(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
+        self.propose_within(self.core.log_bound_reached(), payload)
+    }
+
+    /// As [`Raft::propose`], but exempt from the log's size limit. The caller bounds such entries.
+    ///
+    /// # Errors
+    /// As [`Raft::propose`].
+    pub fn propose_past_bound(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
+        self.propose_within(None, payload)
+    }
+
+    fn propose_within(
+        &mut self,
+        bound_reached: Option<u64>,
+        payload: Bytes,
+    ) -> Result<Position, ProposeError> {
         let leader = self.leader();
         match &mut self.role {
-            Role::Leader(leader) => leader.propose(&mut self.core, payload),
+            Role::Leader(leader) => leader.propose(&mut self.core, bound_reached, payload),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
                 Err(ProposeError::NotLeader { leader })
             }

@@ -440,6 +440,17 @@ pub(crate) struct LinkEvents {
 }
 
 impl LinkEvents {
+    /// The in-process node has stopped, and has answered every request that it took.
+    pub(crate) fn closed(&self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.act(|state, now| {
+                if state.links.get_mut(self.server.0).and_then(Option::take).is_some() {
+                    state.machine.link_closed(now, self.server);
+                }
+            });
+        }
+    }
+
     pub(crate) fn responses(&self, responses: impl IntoIterator<Item = Response>) {
         if let Some(shared) = self.shared.upgrade() {
             shared.act(|state, now| {

@@ -9,6 +9,7 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::{OpenError, StoreError};
 
 use super::*;
+use crate::clerk::pending::Doubt;
 use crate::node::StartError;
 
 #[test]
@@ -122,6 +123,34 @@ async fn no_message_holds_its_cause() {
     #[error("planted: {0}")]
     struct Planted(#[source] io::Error);
     assert!(holds_its_cause(&Planted(io::Error::other("said twice"))));
+}
+
+/// The refusals are all that a sole node gives to its own client.
+#[test]
+fn the_errors_of_a_private_map_speak_of_no_cluster_and_no_command() {
+    let deadline = Duration::from_secs(1);
+    let refusals = [Refusal::NoSpace, Refusal::QuotaExceeded { used: 2, quota: 1 }, Refusal::Stopping];
+    let own = [
+        Error::NoAnswer { deadline },
+        Error::DeadlineExceeded { deadline },
+        Error::SessionExpired,
+        Error::RuntimeEnded,
+        Error::Contended,
+        Error::Released,
+        Error::Unmet { condition: 0, current: 7 },
+        Error::Forked,
+        Error::ClaimLost { current: 7 },
+    ];
+    let busy =
+        PASSING.iter().filter(|(limit, _)| *limit != Limit::Sending).map(|(limit, _)| Error::busy(*limit));
+    let errors = refusals.into_iter().map(Error::from).chain(own).chain(busy).map(|error| error.to_string());
+    let unfinished = crate::clerk::MemberError::Unfinished { waits_for: "the disk".into() }.to_string();
+    let doubts = [Doubt::Deadline, Doubt::Stopped, Doubt::RuntimeEnded].map(|doubt| doubt.why().to_owned());
+    for message in errors.chain([unfinished]).chain(doubts) {
+        for word in ["majority", "quorum", "leader", "member", "server", "cluster", "--", "raftmap "] {
+            assert!(!message.contains(word), "{message}");
+        }
+    }
 }
 
 #[test]

@@ -259,7 +259,7 @@ impl Keeper {
             let touch =
                 left[..at_once].iter().fold(Transaction::new(), |all, (place, _)| place.renew(all, self.ttl));
             let sent = clock::now();
-            match clerk.with_deadline(self.ttl / 4).renew(touch).await {
+            match clerk.with_own_deadline(self.ttl / 4).renew(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     left.drain(..at_once).for_each(|(_, sure)| sure.renewed(sent, self.ttl));
                 }
@@ -445,7 +445,7 @@ impl Drop for Held {
     fn drop(&mut self) {
         if self.forget() {
             // Nobody waits, so the removal may take as long as it is of any use.
-            self.clerk = self.clerk.with_deadline(self.keeper.ttl);
+            self.clerk = self.clerk.with_own_deadline(self.keeper.ttl);
             drop(self.remove_on(&self.keeper.runtime));
         }
     }

@@ -35,6 +35,7 @@ impl Machine {
 
     pub(super) fn single_response(&mut self, server: ServerId, request: u64, body: Result<Answer, Refusal>) {
         self.split_batch_of_request(request);
+        let opened_snapshot = self.holders.opened(request, &body);
         if request == UNREADABLE {
             self.stop_lesson();
             self.not_understood(server);
@@ -45,10 +46,12 @@ impl Machine {
         } else if let Ok(Answer::Opened { session }) = body {
             self.opened_late(server, session);
         } else if let Some(id) = self.requests.remove(&request)
-            // A parked call ignores the response. Resuming it resends its sequence number, for which the reply is still cached.
-            && self.calls.get(id).is_some_and(|call| !call.is_parked())
+            // A parked call can ignore the response. Resuming it resends its sequence number, for which the reply is still cached.
+            && let Some(is_parked) = self.calls.get(id).map(Call::is_parked)
+            && (!is_parked || self.is_private)
         {
             match body {
+                body if is_parked => self.answered_late(id, request, body),
                 Ok(answer) => self.answered(server, id, answer),
                 Err(refusal) => self.refused(server, id, request, refusal),
             }
@@ -58,6 +61,7 @@ impl Machine {
             // Too late for its call, but follow the redirect: later calls with such short deadlines would all fail here.
             self.redirect(server, &refusal);
         }
+        opened_snapshot.into_iter().for_each(|snapshot| self.close_unless_taken(server, snapshot));
     }
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
@@ -105,6 +109,10 @@ impl Machine {
             return self.closed(id);
         }
         if let Some(call) = self.calls.get(id) {
+            if let Some(ending) = call.voided_by(&answer) {
+                sometimes!("a void settled a doubtful write");
+                return self.finish(id, ending);
+            }
             self.holders.answered(&call.what, server, &answer);
         }
         let index = answer.index().unwrap_or_default();
@@ -121,13 +129,23 @@ impl Machine {
 
     fn refused(&mut self, server: ServerId, id: CallId, request: u64, refusal: Refusal) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        if refusal == Refusal::Lost {
-            call.doubtful = true;
-        } else {
-            call.attempts.retain(|attempt| *attempt != request);
+        call.doubtful |= refusal == Refusal::Lost;
+        let was_void = refusal != Refusal::Lost && call.rule_out(request);
+        if let Some(ending) = call.refused_throughout() {
+            return self.finish(id, ending);
         }
         call.set_back(Ending::NotDone(refusal.clone()));
+        let is_doubtful_write = call.doubtful && call.is_numbered_write();
+        if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
+            && self.ask_for_the_other(id, was_void)
+        {
+            return;
+        }
+        let Some(call) = self.calls.get_mut(id) else { return };
         match refusal {
+            Refusal::Stopping if self.is_private && !is_doubtful_write => {
+                self.finish(id, Ending::NotDone(refusal));
+            }
             Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Stopping => {
                 match self.redirect(server, &refusal) {
                     Some(pause) => self.pause(id, pause),
@@ -135,13 +153,9 @@ impl Machine {
                 }
             }
             Refusal::Busy | Refusal::SessionTableFull => self.pause_longer(id),
+            Refusal::AdminRequest(_) if was_void => self.refused_in_doubt(server, id, was_void, refusal),
             Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_new() => self.pause_longer(id),
             Refusal::AdminRequest(error) if call.is_new() => self.not_supported(id, error),
-            Refusal::NoSpace | Refusal::QuotaExceeded { .. }
-                if call.doubtful && !call.attempts.is_empty() =>
-            {
-                self.pause(id, BUSY_PAUSES.1)
-            }
             Refusal::SessionExpired => self.session_expired(id),
             // Nodes of 0.1.0 report in this way that the session belongs to another client.
             Refusal::BadRequest { .. } if call.is_in_session() && (call.doubtful || !call.renumbered) => {
@@ -154,9 +168,10 @@ impl Machine {
             | Refusal::BadRequest { .. }
             | Refusal::AdminRequest(_)
             | Refusal::PermissionDenied { .. }
-            | Refusal::NotAllowed => {
-                self.finish(id, Ending::NotDone(refusal));
-            }
+            | Refusal::NotAllowed => match is_doubtful_write {
+                true => self.refused_in_doubt(server, id, was_void, refusal),
+                false => self.finish(id, Ending::NotDone(refusal)),
+            },
         }
     }
 
@@ -168,7 +183,7 @@ impl Machine {
             self.calls.set_state(id, State::Parked);
             return self.outputs.push(Output::Finish(id, Ending::Unknown));
         }
-        let ending = self.why_not(id);
+        let ending = self.without_a_cluster(self.why_not(id));
         self.nobody_has_more(id, &ending);
         self.finish(id, ending);
     }

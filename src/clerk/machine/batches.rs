@@ -34,6 +34,8 @@ pub(super) struct Batches {
     sent: VecDeque<Sent>,
     /// The writes in all batches that have not ended.
     writes: usize,
+    /// One of those writes may need a timer.
+    is_timed: bool,
 }
 
 /// What the writes of a batch have in common.
@@ -64,7 +66,7 @@ impl Batches {
     /// When the oldest batch has waited so long that its server must be checked.
     pub(super) fn due_at(&self) -> Option<Duration> {
         let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
-        oldest.map(|head| head.at + SILENCE)
+        oldest.filter(|_| self.is_timed).map(|head| head.at + SILENCE)
     }
 
     /// The position of the sent batch that has a write with this id, where `first` gives the id of a batch's first write.
@@ -129,6 +131,8 @@ impl Machine {
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
         self.batches.commands.push(change);
+        self.batches.is_timed =
+            self.batches.is_timed && self.batches.writes > 0 || !self.waits_for_ever(deadline);
         self.batches.writes += 1;
         if self.unflushed() == BATCH_WRITES_MAX {
             self.flush();
@@ -213,8 +217,10 @@ impl Machine {
             call.attempts.push(request);
             self.requests.insert(request, id);
             self.calls.insert(id, call);
-            self.calls
-                .set_state(id, State::Sent { server: head.server, at: head.at, check: head.at + SILENCE });
+            self.calls.set_state(
+                id,
+                State::Sent { server: head.server, at: head.at, check: self.first_check(head.at) },
+            );
         }
     }
 }

@@ -8,7 +8,8 @@ use raftmap_storage::types::Index;
 use smallvec::SmallVec;
 
 use super::id_map::IdMap;
-use super::{CallId, Ending, ServerId};
+use super::voids::Void;
+use super::{CallId, Ending, NEVER, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Answer, Ask, Query};
@@ -90,6 +91,10 @@ pub(super) struct Call {
     pub(super) pauses: u32,
     /// How the call ends if its deadline passes before another attempt gets a response.
     pub(super) setback: Option<Ending>,
+    /// Set once a void is sent for the write.
+    pub(super) void: Option<Box<Void>>,
+    /// The outcome of a parked write, if it has become known.
+    pub(super) outcome: Option<Box<Ending>>,
     /// The sequence number was already refused once as another client's. A second such refusal has a different cause.
     pub(super) renumbered: bool,
     /// The call ends at a cluster change: it was sent to the current cluster, or its caller bound it.
@@ -108,6 +113,8 @@ impl Call {
             attempts: SmallVec::new(),
             pauses: 0,
             setback: None,
+            void: None,
+            outcome: None,
             renumbered: false,
             is_bound: false,
             is_urgent: false,
@@ -178,12 +185,13 @@ impl Call {
 
     /// When the call's next timer fires.
     fn timer(&self) -> Option<Duration> {
-        match self.state {
-            State::Pausing(until) => Some(until.min(self.deadline)),
-            State::Sent { check, .. } => Some(check.min(self.deadline)),
-            State::Ready | State::Blocked => Some(self.deadline),
-            State::Parked => None,
-        }
+        let at = match self.state {
+            State::Pausing(until) => until.min(self.deadline),
+            State::Sent { check, .. } => check.min(self.deadline),
+            State::Ready | State::Blocked => self.deadline,
+            State::Parked => NEVER,
+        };
+        Some(at).filter(|at| *at != NEVER)
     }
 }
 

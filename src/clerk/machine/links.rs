@@ -88,16 +88,35 @@ impl Machine {
         self.pump();
     }
 
+    /// A connection ended after its server had answered every request that reached it, so the others are not in doubt.
+    pub fn link_closed(&mut self, now: Duration, server: ServerId) {
+        self.pass_to(now);
+        self.split_all_batches();
+        for id in self.sent_to(server) {
+            if let Some(call) = self.calls.get_mut(id)
+                && let Some(request) = call.attempts.last().copied()
+            {
+                call.rule_out(request);
+                self.requests.remove(&request);
+            }
+            self.calls.set_state(id, State::Ready);
+        }
+        self.link_down(now, server);
+    }
+
+    /// The calls that wait for a response from this server.
+    fn sent_to(&self, server: ServerId) -> Vec<CallId> {
+        let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
+        self.calls.iter().filter(|(_, call)| is_there(call)).map(|(id, _)| id).collect()
+    }
+
     /// Calls that were sent on the server's connection are in doubt, and ready to be sent again.
     pub(super) fn lose_link(&mut self, server: ServerId) {
         self.split_all_batches();
         if self.opening.is_some_and(|opening| opening.server == server) {
             self.opening = None;
         }
-        let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
-        let lost: Vec<CallId> =
-            self.calls.iter().filter(|(_, call)| is_there(call)).map(|(id, _)| id).collect();
-        for id in lost {
+        for id in self.sent_to(server) {
             if let Some(call) = self.calls.get_mut(id) {
                 call.doubtful = true;
             }

@@ -1,23 +1,49 @@
 //! Which server holds each read snapshot. Its requests go there for as long as that server is connected, even if it is slow: any
 //! other server can only respond that the snapshot is gone.
+//!
+//! A snapshot that no caller gets is closed: that of a call which was dropped or has timed out, or of a second attempt.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use super::ServerId;
 use super::calls::What;
+use super::{Machine, NEVER, Output, Reads, ServerId};
 use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
-use crate::wire::client::{Answer, Query};
+use crate::wire::client::{Answer, Ask, Query, Refusal, Request};
 
 /// The most read snapshots that a client remembers. Beyond it the oldest is forgotten, and may be reported as expired.
 const HOLDERS_MAX: usize = 16_384;
+/// How long a client tries to close a read snapshot.
+pub(in crate::clerk) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct Holders(BTreeMap<ReadSnapshotId, ServerId>);
+pub(super) struct Holders {
+    held: BTreeMap<ReadSnapshotId, ServerId>,
+    /// The token of each request to open a snapshot that has no response, by request id.
+    opening: BTreeMap<u64, u64>,
+}
 
 impl Holders {
     /// The server that holds the read snapshot which this call needs.
     pub(super) fn of(&self, call: &What) -> Option<ServerId> {
-        self.0.get(&request(call)?.id()?).copied()
+        self.held.get(&request(call)?.id()?).copied()
+    }
+
+    /// Records an attempt of a call.
+    pub(super) fn asked(&mut self, call: &What, attempt: u64) {
+        if let Some(SnapshotRequest::Open { token }) = request(call) {
+            self.opening.insert(attempt, *token);
+            if self.opening.len() > HOLDERS_MAX {
+                self.opening.pop_first();
+            }
+        }
+    }
+
+    /// The snapshot that this response has opened, whether or not its call still waits.
+    pub(super) fn opened(&mut self, attempt: u64, body: &Result<Answer, Refusal>) -> Option<ReadSnapshotId> {
+        let token = self.opening.remove(&attempt)?;
+        let Ok(Answer::Snapshot { index, response: SnapshotResponse::Opened }) = body else { return None };
+        Some(ReadSnapshotId { index: *index, token })
     }
 
     /// Records a server's response to a call.
@@ -25,9 +51,9 @@ impl Holders {
         if let Answer::Snapshot { index, response: SnapshotResponse::Opened } = answer
             && let Some(SnapshotRequest::Open { token }) = request(call)
         {
-            self.0.insert(ReadSnapshotId { index: *index, token: *token }, server);
-            if self.0.len() > HOLDERS_MAX {
-                self.0.pop_first();
+            self.held.insert(ReadSnapshotId { index: *index, token: *token }, server);
+            if self.held.len() > HOLDERS_MAX {
+                self.held.pop_first();
             }
         }
     }
@@ -35,9 +61,44 @@ impl Holders {
     /// Records the end of a call, with or without a response.
     pub(super) fn ended(&mut self, call: &What) {
         if let Some(SnapshotRequest::Close(id)) = request(call) {
-            self.0.remove(id);
+            self.held.remove(id);
         }
     }
+}
+
+impl Machine {
+    /// Closes the snapshots that were opened with `token`, except the one that the caller has got.
+    pub fn close_snapshots(&mut self, now: Duration, token: u64, except: Option<ReadSnapshotId>) {
+        self.pass_to(now);
+        let is_surplus = |id: &ReadSnapshotId| id.token == token && Some(*id) != except;
+        let surplus: Vec<_> = self.holders.held.keys().copied().filter(is_surplus).collect();
+        surplus.into_iter().for_each(|id| self.close_snapshot(id));
+    }
+
+    /// Closes a snapshot that `server` has just opened, unless a call has taken it.
+    pub(super) fn close_unless_taken(&mut self, server: ServerId, id: ReadSnapshotId) {
+        match self.holders.held.get(&id) {
+            Some(holder) if *holder == server => {}
+            // Two servers hold the same state, and a call would go to the other one.
+            Some(_) => {
+                let request = Request { id: self.draw_request(), body: Ask::Stale(closing(id)) };
+                self.outputs.push(Output::Send(server, request));
+            }
+            None => {
+                self.holders.held.insert(id, server);
+                self.close_snapshot(id);
+            }
+        }
+    }
+
+    fn close_snapshot(&mut self, id: ReadSnapshotId) {
+        let deadline = if self.is_private { NEVER } else { self.now + CLOSE_TIMEOUT };
+        self.read(self.now, deadline, closing(id), Reads::Any);
+    }
+}
+
+fn closing(id: ReadSnapshotId) -> Query {
+    Query::Snapshot(SnapshotRequest::Close(id).into())
 }
 
 fn request(call: &What) -> Option<&SnapshotRequest> {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::calls::{Call, What};
-use super::servers::SILENCE;
 use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
 use crate::kv::SessionId;
 use crate::wire::client::{Answer, Ask, Refusal, Request};
@@ -25,7 +24,7 @@ impl Machine {
             return;
         }
         let (request, server) = (self.draw_request(), self.servers.current());
-        self.opening = Some(Opening { request, server, at: self.now, check: self.now + SILENCE });
+        self.opening = Some(Opening { request, server, at: self.now, check: self.first_check(self.now) });
         self.outputs.push(Output::Send(server, Request { id: request, body: Ask::Open }));
     }
 
@@ -72,7 +71,10 @@ impl Machine {
             Ok(_) => self.servers.leave(self.now, server),
             Err(Refusal::NoSpace) => {
                 self.open_not_before = self.now + BUSY_PAUSES.1;
-                self.refuse_blocked();
+                self.refuse_blocked(&Refusal::NoSpace);
+            }
+            Err(refusal @ (Refusal::SessionTableFull | Refusal::Stopping)) if self.is_private => {
+                self.refuse_blocked(&refusal);
             }
             Err(refusal) => {
                 let pause = self.redirect(server, &refusal).unwrap_or(Duration::ZERO);
@@ -99,10 +101,10 @@ impl Machine {
         }
     }
 
-    /// The leader's disk is full: fails the writes that were never sent, instead of making them wait.
-    fn refuse_blocked(&mut self) {
+    /// Fails the writes that were never sent, where waiting would not get them a session.
+    fn refuse_blocked(&mut self, refusal: &Refusal) {
         while let Some(id) = self.calls.first_blocked() {
-            self.finish(id, Ending::NotDone(Refusal::NoSpace));
+            self.finish(id, Ending::NotDone(refusal.clone()));
         }
     }
 

@@ -9,14 +9,18 @@ use crate::wire::client::{Ask, Refusal};
 impl Machine {
     /// The write's request, with the sequence number drawn at its first attempt. `None`: the write waits for a number.
     pub(super) fn numbered_write(&mut self, id: CallId) -> Option<Ask> {
-        let What::Write { number, change } = &mut self.calls.get_mut(id)?.what else { return None };
+        let call = self.calls.get_mut(id)?;
+        let sends_void = call.void.as_ref().is_some_and(|void| void.is_next)
+            && self.servers.is_since_0_3(self.servers.current());
+        let What::Write { number, change } = &mut call.what else { return None };
         let Some(drawn) = number.or_else(|| self.numbers.draw(id)) else {
             self.calls.set_state(id, State::Blocked);
             return None;
         };
         *number = Some(drawn);
         let id = RequestId { acked_below: self.numbers.acked_below(drawn), ..drawn };
-        Some(match change.clone() {
+        let void = if sends_void { change.void() } else { None };
+        Some(match void.map_or_else(|| change.clone(), Change::Transaction) {
             Change::Command(command) => Ask::Write(Write { id, command }),
             Change::Transaction(transaction) => Ask::Transact(Transact { id, transaction }),
         })

@@ -173,7 +173,7 @@ impl Clerk {
 
     /// Retries until there is a response or a permanent error.
     pub(in crate::clerk) async fn keep_asking(&self, watch: &WatchRequest) -> Result<WatchResponse> {
-        let patient = self.with_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
+        let patient = self.with_own_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
         loop {
             match patient.ask_follow(watch.clone()).await {
                 Err(error) if !self.is_final(&error) => {

@@ -98,6 +98,14 @@ impl Default for ReadSnapshotLimits {
     }
 }
 
+impl ReadSnapshotLimits {
+    /// These limits, where the only client is in the same process, and decides how long it holds a snapshot.
+    #[must_use]
+    pub fn without_expiry(self) -> Self {
+        Self { lifetime: Duration::MAX, bytes: usize::MAX, ..self }
+    }
+}
+
 /// One member's read snapshots, oldest state first.
 #[derive(Debug)]
 pub struct ReadSnapshots {

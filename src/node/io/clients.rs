@@ -17,6 +17,9 @@ pub trait ReplyTo: Send + Sync {
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
         responses.for_each(|response| self.reply(response));
     }
+
+    /// The replica has ended. A remote client learns that from its connection.
+    fn node_ended(&self, _has_answered_all: bool) {}
 }
 
 /// The connected clients. Bounded by the connections that the network layer accepts.
@@ -55,6 +58,12 @@ impl Clients {
     /// A client has disconnected.
     pub fn remove(&self, id: ClientId) {
         lock(&self.connected).remove(&id);
+    }
+
+    /// Tells every client that the replica has ended, and whether it has answered all that reached its inbox.
+    pub fn node_ended(&self, has_answered_all: bool) {
+        let connected: Vec<_> = lock(&self.connected).values().cloned().collect();
+        connected.iter().for_each(|reply_to| reply_to.node_ended(has_answered_all));
     }
 
     /// Whether a client is still connected.

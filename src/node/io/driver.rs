@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use super::local::EndLinks;
 use super::ticker::Ticker;
 use crate::clerk::connection::inline::InlineReplica;
 use crate::node::replica::{Advanced, Host, Input, Replica};
@@ -56,6 +57,7 @@ impl<H: Host> Driver<H> {
     /// The replica's task. Runs until the inbox is closed, the replica may leave, a crash is requested, or the replica fails. On
     /// return every pending request has had a response, except after a crash or a panic. Also returns the host.
     pub async fn run(&self) -> (Result<(), StopReason>, Option<H>) {
+        let _links = EndLinks(&self.shared);
         let mut wait = lock(&self.engine).as_mut().and_then(Engine::arm);
         while let Some(time) = wait {
             self.shared.inbox.wait(time).await;
@@ -135,6 +137,7 @@ impl<H: Host> Engine<H> {
             let unread = shared.inbox.drain().unwrap_or_default();
             unread.into_iter().for_each(|input| refuse(input, &mut self.host));
             self.replica.step(self.started.elapsed(), Input::Stop, &mut self.host);
+            shared.clients.node_ended(true);
         }
         (result, Some(self.host))
     }

@@ -9,13 +9,13 @@ use tokio::sync::{mpsc, oneshot};
 use super::clients::ReplyTo;
 use super::serve;
 use crate::clerk::LinkEvents;
-use crate::clerk::connection::link::{Handed, LocalServer};
+use crate::clerk::connection::link::{Handed, Listener, LocalServer};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerInfo;
 use crate::kv::Owner;
 use crate::node::replica::ClientId;
 use crate::node::shared::{Shared, lock};
-use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
+use crate::wire::client::{Answer, Ask, Request, Response};
 
 #[derive(Clone, Debug)]
 pub(in crate::node) struct LocalClients {
@@ -80,6 +80,19 @@ impl ReplyTo for ToClerk {
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
         self.events.responses(responses);
     }
+
+    fn node_ended(&self, has_answered_all: bool) {
+        if has_answered_all { self.events.closed() } else { self.events.ended() }
+    }
+}
+
+/// Ends the in-process links that are left when the replica's task ends, however that happens. Their requests are then in doubt.
+pub(super) struct EndLinks<'a>(pub(super) &'a Shared);
+
+impl Drop for EndLinks<'_> {
+    fn drop(&mut self) {
+        self.0.clients.node_ended(false);
+    }
 }
 
 impl ReplyTo for mpsc::UnboundedSender<Response> {
@@ -106,14 +119,11 @@ impl LocalServer for ClerkLink {
 
     fn send(&self, request: Request) -> Handed {
         let (ids, length) = (request.ids(), request.approximate_len());
-        match serve::submit(&self.shared.inbox, self.client, self.owner, request, length) {
-            Ok(()) => Handed::Sent,
-            Err(Refusal::Stopping) => Handed::Gone,
-            Err(refusal) => {
-                self.shared.clients.refuse(self.client, ids, &refusal);
-                Handed::Sent
-            }
+        // A closed inbox does not end the link: the responses to earlier requests may still come.
+        if let Err(refusal) = serve::submit(&self.shared.inbox, self.client, self.owner, request, length) {
+            self.shared.clients.refuse(self.client, ids, &refusal);
         }
+        Handed::Sent
     }
 }
 

@@ -22,6 +22,8 @@ use crate::wire::report::{NodeReport, Readiness};
 
 /// The time for a quorum to confirm the leader and for this node to catch up, in one readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Between two tries at a full queue.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Observes a [`Node`](crate::Node), for an application's own health checks and metrics. It is cheap to clone, and does not keep
 /// the node running.
@@ -115,9 +117,19 @@ impl Monitor {
         self.clerk.check_usable()?;
         let mut ended = self.ended.clone();
         tokio::select! {
-            answer = self.clients.ask(body) => answer,
+            answer = self.ask_in_turn(body) => answer,
             // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
             _ = ended.wait_for(|ended| *ended) => Err(Error::Stopped),
+        }
+    }
+
+    /// A private map waits for room in a full queue, as its calls do.
+    async fn ask_in_turn(&self, body: Ask) -> Result<Answer> {
+        loop {
+            match self.clients.ask(body.clone()).await {
+                Err(Error::Busy(_)) if self.clerk.is_private() => tokio::time::sleep(BUSY_PAUSE).await,
+                answer => return answer,
+            }
         }
     }
 }

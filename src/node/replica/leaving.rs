@@ -52,6 +52,6 @@ impl Replica {
             RoleKind::Leader => !self.raft.is_transferring_leadership(),
             RoleKind::Follower | RoleKind::PreCandidate | RoleKind::Candidate => self.soft.leader.is_some(),
         };
-        (ticks == 0 || succeeded) && !self.finishes_change(leaving)
+        (ticks == 0 || succeeded) && !self.finishes_change(leaving) && !self.has_last_writes()
     }
 }

@@ -47,11 +47,24 @@ impl Replica {
         if self.soft.role != RoleKind::Leader {
             return Err(self.not_leader());
         }
+        if self.is_leaving_alone() {
+            return Err(Refusal::Stopping);
+        }
         match self.membership.not_serving(&self.raft) {
             Some(NotServing::NoClusterId) => Err(Refusal::Busy),
             Some(NotServing::Initializing) => Err(self.not_leader()),
             None => self.check_cleanup(),
         }
+    }
+
+    /// Whether this node is asked to stop, and no other could tell the outcome of its writes.
+    fn is_leaving_alone(&self) -> bool {
+        self.leaving.is_some() && self.raft.configuration().named().count() == 1
+    }
+
+    /// Whether a node that stops must first answer writes that are in its log. On a full disk they might wait for ever.
+    pub(super) fn has_last_writes(&self) -> bool {
+        self.is_leaving_alone() && self.waiting.writes() > 0 && !self.raft.no_space()
     }
 
     /// Whether there is room for one more write, on the disk and among the pending ones.
@@ -82,6 +95,16 @@ impl Replica {
             !self.waiting.is_full_of_writes() && self.waiting.write_again(&write, client, id)
         }) {
             sometimes!("a write came again before its entry was applied");
+            return Ok(());
+        }
+        if !self.is_disk_full() {
+            self.voids = 0;
+        } else if self.answer_from_session(asker, &request, host) {
+            return Ok(());
+        } else if matches!(&request, kv::Request::Transact { transact, .. } if transact.transaction.is_void())
+        {
+            let position = self.append_void(request, host)?;
+            self.waiting.write(position, write, (client, id), arrived);
             return Ok(());
         }
         self.check_room()?;

@@ -171,9 +171,12 @@ fn own_clerk(options: &NodeOptions, endpoint: ClientEndpoint, clients: &LocalCli
     let mut members = options.members();
     let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
-    let clerk = Clerk::new(std::iter::once(own).chain(others).collect(), Connector::new(endpoint));
+    let clerk = match options.private {
+        Some(_) => Clerk::private(Connector::new(endpoint)),
+        None => Clerk::new(std::iter::once(own).chain(others).collect(), Connector::new(endpoint)),
+    };
     clerk.attach(|events| clients.link(events));
-    if options.private.is_some() { clerk.into_private() } else { clerk }
+    clerk
 }
 
 fn start_network<F: Fs>(

@@ -276,7 +276,10 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
         waiting_max: sizes.waiting,
         round_writes: sizes.round_writes,
         history_bytes: sizes.history_bytes,
-        read_snapshots: sizes.read_snapshots,
+        read_snapshots: match options.private {
+            Some(_) => sizes.read_snapshots.without_expiry(),
+            None => sizes.read_snapshots,
+        },
         no_lead: options.no_lead,
     }
 }

@@ -2,6 +2,7 @@
 
 use raftmap_storage::snapshot::SnapshotError;
 
+use super::members::{founded, founded_within};
 use super::*;
 
 #[test]
@@ -16,6 +17,71 @@ fn without_space_writes_are_refused_and_reads_go_on() {
     world.step(leader, Input::NoSpace(false));
     world.call(leader, append(session, 2, "b")).expect("space is back");
     assert_eq!(value(world.call(leader, Ask::Read(get()))), "ab");
+}
+
+fn void(session: SessionId, sequence: u64) -> Ask {
+    let id = RequestId { session, sequence, acked_below: 1 };
+    Ask::Transact(crate::kv::Transact { id, transaction: crate::kv::Transaction::void(b"k") })
+}
+
+fn is_unmet(answer: &Result<Answer, Refusal>) -> bool {
+    matches!(answer, Ok(Answer::Transacted { result: Ok(crate::kv::Transacted::Unmet { .. }), .. }))
+}
+
+#[test]
+fn a_full_disk_tells_what_was_executed_and_takes_a_void_for_what_was_not() {
+    let mut world = founded();
+    let leader = world.leader();
+    let session = world.open(leader);
+    world.run(300);
+    let first = world.call(leader, append(session, 1, "a"));
+    world.step(leader, Input::NoSpace(true));
+    let (log_time, last) = (world.nodes[leader].0.map().log_time(), world.nodes[leader].0.status().last);
+    assert_eq!(world.call(leader, void(session, 1)), Err(Refusal::SessionExpired), "the number is taken");
+    assert_eq!(world.call(leader, append(session, 1, "a")), first);
+    assert_eq!(world.nodes[leader].0.status().last, last);
+
+    world.run(100);
+    assert_eq!(world.call(leader, append(session, 2, "b")), Err(Refusal::NoSpace));
+    assert!(is_unmet(&world.call(leader, void(session, 2))));
+    assert_eq!(world.nodes[leader].0.map().log_time(), log_time);
+    world.step(leader, Input::NoSpace(false));
+    assert!(world.call(leader, append(session, 2, "b")).is_err(), "an attempt that comes late");
+    assert_eq!(value(world.call(leader, Ask::Read(get()))), "a");
+}
+
+#[test]
+fn a_log_at_its_bound_takes_a_void_if_no_snapshot_fits() {
+    let mut world = founded_within(Some(2_000));
+    let leader = world.leader();
+    let session = world.open(leader);
+    let is_refused = |sequence| {
+        (0..3).filter(|at| *at != leader).for_each(|at| world.carry_snapshots(at));
+        world.run(10);
+        world.call(leader, append(session, sequence, "0123456789")).is_err()
+    };
+    assert!((1..100).any(is_refused));
+    assert_eq!(world.call(leader, void(session, 100)), Err(Refusal::Busy), "the snapshot is being written");
+    world.step(leader, Input::SnapshotWritten(Err(no_room())));
+    assert_eq!(world.call(leader, append(session, 100, "x")), Err(Refusal::NoSpace));
+    assert!(is_unmet(&world.call(leader, void(session, 100))));
+}
+
+#[test]
+fn a_sole_node_that_stops_waits_for_its_disk_to_answer_the_writes_in_its_log() {
+    let mut world = World::new(1, Limits::default(), None);
+    let session = world.open(0);
+    world.stuck = vec![0];
+    let request = Request { id: 900, body: append(session, 1, "a") };
+    world.step(0, Input::Client { client: ClientId(1), owner: OWNER, request });
+    world.step(0, Input::Leave);
+    world.run(200);
+    assert!(!world.nodes[0].0.may_leave());
+    assert_eq!(world.call(0, append(session, 2, "b")), Err(Refusal::Stopping));
+    world.stuck.clear();
+    while world.sync(0) {}
+    assert!(world.nodes[0].0.may_leave());
+    assert_eq!(world.nodes[0].0.map().len(), 1);
 }
 
 #[test]

@@ -9,12 +9,16 @@ use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedR
 
 /// A node whose log is empty, and which may begin a cluster of three.
 pub(super) fn empty(id: u64, disk: u8) -> (Replica, Tray) {
+    empty_within(None, id, disk)
+}
+
+fn empty_within(max_raft_state: Option<u64>, id: u64, disk: u8) -> (Replica, Tray) {
     let (plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
-    let raft = Config { disk, max_protocol: Version::V2, addresses, ..raft_config(id, None) };
+    let raft = Config { disk, max_protocol: Version::V2, addresses, ..raft_config(id, max_raft_state) };
     let raft = Raft::new(raft, Restored::default()).expect("valid");
-    let replica = replica_of(&plan, raft, Limits::default(), replica_config(&membership, None));
+    let replica = replica_of(&plan, raft, Limits::default(), replica_config(&membership, max_raft_state));
     (replica, Tray { disk, ..Tray::default() })
 }
 
@@ -62,7 +66,12 @@ fn map_of(image: &Image) -> StateMachine {
 }
 
 pub(super) fn founded() -> World {
-    let nodes = (1..=3).map(|id| empty(id, id as u8)).collect();
+    founded_within(None)
+}
+
+/// With this bound on each node's log.
+pub(super) fn founded_within(max_raft_state: Option<u64>) -> World {
+    let nodes = (1..=3).map(|id| empty_within(max_raft_state, id, id as u8)).collect();
     let mut world = World::still(nodes);
     world.run(100);
     assert!(world.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()), "nobody has said hello");

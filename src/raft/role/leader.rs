@@ -75,6 +75,7 @@ impl Leader {
     pub(in crate::raft) fn propose(
         &mut self,
         core: &mut Core,
+        bound_reached: Option<u64>,
         payload: Bytes,
     ) -> Result<Position, ProposeError> {
         match entry::kind(&payload)? {
@@ -87,7 +88,7 @@ impl Leader {
         if self.is_transferring_leadership() {
             return Err(ProposeError::TransferringLeadership);
         }
-        if let Some(max) = core.log_bound_reached() {
+        if let Some(max) = bound_reached {
             sometimes!("a proposal was refused for a full log");
             return Err(ProposeError::LogFull { bytes: core.raft_state_bytes(), max });
         }

@@ -1,0 +1,72 @@
+//! The client of a private map. Its only server is in this process, loses no request and answers each one, so silence means a
+//! slow disk or a paused process. Nothing is sent twice, and a call without a deadline has no timer.
+
+use std::time::Duration;
+
+use super::calls::What;
+use super::servers::SILENCE;
+use super::{CallId, Ending, Machine, NEVER};
+use crate::wire::client::{Answer, Refusal};
+
+impl Machine {
+    /// Makes this the client of a private map. Call it before any other input.
+    pub fn make_private(&mut self) {
+        self.is_private = true;
+    }
+
+    /// When a request that is sent `at` this time is first checked for silence.
+    pub(super) fn first_check(&self, at: Duration) -> Duration {
+        if self.is_private { NEVER } else { at + SILENCE }
+    }
+
+    /// Whether a call with this deadline needs no timer at all.
+    pub(super) fn waits_for_ever(&self, deadline: Duration) -> bool {
+        self.is_private && deadline == NEVER
+    }
+
+    /// Takes the response to a write that has ended as unknown, and frees its sequence number. Otherwise a `Pending` that is held
+    /// would block the window, and with it the writes that have no deadline, for ever.
+    pub(super) fn answered_late(&mut self, id: CallId, request: u64, body: Result<Answer, Refusal>) {
+        let Some(call) = self.calls.get_mut(id) else { return };
+        let index = body.as_ref().ok().and_then(Answer::index);
+        match body {
+            Ok(answer) => {
+                call.outcome = Some(Box::new(call.voided_by(&answer).unwrap_or(Ending::Done(answer))))
+            }
+            Err(Refusal::Lost) => return,
+            Err(_) => {
+                call.rule_out(request);
+                if call.doubtful {
+                    return;
+                }
+                // Without an outcome, the write starts anew when it is resumed.
+                call.outcome = call.refused_throughout().map(Box::new);
+            }
+        }
+        if let What::Write { number, .. } = &mut call.what
+            && let Some(number) = number.take()
+        {
+            self.numbers.resolved(number);
+        }
+        index.into_iter().for_each(|index| self.saw_in_response(index));
+    }
+
+    /// Removes a write that has ended as unknown, if its outcome has become known since.
+    pub fn take_outcome(&mut self, id: CallId) -> Option<Ending> {
+        let outcome = self.calls.get_mut(id)?.outcome.take()?;
+        self.remove(id);
+        Some(*outcome)
+    }
+
+    /// What a call of a private map ends with at its deadline. A node that has not begun to serve is merely slow.
+    pub(super) fn without_a_cluster(&self, ending: Ending) -> Ending {
+        match ending {
+            Ending::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))
+                if self.is_private =>
+            {
+                Ending::NoAnswer
+            }
+            ending => ending,
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The client of a private map, whose node may be silent for any time.
+
+use super::*;
+use crate::clerk::machine::{NEVER, ServerInfo};
+use crate::wire::client::NodeCluster;
+
+const DAY: u64 = 86_400_000;
+
+fn unopened() -> Machine {
+    let mut machine = Machine::new(vec![local()], 4);
+    machine.make_private();
+    machine.use_batches(true);
+    machine.identify(ms(0), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId });
+    machine
+}
+
+/// It has opened session 7, and written once.
+fn private() -> Machine {
+    let mut machine = unopened();
+    machine.write(ms(0), NEVER, put("first"));
+    let open = sent(&mut machine, A);
+    assert_eq!(machine.wake_at(), None);
+    respond(&mut machine, 1, A, open.id, Ok(Answer::Opened { session: SessionId(7) }));
+    let first = sent(&mut machine, A);
+    done(&mut machine, 2, A, first.id);
+    machine.outputs();
+    machine
+}
+
+#[test]
+fn calls_without_a_deadline_have_no_timer_and_are_sent_once() {
+    let mut machine = private();
+    machine.read(ms(10), NEVER, Query::Len, Reads::Newest);
+    (0..70_000).for_each(|_| _ = machine.write(ms(10), NEVER, put("x")));
+    machine.flush();
+    let outputs = machine.outputs();
+    assert!(outputs.iter().all(|output| matches!(output, Output::Send(..))), "none is refused");
+    let is_batch =
+        |output: &Output| matches!(output, Output::Send(_, Request { body: Ask::WriteBatch(_), .. }));
+    assert!(outputs.iter().any(is_batch));
+    assert_eq!(machine.wake_at(), None);
+    machine.tick(ms(DAY));
+    assert_eq!((machine.outputs(), machine.wake_at()), (vec![], None));
+}
+
+#[test]
+fn a_deadline_is_kept_also_in_a_batch_of_writes_without_one() {
+    let mut machine = private();
+    (0..2).for_each(|_| _ = machine.write(ms(10), NEVER, put("x")));
+    let call = machine.write(ms(10), ms(2_000), put("x"));
+    assert_eq!(machine.unflushed(), 2);
+    machine.flush();
+    machine.outputs();
+    let mut now = ms(10);
+    while let Some(wake) = machine.wake_at() {
+        now = wake;
+        machine.tick(now);
+    }
+    assert_eq!((now, machine.outputs()), (ms(2_000), vec![Output::Finish(call, Ending::Unknown)]));
+}
+
+#[test]
+fn a_write_that_has_ended_as_unknown_frees_the_window_with_its_response() {
+    for response in [Ok(written()), Err(Refusal::Busy)] {
+        let mut machine = private();
+        let call = machine.write(ms(10), ms(20), put("x"));
+        let request = sent(&mut machine, A);
+        machine.tick(ms(20));
+        assert_eq!(ended(&mut machine, call), Ending::Unknown);
+        respond(&mut machine, 30, A, request.id, response.clone());
+        for _ in 0..10 {
+            machine.write(ms(40), NEVER, put("y"));
+            let request = sent(&mut machine, A);
+            done(&mut machine, 40, A, request.id);
+            machine.outputs();
+        }
+        machine.resume(ms(50), call, NEVER);
+        match response {
+            Ok(answer) => assert_eq!(ended(&mut machine, call), Ending::Done(answer)),
+            Err(_) => assert_eq!(number(&sent(&mut machine, A)), (7, 13, 13)),
+        }
+    }
+}
+
+#[test]
+fn what_can_never_succeed_ends_at_once() {
+    for refusal in [Refusal::SessionTableFull, Refusal::NoSpace, Refusal::Stopping] {
+        let mut machine = unopened();
+        let call = machine.write(ms(0), NEVER, put("x"));
+        let open = sent(&mut machine, A);
+        respond(&mut machine, 1, A, open.id, Err(refusal.clone()));
+        assert_eq!(ended(&mut machine, call), Ending::NotDone(refusal));
+    }
+}
+
+#[test]
+fn only_a_node_that_ends_without_its_responses_leaves_a_write_in_doubt() {
+    let stop = |end: fn(&mut Machine, Duration, ServerId)| {
+        let mut machine = private();
+        let call = machine.write(ms(10), NEVER, put("x"));
+        end(&mut machine, ms(11), A);
+        ended(&mut machine, call)
+    };
+    assert_eq!(stop(Machine::link_closed), Ending::NotDone(Refusal::Stopping));
+    assert_eq!(stop(Machine::link_down), Ending::Unknown);
+}

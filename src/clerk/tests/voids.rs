@@ -1,0 +1,90 @@
+//! A doubtful write that meets the quota or a full disk.
+
+use super::*;
+use crate::clerk::machine::ServerInfo;
+use crate::kv::Transacted;
+use crate::wire::client::NodeCluster;
+
+const QUOTA: Refusal = Refusal::QuotaExceeded { used: 2, quota: 1 };
+
+fn unmet() -> Answer {
+    Answer::Transacted { index: Index(10), result: Ok(Transacted::Unmet { condition: 0, current: 9 }) }
+}
+
+/// The first attempt of a write was lost with the connection to A, and B has refused the second one. Returns the void.
+fn refused_in_doubt(refusal: &Refusal) -> (Machine, CallId, Request) {
+    let mut machine = connected();
+    let call = machine.write(ms(10), ms(5_000), put("x"));
+    sent(&mut machine, A);
+    machine.link_down(ms(11), A);
+    machine.outputs();
+    machine.identify(ms(12), B, ServerInfo { era: None, cluster: NodeCluster::NoId });
+    let second = sent(&mut machine, B);
+    respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
+    let void = sent(&mut machine, B);
+    let Ask::Transact(transact) = &void.body else { panic!("{void:?}") };
+    assert!(transact.transaction.is_void() && transact.id.sequence == number(&second).1);
+    (machine, call, void)
+}
+
+#[test]
+fn a_void_that_is_executed_makes_the_refusal_definite_and_frees_the_window() {
+    let denied = Refusal::PermissionDenied { key: "k".into(), is_range: false, is_write: true };
+    for refusal in
+        [QUOTA, Refusal::NoSpace, denied, Refusal::NotAllowed, Refusal::TooLarge { what: "".into() }]
+    {
+        let (mut machine, call, void) = refused_in_doubt(&refusal);
+        respond(&mut machine, 14, B, void.id, Ok(unmet()));
+        assert_eq!(ended(&mut machine, call), Ending::NotDone(refusal));
+        machine.write(ms(15), ms(5_000), put("y"));
+        assert_eq!(number(&sent(&mut machine, B)), (7, 3, 3));
+    }
+}
+
+#[test]
+fn a_void_that_finds_its_number_taken_leads_to_the_reply_and_keeps_the_session() {
+    let (mut machine, call, void) = refused_in_doubt(&QUOTA);
+    respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
+    let again = sent(&mut machine, B);
+    assert_eq!(number(&again), (7, 2, 2));
+    done(&mut machine, 15, B, again.id);
+    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(machine.session(), Some(SessionId(7)));
+}
+
+#[test]
+fn a_session_that_has_expired_refuses_both() {
+    let (mut machine, call, void) = refused_in_doubt(&QUOTA);
+    respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
+    let again = sent(&mut machine, B);
+    respond(&mut machine, 15, B, again.id, Err(Refusal::SessionExpired));
+    assert_eq!(ended(&mut machine, call), Ending::Expired);
+}
+
+/// A node of 0.3.0 on a full disk.
+#[test]
+fn a_void_that_is_refused_settles_nothing() {
+    let (mut machine, call, void) = refused_in_doubt(&Refusal::NoSpace);
+    respond(&mut machine, 14, B, void.id, Err(Refusal::NoSpace));
+    assert!(machine.outputs().is_empty());
+    machine.tick(ms(200));
+    let again = sent(&mut machine, B);
+    assert_eq!(number(&again), (7, 2, 2), "there may be room by now");
+    respond(&mut machine, 201, B, again.id, Err(Refusal::NoSpace));
+    machine.tick(ms(5_000));
+    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+}
+
+#[test]
+fn a_void_whose_response_is_lost_is_sent_again() {
+    let (mut machine, call, _) = refused_in_doubt(&QUOTA);
+    machine.tick(ms(5_000));
+    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+    machine.identify(ms(5_001), B, ServerInfo { era: None, cluster: NodeCluster::NoId });
+    machine.resume(ms(5_002), call, ms(9_000));
+    let again = sent(&mut machine, B);
+    respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
+    let void = sent(&mut machine, B);
+    respond(&mut machine, 5_004, B, void.id, Ok(unmet()));
+    assert_eq!(ended(&mut machine, call), Ending::NotDone(QUOTA));
+}

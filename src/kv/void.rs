@@ -1,0 +1,51 @@
+//! Settling a write that the leader has no room to execute, while an earlier attempt of it may still be on its way.
+//!
+//! The client sends a *void* with the write's sequence number: a transaction whose only condition is never met. A session executes
+//! each number once, so the log decides between the two. If the void comes first, no attempt of the write is ever executed.
+//! Otherwise the void is refused, and the session has the write's reply. To a member of any release a void is an ordinary
+//! transaction.
+
+use raftmap_storage::types::Position;
+
+use super::command::{Outcome, Proposal, Request};
+use super::machine::StateMachine;
+use super::transaction::{Condition, Step, Transaction};
+
+/// No key ever has this version.
+const NO_VERSION: u64 = u64::MAX;
+/// A void names this much of a key: the longest prefix that a certificate's rights can have.
+const KEY_BYTES: usize = 256;
+
+impl Transaction {
+    /// The void for a write of `key`. A client that may write the key may send it.
+    pub(crate) fn void(key: &[u8]) -> Self {
+        Self::new().when(Condition::at(key.get(..KEY_BYTES).unwrap_or(key), NO_VERSION))
+    }
+
+    pub(crate) fn is_void(&self) -> bool {
+        matches!(self.parts(), ([Condition::At { key, version: NO_VERSION }], []) if key.len() <= KEY_BYTES)
+    }
+
+    /// The key of the first step, or where its range starts. `None`: there is no step.
+    pub(crate) fn first_written(&self) -> Option<&[u8]> {
+        Some(match self.parts().1.first()? {
+            Step::Put { key, .. }
+            | Step::Append { key, .. }
+            | Step::Delete { key }
+            | Step::Add { key, .. }
+            | Step::Touch { key, .. }
+            | Step::Replace { key, .. }
+            | Step::Insert { prefix: key, .. } => key,
+            Step::Clear { keys } => keys.first(),
+        })
+    }
+}
+
+impl StateMachine {
+    /// The outcome of a request whose sequence number was executed before, which needs no new entry. `None`: it was not.
+    pub(crate) fn recall(&self, request: &Request) -> Option<Outcome> {
+        request.id().filter(|(_, id)| self.sessions.has_executed(*id))?;
+        let next = Position { index: self.applied.index.next(), term: self.applied.term };
+        Some(self.clone().apply(next, Proposal { at: self.log_time, request: request.clone() }))
+    }
+}
