@@ -419,7 +419,7 @@ async fn retrying(member: &mut Source, ask: Ask, timeout: Duration) -> Result<An
             Err(Error::Busy(_)) if !end.left().is_zero() => tokio::time::sleep(PAUSE).await,
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
-                    "the member lags behind the others, or is already serving four backups",
+                    "four backups are running already, or the node is still catching up: try again",
                 ));
             }
             answer => return answer,

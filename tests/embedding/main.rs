@@ -12,7 +12,10 @@
 mod backups;
 mod child;
 mod crashes;
+mod deadlines;
 mod directory;
+mod dropped;
+mod durations;
 mod growing;
 mod loading;
 mod lock;
@@ -21,3 +24,4 @@ mod read_only;
 mod reads;
 mod runs;
 mod threads;
+mod unknown;
