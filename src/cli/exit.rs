@@ -162,15 +162,10 @@ mod tests {
 
     #[test]
     fn errors_of_calls_get_the_hints_of_the_command() {
-        use raftmap::wire::client::Refusal;
-        let denied = Refusal::PermissionDenied { key: "k".into(), is_range: false, is_write: true };
-        for (error, hint) in [
-            (raftmap::Error::NoAnswer { deadline: std::time::Duration::ZERO }, "majority"),
-            (raftmap::Error::NoSpace, "the leader's"),
-            (Refusal::QuotaExceeded { used: 2, quota: 1 }.into(), "`raftmap quota`"),
-            (denied.into(), "`raftmap cert show`"),
-        ] {
-            assert!(with_hint(error.to_string()).contains(hint), "{error}");
+        let messages = include_str!("../../tests/snapshots/errors.txt");
+        for (phrase, hint) in HINTS {
+            let message = messages.lines().find(|message| message.contains(phrase)).expect(phrase);
+            assert!(with_hint(message.into()).contains(hint));
         }
     }
 
