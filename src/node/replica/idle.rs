@@ -1,5 +1,7 @@
 //! How long an idle replica may sleep. Its host defers the ticks meanwhile, and delivers them together when it wakes up.
 
+use std::time::Duration;
+
 use super::Replica;
 use crate::config::ticks;
 
@@ -29,7 +31,8 @@ impl Replica {
         if !is_at_rest {
             return self.raft.acts_in().min(TOGETHER_MAX);
         }
-        let read_snapshots = (self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);
+        let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
+        let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);
         let counted = [self.watches.acts_in(), read_snapshots].map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
         counted
             .into_iter()
