@@ -267,6 +267,7 @@ const PURE_ALLOWED: &[&str] = &[
     "std::slice",
     "std::str",
     "std::sync::Arc",
+    "std::sync::Weak",
     "std::time::Duration",
     "std::vec",
     "bincode",

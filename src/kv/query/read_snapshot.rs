@@ -205,7 +205,7 @@ impl ReadSnapshots {
             SnapshotRequest::Open { token } => {
                 let id = ReadSnapshotId { index: map.applied_index(), token: *token };
                 let pairs = Pairs { tree: map.pairs.tree.clone(), ..Pairs::default() };
-                map.pairs.tree.retained.newest = Some(id.index.0);
+                map.pairs.tree.retained.set_newest(Some(&pairs.tree));
                 self.held.0.insert(id, (pairs.into(), now.saturating_add(self.limits.lifetime)));
                 self.revision += 1;
                 (id.index, SnapshotResponse::Opened)
@@ -238,7 +238,7 @@ impl ReadSnapshots {
         {
             self.release(*oldest);
         }
-        map.pairs.tree.retained.newest = self.held.0.get_max().map(|(id, _)| id.index.0);
+        map.pairs.tree.retained.set_newest(self.held.0.get_max().map(|(_, (pairs, _))| &pairs.tree));
     }
 
     /// Releases all, because the map is replaced: each would keep the whole old map alive.

@@ -62,9 +62,14 @@ impl Page {
         Arc::strong_count(&self.0)
     }
 
-    /// The bytes that stay allocated if this page is replaced.
-    pub(in crate::kv) fn memory_if_shared(&self) -> u64 {
-        if self.holders() > 1 { (self.0.len() + ALLOCATION_BYTES) as u64 } else { 0 }
+    /// The bytes that it has allocated.
+    pub(in crate::kv) fn memory(&self) -> u64 {
+        (self.0.len() + ALLOCATION_BYTES) as u64
+    }
+
+    /// Whether both are the same allocation.
+    pub(in crate::kv) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Reads each cache line; of a long pair only the start, from which the processor reads ahead by itself. The result means

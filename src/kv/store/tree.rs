@@ -9,7 +9,7 @@
 mod whole_pages;
 
 use std::hint::black_box;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::{iter, mem, slice, vec};
 
 use smallvec::SmallVec;
@@ -29,21 +29,51 @@ pub(in crate::kv) struct Tree {
 }
 
 /// Counts the memory that writes leave to read snapshots.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct Retained {
-    /// The log index of the newest read snapshot, if there is one.
-    pub(in crate::kv) newest: Option<u64>,
-    /// Bytes of the pages and branches that were replaced while a read snapshot may have held them. No snapshot keeps more alive
-    /// than this number has grown since it was opened.
+    /// The root of the newest read snapshot. What an older one still shares with the map, this one holds too.
+    newest: Weak<Branch>,
+    /// Bytes of the pages and branches that were replaced while a read snapshot held them. No snapshot keeps more alive than this
+    /// number has grown since it was opened.
     pub(in crate::kv) bytes: u64,
-    /// Whether a read snapshot may hold the page of the current write. If not, none holds a branch above it either.
-    is_page_held: bool,
 }
 
 impl Retained {
-    fn replacing(&mut self, bytes: impl FnOnce() -> u64) {
-        if self.is_page_held {
-            self.bytes += bytes();
+    /// Sets the newest read snapshot's clone of the tree.
+    pub(in crate::kv) fn set_newest(&mut self, newest: Option<&Tree>) {
+        self.newest = newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root));
+    }
+
+    /// The bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not count.
+    #[inline]
+    fn held_bytes(&self, child: &Child) -> u64 {
+        match child {
+            Child::Branch(branch) => self.held_of_branch(branch),
+            Child::Page(page) => self.held_of_page(page),
+        }
+    }
+
+    #[inline]
+    fn held_of_page(&self, page: &Page) -> u64 {
+        let is_held = |root: Arc<Branch>| root.page(page.first_key()).is_some_and(|held| held.is(page));
+        if page.holders() > 1 && self.newest.upgrade().is_some_and(is_held) { page.memory() } else { 0 }
+    }
+
+    #[inline]
+    fn held_of_branch(&self, branch: &Arc<Branch>) -> u64 {
+        // If the snapshot has the branch, any key below it leads there.
+        let is_held = |root: Arc<Branch>| {
+            let key = branch.page(&[]).map_or(&[][..], Page::first_key);
+            let mut way = iter::successors(Some(&root), |above| match above.child(key)? {
+                Child::Branch(below) => Some(below),
+                Child::Page(_) => None,
+            });
+            way.any(|held| Arc::ptr_eq(held, branch))
+        };
+        if Arc::strong_count(branch) > 1 && self.newest.upgrade().is_some_and(is_held) {
+            branch.memory()
+        } else {
+            0
         }
     }
 }
@@ -80,13 +110,7 @@ impl Tree {
 
     /// The page that would hold `key`.
     pub(in crate::kv) fn page(&self, key: &[u8]) -> Option<&Page> {
-        let mut branch = &self.root;
-        loop {
-            match branch.child(key)? {
-                Child::Branch(below) => branch = below,
-                Child::Page(page) => return Some(page),
-            }
-        }
+        self.root.page(key)
     }
 
     /// Brings the branches and pages of the first [`PREFETCH_KEYS`] keys into the cache, level by level.
@@ -110,7 +134,6 @@ impl Tree {
 
     /// Stores a pair and returns the old value's length, if any.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
-        self.begin_write(pair.key);
         let replaced = writable(&mut self.root, &mut self.retained).put(pair, &mut self.retained);
         if self.root.children.len() > WIDTH {
             let (separator, right) = Arc::make_mut(&mut self.root).split();
@@ -122,16 +145,8 @@ impl Tree {
 
     /// Removes `key` if it exists.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
-        self.begin_write(key);
         writable(&mut self.root, &mut self.retained).remove(key, &mut self.retained);
         self.lower();
-    }
-
-    /// A page with a version above a read snapshot's index was written after that snapshot, which so does not hold it.
-    fn begin_write(&mut self, key: &[u8]) {
-        let is_older =
-            |index| self.page(key).is_none_or(|page| page.pairs().all(|pair| pair.version <= index));
-        self.retained.is_page_held = self.retained.newest.is_some_and(is_older);
     }
 
     /// Drops the levels at the top that have a single child.
@@ -210,7 +225,7 @@ impl Tree {
 
 /// The branch, copied first if a clone of the tree holds it too.
 fn writable<'a>(branch: &'a mut Arc<Branch>, retained: &mut Retained) -> &'a mut Branch {
-    retained.replacing(|| if Arc::strong_count(branch) > 1 { branch.memory() } else { 0 });
+    retained.bytes += retained.held_of_branch(branch);
     Arc::make_mut(branch)
 }
 
@@ -239,6 +254,18 @@ impl Branch {
         self.children.get(self.separators.place(key))
     }
 
+    /// The page below this branch that would hold `key`.
+    #[inline]
+    fn page(&self, key: &[u8]) -> Option<&Page> {
+        let mut branch = self;
+        loop {
+            match branch.child(key)? {
+                Child::Branch(below) => branch = below,
+                Child::Page(page) => return Some(page),
+            }
+        }
+    }
+
     /// Its approximate size in bytes, without its children's.
     fn memory(&self) -> u64 {
         (size_of::<Self>() + size_of_val(&self.children[..]) + self.separators.memory()) as u64
@@ -258,8 +285,16 @@ impl Branch {
                 replaced
             }
             Some(Child::Page(page)) => {
-                retained.replacing(|| page.memory_if_shared());
+                let (held, old) = (retained.held_of_page(page), page.records().as_ptr());
                 let (replaced, more) = page.put(pair);
+                // A pair that goes before or after a full page leaves that page as it is.
+                if held > 0
+                    && iter::once(&*page)
+                        .chain(more.iter().flatten())
+                        .all(|new| new.records().as_ptr() != old)
+                {
+                    retained.bytes += held;
+                }
                 for (at, right) in (at..).zip(more.into_iter().flatten()) {
                     if let Child::Page(left) = &self.children[at] {
                         let separator = separators::between(left.last_key(), right.first_key());
@@ -284,7 +319,7 @@ impl Branch {
         match self.children.get_mut(at) {
             Some(Child::Branch(below)) => writable(below, retained).remove(key, retained),
             Some(Child::Page(page)) => {
-                retained.replacing(|| page.memory_if_shared());
+                retained.bytes += retained.held_of_page(page);
                 page.remove(key);
             }
             None => return,
@@ -317,7 +352,8 @@ impl Branch {
             _ => return,
         };
         // The neighbour may be held, whatever the page of this write is.
-        retained.bytes += self.children[left..=left + 1].iter().map(Child::memory_if_shared).sum::<u64>();
+        retained.bytes +=
+            self.children[left..=left + 1].iter().map(|child| retained.held_bytes(child)).sum::<u64>();
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
             (Child::Page(one), Child::Page(next)) => Child::Page(one.join(next)),
             (Child::Branch(one), Child::Branch(next)) => {
@@ -374,14 +410,6 @@ impl Child {
         match self {
             Self::Branch(branch) => Arc::strong_count(branch),
             Self::Page(page) => page.holders(),
-        }
-    }
-
-    fn memory_if_shared(&self) -> u64 {
-        match self {
-            Self::Branch(branch) if self.holders() > 1 => branch.memory(),
-            Self::Branch(_) => 0,
-            Self::Page(page) => page.memory_if_shared(),
         }
     }
 

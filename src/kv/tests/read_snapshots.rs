@@ -88,3 +88,21 @@ fn other_holders_of_newer_pages_cost_a_read_snapshot_nothing() {
     });
     assert!(counted[0] > 0 && counted[2] == counted[0], "{counted:?}");
 }
+
+/// The pair goes before the page, after it, or into it. A clone of the tree shares every branch and page at each write.
+#[test]
+fn a_key_that_comes_and_goes_is_counted_once() {
+    for (neighbour_bytes, key) in [(100_000, b"m/a"), (100_000, b"m/z"), (10, b"m/z")] {
+        let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
+        map.pairs.put(b"m/m", &vec![7; neighbour_bytes], 0);
+        open(held, &mut map, 1);
+        let counted = [1, 2, 3].map(|version| {
+            let _before_the_put = map.pairs.tree.clone();
+            map.pairs.put(key, b"1", version);
+            let _before_the_delete = map.pairs.tree.clone();
+            map.pairs.delete(key);
+            held.bytes(&map)
+        });
+        assert!(counted[0] < 20_000 && counted[2] == counted[0], "{neighbour_bytes}: {counted:?}");
+    }
+}

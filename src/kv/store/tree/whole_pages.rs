@@ -12,7 +12,6 @@ impl Tree {
     /// nothing, unless all belong right after the last pair of one page that has no room for them.
     pub(in crate::kv) fn put_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
         let [first, .., last] = pairs else { return false };
-        self.begin_write(first.key);
         let is_stored =
             writable(&mut self.root, &mut self.retained).put_page(pairs, (*first, *last), &mut self.retained);
         if self.root.children.len() > WIDTH {
