@@ -11,16 +11,22 @@
 
 mod backups;
 mod child;
+mod closing;
 mod crashes;
 mod deadlines;
 mod directory;
 mod dropped;
+mod drops;
 mod durations;
+mod forks;
 mod growing;
+mod handles;
+mod leases;
 mod loading;
 mod lock;
 mod options;
 mod read_only;
+mod read_snapshots;
 mod reads;
 mod runs;
 mod threads;

@@ -1,0 +1,135 @@
+//! A forked child gets errors from what it inherited, harms nothing of its parent's, and can have maps of its own.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use fork::Fork;
+use raftmap::blocking::Map;
+use raftmap::cluster::StopReason;
+use raftmap::{Error, Keys, Node};
+use rustix::process::{Pid, Signal, kill_process};
+use support::DEADLINE;
+
+use crate::child::isolated;
+use crate::handles::{HOUR, Handles, KINDS, Kind};
+
+/// A forked process that has done its work. It lives until this is dropped.
+struct Child(i32);
+
+impl Drop for Child {
+    fn drop(&mut self) {
+        kill_process(Pid::from_raw(self.0).unwrap(), Signal::KILL).unwrap();
+        fork::waitpid(self.0).unwrap();
+    }
+}
+
+/// Gives a forked child's copy of `inherited` to `work`, and returns the parent's once that has succeeded.
+fn in_a_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, Child) {
+    let (mut ours, mut theirs) = UnixStream::pair().unwrap();
+    let Fork::Parent(pid) = fork::fork().unwrap() else {
+        drop(ours);
+        let succeeded = catch_unwind(AssertUnwindSafe(|| work(inherited))).is_ok();
+        theirs.write_all(&[succeeded.into()]).unwrap();
+        let _parent_is_gone = theirs.read(&mut [0]);
+        std::process::abort()
+    };
+    let (child, mut verdict) = (Child(pid), [0]);
+    drop(theirs);
+    ours.set_read_timeout(Some(DEADLINE)).unwrap();
+    ours.read_exact(&mut verdict).expect("the child neither hangs nor dies");
+    assert_eq!(verdict, [1], "the child has panicked");
+    std::mem::forget(ours);
+    (inherited, child)
+}
+
+#[test]
+fn every_call_of_a_child_fails_and_the_parent_goes_on() {
+    isolated(|dir| {
+        for kind in KINDS {
+            let (map, server) = kind.map(dir);
+            let handles = Handles::of(&map);
+            let (inherited, _) = in_a_child((map, server, handles), |(map, _server, handles)| {
+                let node = handles.node.clone();
+                assert!(node.is_none_or(|node| matches!(node.stop_reason(), Some(StopReason::Forked))));
+                handles.all_fail(|error| matches!(error, Error::Forked));
+                assert!(map.close().unwrap_err().to_string().contains("fork"));
+            });
+            let ((map, _server, mut handles), _) = in_a_child(inherited, drop);
+
+            assert_eq!(map.holder("job").unwrap().unwrap().version, handles.lock.token());
+            assert!(handles.snapshot.get("web").unwrap().is_some() && map.get("web").unwrap().is_some());
+            handles.mirror.reached(map.put("key", "value").unwrap()).unwrap();
+            handles.watch.next().unwrap().unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_child_takes_no_lock_that_a_thread_of_the_parent_held() {
+    isolated(|dir| {
+        let (map, is_done) = (Map::open(dir).unwrap(), AtomicBool::new(false));
+        let (lock, mirror) =
+            (map.lease(HOUR).unwrap().lock("job").unwrap(), map.mirror(Keys::all()).unwrap());
+        let take_locks = || (map.seen(), map.cluster_id(), lock.is_held(), mirror.view());
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    take_locks();
+                }
+            });
+            let fork_often = || {
+                for _ in 0..30 {
+                    in_a_child((), |()| {
+                        take_locks();
+                        assert!(matches!(map.put("key", "value"), Err(Error::Forked)));
+                    });
+                }
+            };
+            let forked = catch_unwind(AssertUnwindSafe(fork_often));
+            is_done.store(true, Ordering::Relaxed);
+            forked.unwrap();
+        });
+    });
+}
+
+#[test]
+fn a_child_has_maps_of_its_own() {
+    isolated(|dir| {
+        let of_the_parent = Kind::Connect.map(dir);
+        of_the_parent.0.put("key", "value").unwrap();
+        in_a_child((), |()| {
+            for kind in KINDS {
+                let (map, _server) = kind.map(&dir.join("child"));
+                drop(Handles::of(&map));
+                map.close().unwrap();
+            }
+        });
+    });
+}
+
+#[test]
+fn a_child_leaves_an_async_node_running() {
+    isolated(|dir| {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let node = runtime.block_on(Node::open(dir)).unwrap();
+        let lock = runtime.block_on(async { node.lease(HOUR).await?.lock("job").await }).unwrap();
+        let (inherited, _) = in_a_child((node, lock), |(node, _lock)| {
+            let own = tokio::runtime::Runtime::new().unwrap();
+            assert!(matches!(own.block_on(node.get("key")), Err(Error::Forked)));
+            assert!(own.block_on(node.shutdown()).is_err());
+        });
+        let ((node, lock), _) = in_a_child(inherited, |(node, _lock)| node.crash());
+        assert_eq!(runtime.block_on(node.holder("job")).unwrap().unwrap().version, lock.token());
+    });
+}
+
+#[test]
+fn a_close_unlocks_the_directory_although_a_child_has_inherited_its_lock() {
+    isolated(|dir| {
+        let (map, _child) = in_a_child(Map::open(dir).unwrap(), drop);
+        map.close().unwrap();
+        Map::open(dir).unwrap();
+    });
+}

@@ -1,0 +1,143 @@
+//! Short timeouts, cancelled calls, and claims whose keys are written.
+
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use raftmap::{Error, Keys, Node, Transaction};
+use support::{eventually, pause};
+
+use crate::handles::HOUR;
+
+#[test]
+fn a_timeout_of_zero_finds_a_free_lock_and_a_new_holder() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    let (lease, mut election) = (map.lease(HOUR).unwrap(), map.observe("job").unwrap());
+    for _ in 0..20 {
+        let lock = lease.lock_timeout("job", Duration::ZERO).unwrap().expect("it is free");
+        assert!(election.changed_timeout(Duration::ZERO).unwrap());
+        assert_eq!(election.holder().unwrap().version, lock.token());
+        assert!(lease.lock_timeout("job", Duration::ZERO).unwrap().is_none());
+        assert!(!election.changed_timeout(Duration::ZERO).unwrap());
+    }
+}
+
+/// Drops `call` once it has been polled `polls` times, or has ended. Returns whether it has ended.
+async fn cancel_after(polls: usize, mut call: Pin<Box<dyn Future<Output = ()> + '_>>) -> bool {
+    let mut left = polls;
+    std::future::poll_fn(|context| {
+        let has_ended = call.as_mut().poll(context).is_ready();
+        left -= 1;
+        if has_ended || left == 0 { Poll::Ready(has_ended) } else { Poll::Pending }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_call_that_is_cancelled_at_any_point_leaves_no_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Node::open(dir.path()).await.unwrap();
+    let lease = map.lease(HOUR).await.unwrap();
+    let call = |name: &str| -> Pin<Box<dyn Future<Output = ()> + '_>> {
+        match name {
+            "lock" => Box::pin(async { lease.lock("job").await.unwrap().release().await.unwrap() }),
+            "try_lock" => Box::pin(async { drop(lease.try_lock("job").await.unwrap()) }),
+            "permit" => Box::pin(async { drop(lease.permit("job", 2).await.unwrap()) }),
+            "campaign" => Box::pin(async { drop(lease.campaign("job", "here").await.unwrap()) }),
+            "claim" => Box::pin(async {
+                let mut claim = lease.claim("shard", "a").await.unwrap().unwrap();
+                claim.set_value("b").await.unwrap();
+                // Without a session the removal cannot be sent at once.
+                map.close_session().await.unwrap();
+                claim.release().await.unwrap();
+            }),
+            "release_all" => Box::pin(async {
+                let _held = (lease.lock("a").await.unwrap(), lease.lock("b").await.unwrap());
+                lease.release_all().await.unwrap();
+            }),
+            _ => Box::pin(async { map.register("web", "here", HOUR).await.unwrap().end().await.unwrap() }),
+        }
+    };
+    for name in ["lock", "try_lock", "permit", "campaign", "claim", "release_all", "register"] {
+        for polls in 1.. {
+            let has_ended = cancel_after(polls, call(name)).await;
+            pause(Duration::from_millis(20)).await;
+            map.delete("a write behind those of the call").await.unwrap();
+            eventually(&format!("no key of {name} after {polls} polls"), async || {
+                map.len().await.unwrap() == 0
+            })
+            .await;
+            if has_ended {
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_lease_leaves_no_task() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Node::open(dir.path()).await.unwrap();
+    let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+    let before = tasks();
+    for _ in 0..10 {
+        drop(map.lease(HOUR).await.unwrap().lock("job").await.unwrap());
+    }
+    eventually("the renewals to end", async || tasks() <= before).await;
+}
+
+#[test]
+fn a_release_says_so_if_a_write_has_left_the_claimed_key_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    let lease = map.lease(HOUR).unwrap();
+    let new = Transaction::new;
+    for write in [
+        new().replace("shard", "2"),
+        new().append("shard", "2"),
+        new().add("shard", 1),
+        new().put_for("shard", "2", HOUR),
+    ] {
+        for is_noticed in [false, true] {
+            let claim = lease.claim("shard", "1").unwrap().unwrap();
+            let version = map.apply(write.clone()).unwrap();
+            if is_noticed {
+                claim.lost();
+            }
+            let released = claim.release();
+            assert!(
+                matches!(released, Err(Error::ClaimLost { current, .. }) if current == version),
+                "{released:?}"
+            );
+            assert!(map.delete("shard").unwrap());
+        }
+    }
+
+    let held = (lease.claim("a", "1").unwrap().unwrap(), lease.claim("b", "1").unwrap().unwrap());
+    map.append("a", "2").unwrap();
+    assert!(matches!(lease.release_all(), Err(Error::ClaimLost { .. })));
+    let _successor = lease.claim("b", "2").unwrap().expect("it was released nevertheless");
+    held.1.release().unwrap();
+    assert_eq!(map.get("b").unwrap().unwrap().value, "2");
+}
+
+#[test]
+fn a_claim_survives_a_change_of_its_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap().within("app/");
+    let lease = map.lease(HOUR).unwrap();
+    let mut claim = lease.claim("shard", "loading").unwrap().unwrap();
+    claim.set_value("serving").unwrap();
+    let found = map.get("shard").unwrap().unwrap();
+    assert_eq!((&found.value[..], found.version, claim.is_held()), (&b"serving"[..], claim.token(), true));
+    map.apply(Transaction::new().when(claim.held())).unwrap();
+    claim.release().unwrap();
+    assert_eq!(map.count(Keys::all()).unwrap(), 0);
+
+    let mut claim = lease.claim("shard", "loading").unwrap().unwrap();
+    let version = map.put("shard", "taken").unwrap();
+    assert!(matches!(claim.set_value("serving"), Err(Error::Unmet { current, .. }) if current == version));
+    assert!(matches!(lease.lock("job").unwrap().set_value("here"), Err(Error::Protocol(_))));
+}
