@@ -196,6 +196,7 @@ impl Inner {
         let Some((node, _executor)) = running else { return Ok(()) };
         let stopped = match (stop, node) {
             (Stop::Gracefully, node) => {
+                node.iter().for_each(|node| node.announce_stop());
                 self.clerk
                     .wind_down(if self.clerk.is_private() { DEFAULT_DEADLINE } else { WIND_DOWN })
                     .await;

@@ -372,7 +372,7 @@ impl Node {
         if self.is_forked() {
             return Err(StopReason::Forked.into());
         }
-        self.shared.leaves.store(true, Ordering::Release);
+        self.announce_stop();
         if self.is_offline {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
             let _expires_otherwise = self.clerk.close_session().await;
@@ -408,6 +408,11 @@ impl Node {
         while !self.monitor.has_stopped() {
             std::thread::sleep(Duration::from_millis(1));
         }
+    }
+
+    /// From now on another open in this process waits for the directory.
+    pub(crate) fn announce_stop(&self) {
+        self.shared.leaves.store(true, Ordering::Release);
     }
 
     pub(crate) fn stop_at_once(&self) {
