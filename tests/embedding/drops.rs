@@ -82,6 +82,7 @@ fn every_call_works_at_the_end_of_a_thread() {
                 assert_eq!(map.delete_all(Keys::prefix("a")).unwrap(), map.count(Keys::prefix("b")).unwrap());
                 assert_eq!(map.members().unwrap().voters(), 1);
                 map.quota().unwrap();
+                map.load([("c", "3")]).unwrap();
                 handles.watch.next_timeout(DEADLINE).unwrap().unwrap();
                 handles.election.next().unwrap().unwrap();
                 assert!(handles.lease.lock_timeout("job", Duration::ZERO).unwrap().is_none());

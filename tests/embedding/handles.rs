@@ -92,6 +92,7 @@ impl Handles {
                 .map(drop)
                 .map_err(|mut error| error.results.remove(0).unwrap_err()),
         );
+        assert!(map.load([("key", "value")]).is_err());
         check("get", map.get("web").map(drop));
         check("get_stale", map.get_stale("web").map(drop));
         check("add", map.add("count", 1).map(drop));
