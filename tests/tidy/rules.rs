@@ -358,6 +358,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/redis/connection_limit.rs",
             "src/cli/terminal/stderr.rs",
             "benches/others/private-load",
+            "tests/embedding/forks.rs",
         ],
     ),
     (&["sysctl"], &["src/node/start/memory.rs"]),
