@@ -41,6 +41,26 @@ impl Map {
     pub fn node(&self) -> Option<Node> {
         Some(self.runtime.observer().wrap(self.runtime.monitor()?))
     }
+
+    /// Gives disk space back now: writes a snapshot of the map, and returns once the older files are deleted. Other calls continue
+    /// meanwhile. [`Node::compact`](crate::Node::compact) says when this happens by itself.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// let map = raftmap::blocking::Map::open(dir.path())?;
+    /// map.put("draft", vec![0; 500_000])?;
+    /// map.delete("draft")?;
+    /// map.compact()?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Node::compact`](crate::Node::compact). [`Error::Protocol`](crate::Error::Protocol): the map is from
+    /// [`connect`](Self::connect), and has no directory.
+    #[doc(alias("vacuum", "shrink", "defragment"))]
+    pub fn compact(&self) -> Result<()> {
+        self.runtime.wait_timed(self.runtime.node()?.compact())
+    }
 }
 
 impl Node {

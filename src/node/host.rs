@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
-use raftmap_storage::{Counters, SealedSegment};
+use raftmap_storage::{Counters, Reclaim, Reclaimed, SealedSegment};
 
 use super::log::evicted::ReadJob;
 use super::membership::files::{NotStored, StateFile};
@@ -62,6 +62,22 @@ pub enum Input {
     },
     /// The log writer made everything up to this batch durable.
     Durable(Durable),
+    /// The node's own handle asks for a compaction. The response is the node's status afterwards.
+    Compact {
+        /// The request.
+        asker: Asker,
+        /// When it is wanted.
+        condition: Compact,
+    },
+    /// The log writer has ended the step of [`Host::reclaim`].
+    Reclaimed {
+        /// How it ended.
+        outcome: Reclaimed,
+        /// As [`Input::NoSpace`].
+        no_space: bool,
+        /// The state of the log's files.
+        disk: Box<Durable>,
+    },
     /// Evicted log entries were read back from disk.
     EvictedRead(Result<Vec<Entry>, ReadError>),
     /// Our own snapshot is published, or could not be written.
@@ -86,6 +102,15 @@ pub enum Input {
     Leave,
     /// The node stops: every pending request gets a response.
     Stop,
+}
+
+/// The condition of a requested compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compact {
+    /// None.
+    Always,
+    /// The directory is several times as large as the map needs. Otherwise only unused files are deleted.
+    IfWasteful,
 }
 
 /// What the log writer reports after a sync.
@@ -205,6 +230,12 @@ pub trait Host {
     /// Like [`submit`](Self::submit), but may block for the sync on a fast disk, which saves two thread switches.
     fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
         self.submit(number, batch);
+    }
+    /// Gives the log writer a step of a compaction; answered by [`Input::Reclaimed`].
+    fn reclaim(&mut self, _step: Reclaim) {}
+    /// The free bytes on the disk, if they can be found out.
+    fn free_bytes(&self) -> Option<u64> {
+        None
     }
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);

@@ -9,6 +9,7 @@
 //! bounded and says what happens at its bound.
 
 mod authority;
+mod compact;
 mod error;
 pub mod host;
 pub mod io;
@@ -376,11 +377,12 @@ impl Node {
         if self.is_offline {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
             let _expires_otherwise = self.clerk.close_session().await;
+            self.compact_if_wasteful().await;
         }
         let peers = lock(&self.peers).take();
         let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
         let fault = self.stopped().await;
-        if let Some(peers) = peers {
+        if let Some(peers) = peers.filter(|_| !self.is_offline) {
             // Closing a connection drops its send queue, so give the last responses time to leave.
             tokio::time::sleep(GOODBYE).await;
             peers.shutdown().await;

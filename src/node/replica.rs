@@ -3,6 +3,7 @@
 //! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
 mod apply;
+mod compaction;
 mod earlier_runs;
 mod expiry;
 mod full_disk;
@@ -15,6 +16,7 @@ mod no_lead;
 mod parked;
 mod payloads;
 pub mod pending;
+mod places;
 mod private_time;
 mod quota;
 mod reads;
@@ -36,6 +38,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
+use self::compaction::Compaction;
 use self::earlier_runs::Cleanup;
 use self::expiry::Expiry;
 pub use self::idle::SLEEP_TICKS_MAX;
@@ -56,7 +59,7 @@ use self::spans::OpenSpan;
 use self::stages::Stages;
 use self::status::Counts;
 use self::watches::Watches;
-pub use super::host::{Arrived, Asker, ClientId, Durable, Host, Input, Job, Timed};
+pub use super::host::{Arrived, Asker, ClientId, Compact, Durable, Host, Input, Job, Timed};
 use super::log::evicted::{Evicted, Unreadable};
 use super::log::sync_times::SyncTimes;
 use super::membership::{Membership, PeerEvent};
@@ -76,6 +79,10 @@ pub struct ReplicaConfig {
     /// Bytes of frames on disk, of any kind, at which a snapshot is due: elections and truncations write
     /// frames too, and a log may grow by them alone.
     pub log_bytes_max: u64,
+    /// Bytes by which the map must shrink, and by half, before that alone starts a compaction.
+    pub shrunk_bytes: u64,
+    /// The size of the smallest segment, if the log's segments grow.
+    pub first_segment_bytes: Option<u64>,
     /// Where members are reached, for hints to clients.
     pub addresses: BTreeMap<NodeId, SocketAddr>,
     /// Maximum of pending writes, and of pending reads. Overflow gets [`Refusal::Busy`].
@@ -114,6 +121,7 @@ pub struct Replica {
     member_requests: MemberRequests,
     accounting: Accounting,
     snapshot: SnapshotState,
+    compaction: Compaction,
     /// Snapshots that arrived since the last `advance`, or while there is no leader. The core installs at most one.
     arrived: Vec<Arrived>,
     disk: DiskStats,
@@ -202,6 +210,7 @@ impl Replica {
             private_time: None,
             cleanup: None,
             snapshot: SnapshotState::new(latest),
+            compaction: Compaction::default(),
             arrived: Vec::new(),
             disk: DiskStats { free_bytes: u64::MAX, ..DiskStats::default() },
             stages: Stages::default(),
@@ -216,6 +225,7 @@ impl Replica {
             regressions: (0, None),
         };
         replica.let_log_follow_map();
+        replica.note_map_size();
         replica
     }
 
@@ -233,13 +243,23 @@ impl Replica {
             Input::Client { client, owner, request } => self.ask(now, client, owner, request, host),
             Input::Durable(durable) => {
                 host.timed(Timed::Sync, durable.took);
+                if durable.through.is_none() && self.raft.no_space() {
+                    self.give_up_compaction(Refusal::NoSpace, host);
+                }
                 self.on_durable(now, durable);
+            }
+            Input::Compact { asker, condition } => self.ask_to_compact(asker, condition, host),
+            Input::Reclaimed { outcome, no_space, disk } => {
+                if no_space != self.raft.no_space() {
+                    self.step(now, Input::NoSpace(no_space), host);
+                }
+                self.reclaimed(outcome, &disk, host);
             }
             Input::EvictedRead(entries) => self.evicted_read(entries, host),
             Input::SnapshotWritten(result) => {
                 let is_written = result.is_ok();
                 self.counts.snapshots_written += u64::from(is_written);
-                self.snapshot_written(result);
+                self.snapshot_written(result, host);
                 self.serve_who_awaits(is_written, host);
             }
             Input::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived, host),
@@ -258,6 +278,7 @@ impl Replica {
             Input::Stop => {
                 self.withdraw(host);
                 self.membership.stop(&self.raft, host);
+                self.compaction.stop(host);
                 for Asker { client, id } in self.rounds.take().iter().flat_map(Queued::askers) {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
                 }
@@ -303,7 +324,10 @@ impl Replica {
         self.discard_late(host);
         self.maybe_snapshot(host);
         self.answer_reads(now, host);
-        let has_more = has_cleaned || self.waiting.has_readable() || self.watches.has_woken();
+        let has_more = has_cleaned
+            || self.waiting.has_readable()
+            || self.watches.has_woken()
+            || self.has_compaction_to_record();
         Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
     }
 
@@ -402,10 +426,7 @@ impl Replica {
     fn on_durable(&mut self, now: Duration, durable: Durable) {
         self.disk.syncs.record(durable.took);
         durable.through.into_iter().for_each(|through| self.stages.durable(through, now));
-        self.disk.counters = durable.counters;
-        self.disk.disk_bytes = durable.disk_bytes;
-        self.disk.log_bytes = durable.log_bytes;
-        self.disk.free_bytes = durable.free_bytes;
+        self.note_disk(&durable);
         match durable.through {
             Some(through) => self.raft.on_durable(through),
             None => self.raft.disk_answered(),
@@ -417,6 +438,13 @@ impl Replica {
             self.evicted.add(segment);
         }
         self.evicted.forget_through(self.raft.forget_evicted());
+    }
+
+    fn note_disk(&mut self, durable: &Durable) {
+        self.disk.counters = durable.counters;
+        self.disk.disk_bytes = durable.disk_bytes;
+        self.disk.log_bytes = durable.log_bytes;
+        self.disk.free_bytes = durable.free_bytes;
     }
 
     fn evicted_read(&mut self, entries: Result<Vec<Entry>, ReadError>, host: &mut impl Host) {

@@ -325,6 +325,8 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {
 
 fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> ReplicaConfig {
     ReplicaConfig {
+        shrunk_bytes: u64::MAX,
+        first_segment_bytes: None,
         history_bytes: 4_096,
         read_snapshots: crate::kv::ReadSnapshotLimits::default(),
         max_raft_state,

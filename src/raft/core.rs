@@ -280,6 +280,10 @@ impl Core {
         });
     }
 
+    pub(super) fn has_place(&self, payload_len: usize) -> bool {
+        self.places.is_none_or(|places| places >= frame_len(payload_len as u64))
+    }
+
     /// Reserves disk space for an entry, if there is any: an entry that waited for space would block the votes queued after it.
     /// A single entry may wait for a file that is expected: if the file never comes, that entry shows the disk to be stuck.
     pub(super) fn claim_place(&mut self, payload_len: usize) -> bool {

@@ -159,6 +159,11 @@ impl Raft {
         leader.peers().values().any(|peer| peer.awaits_snapshot(now, patience))
     }
 
+    /// Whether an entry with this payload is within the [`places`](Self::places) that are left.
+    pub fn has_place(&self, payload_len: usize) -> bool {
+        self.core.has_place(payload_len)
+    }
+
     /// Bytes on disk of the entries above the last durable snapshot, and of one hard state.
     pub fn raft_state_bytes(&self) -> u64 {
         self.core.raft_state_bytes()

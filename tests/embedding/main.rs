@@ -31,3 +31,4 @@ mod reads;
 mod runs;
 mod threads;
 mod unknown;
+mod space;

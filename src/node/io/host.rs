@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftmap_net::Peers;
+use raftmap_storage::Reclaim;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
 use tokio::sync::{mpsc, watch};
@@ -129,6 +130,14 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
         self.writer.submit_at_once(number, batch);
+    }
+
+    fn reclaim(&mut self, step: Reclaim) {
+        self.writer.reclaim(step);
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.files.free_bytes()
     }
 
     fn reply(&mut self, client: ClientId, response: Response) {

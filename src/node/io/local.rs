@@ -7,15 +7,16 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot};
 
 use super::clients::ReplyTo;
+use super::inbox::Lane;
 use super::serve;
 use crate::clerk::LinkEvents;
 use crate::clerk::connection::link::{Handed, Listener, LocalServer};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerInfo;
 use crate::kv::Owner;
-use crate::node::replica::ClientId;
+use crate::node::replica::{Asker, ClientId, Input};
 use crate::node::shared::{Shared, lock};
-use crate::wire::client::{Answer, Ask, Request, Response};
+use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
 
 #[derive(Clone, Debug)]
 pub(in crate::node) struct LocalClients {
@@ -50,11 +51,23 @@ impl LocalClients {
 
     /// Sends a request to this node.
     pub(in crate::node) async fn ask(&self, body: Ask) -> Result<Answer> {
+        self.call(|Asker { client, id }| {
+            serve::submit(&self.shared.inbox, client, self.owner, Request { id, body }, 0)
+        })
+        .await
+    }
+
+    /// Gives the replica an input that no client can send, and waits for its response.
+    pub(in crate::node) async fn tell(&self, input: impl FnOnce(Asker) -> Input) -> Result<Answer> {
+        self.call(|asker| self.shared.inbox.push(Lane::Own, input(asker)).map_err(|_| Refusal::Stopping))
+            .await
+    }
+
+    async fn call(&self, submit: impl FnOnce(Asker) -> Result<(), Refusal>) -> Result<Answer> {
         let id = self.own.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         lock(&self.own.waiting).insert(id, sender);
-        let request = Request { id, body };
-        if let Err(refusal) = serve::submit(&self.shared.inbox, self.own_client, self.owner, request, 0) {
+        if let Err(refusal) = submit(Asker { client: self.own_client, id }) {
             self.own.reply(Response { id, body: Err(refusal) });
         }
         let response = receiver.await.map_err(|_| Error::Stopped)?;

@@ -125,6 +125,11 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
+    /// The free bytes on the directory's disk, if it tells them.
+    pub fn free_bytes(&self) -> Option<u64> {
+        self.fs.available_space(&self.dir).ok()
+    }
+
     /// Deletes the files in `damaged/`.
     pub fn delete_quarantine(&self) {
         if let Err(error) = raftmap_storage::clear_aside(&self.fs, &self.dir) {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
-use raftmap_storage::{Chore, StoreError, Wal};
+use raftmap_storage::{Chore, Reclaim, StoreError, Wal};
 
 use super::writer::{LogWriter, Order, Step, Turn};
 use crate::node::io::inbox::Lane;
@@ -38,6 +38,11 @@ impl<F: Fs> WriterHandle<F> {
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
         self.submitted = Some(number);
         let _stopped = self.orders.send(Call::Order(Order::Write(number, batch)));
+    }
+
+    /// Queues a step of giving disk space back.
+    pub fn reclaim(&self, step: Reclaim) {
+        let _stopped = self.orders.send(Call::Order(Order::Reclaim(step)));
     }
 
     /// Writes and syncs a batch on this thread if the log is idle and its disk is fast; otherwise queues it.

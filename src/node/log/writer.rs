@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
-use raftmap_storage::{Chore, ChoreDone, StoreError, Synced, Wal};
+use raftmap_storage::{Chore, ChoreDone, Reclaim, StoreError, Synced, Wal};
 
 use crate::node::host::{Durable, Input};
 use crate::raft::BatchNumber;
@@ -37,6 +37,8 @@ pub enum Order<F: Fs> {
     Write(BatchNumber, Batch),
     /// The result of the chore that was handed out.
     ChoreDone(Result<ChoreDone<F>, StoreError>),
+    /// A step of giving disk space back, answered by [`Input::Reclaimed`].
+    Reclaim(Reclaim),
     /// No more orders follow: finish what is queued.
     Stop,
 }
@@ -113,6 +115,10 @@ impl<F: Fs> LogWriter<F> {
                 self.wal.push(number.0, batch)
             }
             Order::ChoreDone(done) => self.chore_done(done?, now),
+            Order::Reclaim(step) => {
+                self.wal.reclaim(step);
+                Ok(())
+            }
             Order::Stop => {
                 self.stopping = true;
                 Ok(())
@@ -152,8 +158,16 @@ impl<F: Fs> LogWriter<F> {
             self.wal.release_kept_segments();
         }
         let chore = if self.stopping { None } else { self.wal.next_chore() };
-        let tell = self.news_of_space().or_else(|| self.news_of_chore(now));
+        let tell =
+            self.news_of_reclaim().or_else(|| self.news_of_space()).or_else(|| self.news_of_chore(now));
         Turn { tell, chore, step: self.next(now) }
+    }
+
+    /// Whether the requested step has ended. The report includes the news of space, since a turn has only one.
+    fn news_of_reclaim(&mut self) -> Option<Input> {
+        let outcome = self.wal.reclaimed()?;
+        self.no_space = self.wal.no_space();
+        Some(Input::Reclaimed { outcome, no_space: self.no_space, disk: self.disk().into() })
     }
 
     /// Whether the disk has filled up, or has room again.
@@ -206,13 +220,21 @@ impl<F: Fs> LogWriter<F> {
             through: synced.through.map(BatchNumber),
             sealed: synced.sealed,
             took,
+            ..self.disk()
+        })
+    }
+
+    /// The state of the log's files.
+    fn disk(&self) -> Durable {
+        Durable {
             disk_bytes: self.wal.disk_bytes(),
             log_bytes: self.wal.log_bytes(),
             places: self.wal.places(),
             expects_spare: self.wal.expects_spare(),
             free_bytes: self.wal.free_bytes(),
             counters: self.wal.counters(),
-        })
+            ..Durable::default()
+        }
     }
 
     /// Makes the last witness durable. Blocks for as long as the disk takes.

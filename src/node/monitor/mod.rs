@@ -115,9 +115,16 @@ impl Monitor {
 
     pub(super) async fn ask(&self, body: Ask) -> Result<Answer> {
         self.clerk.check_usable()?;
+        self.unless_stopped(self.ask_in_turn(body)).await
+    }
+
+    pub(super) async fn unless_stopped(
+        &self,
+        answer: impl Future<Output = Result<Answer>>,
+    ) -> Result<Answer> {
         let mut ended = self.ended.clone();
         tokio::select! {
-            answer = self.ask_in_turn(body) => answer,
+            answer = answer => answer,
             // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
             _ = ended.wait_for(|ended| *ended) => Err(Error::Stopped),
         }

@@ -10,6 +10,7 @@ use crate::kv::Image;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::{Body, Incarnation, Message, RoleKind, SoftState};
+use crate::wire::client::Refusal;
 
 #[derive(Debug, Default)]
 pub(super) struct SnapshotState {
@@ -53,6 +54,16 @@ impl SnapshotState {
         self.no_space
     }
 
+    /// The length of the latest snapshot.
+    pub(super) fn bytes(&self) -> u64 {
+        self.latest.map_or(0, |latest| latest.length)
+    }
+
+    /// The last index that the latest snapshot covers.
+    fn index(&self) -> Index {
+        self.latest.map_or(Index(0), |latest| latest.position.index)
+    }
+
     /// Marks the latest snapshot as unsendable. A transfer of an earlier one may fail late, and says nothing about the latest.
     pub(super) fn spoil(&mut self, snapshot: SnapshotId) {
         if self.latest == Some(snapshot) {
@@ -79,8 +90,9 @@ fn due_at(bound: u64, sends_one: bool) -> u64 {
 impl Replica {
     /// The log's bound, which may have grown with the latest snapshot.
     pub(super) fn log_bound(&self) -> Option<u64> {
-        let snapshot_bytes = self.snapshot.latest.map_or(0, |latest| latest.length);
-        self.config.max_raft_state.map(|configured| self.config.log_growth.bound(configured, snapshot_bytes))
+        self.config
+            .max_raft_state
+            .map(|configured| self.config.log_growth.bound(configured, self.snapshot.bytes()))
     }
 
     /// Updates the log's bound after the latest snapshot has changed.
@@ -99,7 +111,8 @@ impl Replica {
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
     pub(super) fn maybe_snapshot(&mut self, host: &mut impl Host) {
-        if self.snapshot.taken.is_none() && self.snapshot_due() {
+        self.tend_compaction(host);
+        if self.snapshot.taken.is_none() && (self.snapshot_due() || self.compaction_needs_snapshot()) {
             self.snapshot.taken = Some(self.image());
         }
         let durable = self.raft.durable();
@@ -159,14 +172,34 @@ impl Replica {
         if !self.snapshot.may_begin() || !near {
             return false;
         }
-        let latest = self.snapshot.latest.map_or(Index(0), |snapshot| snapshot.position.index);
+        let latest = self.snapshot.index();
         // Until a written snapshot is recorded in the log, its entries are still here: another snapshot would compact no more.
         self.map.applied().index > latest && self.raft.snapshot_index() >= latest
     }
 
-    pub(super) fn snapshot_written(&mut self, result: Result<SnapshotId, SnapshotError>) {
+    fn compaction_needs_snapshot(&self) -> bool {
+        let is_missing = |through| self.snapshot.index() < through && through <= self.map.applied().index;
+        !self.snapshot.writing && self.compaction.awaits_snapshot().is_some_and(is_missing)
+    }
+
+    /// Compacts a log without a bound, which ignores snapshots otherwise, if the latest one covers `through`.
+    pub(super) fn record_unbounded_snapshot(&mut self, through: Index) {
+        let covers = |latest: &SnapshotId| (through..=self.raft.durable()).contains(&latest.position.index);
+        if let (None, Some(latest)) = (self.config.max_raft_state, self.snapshot.latest.filter(covers)) {
+            self.raft.snapshot_published(latest);
+        }
+    }
+
+    pub(super) fn snapshot_written(
+        &mut self,
+        result: Result<SnapshotId, SnapshotError>,
+        host: &mut impl Host,
+    ) {
         self.snapshot.writing = false;
-        self.snapshot.no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
+        let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
+        // The log can do without the snapshot of a compaction. If it needs one, the next attempt reports the disk as full.
+        let is_needed = self.snapshot.no_space || self.compaction.awaits_snapshot().is_none();
+        self.snapshot.no_space = no_space && is_needed;
         self.make_room();
         match result {
             Ok(snapshot) => {
@@ -179,8 +212,7 @@ impl Replica {
                     return;
                 }
                 // A leader's newer snapshot may have come in between.
-                let latest = self.snapshot.latest.map_or(Index(0), |latest| latest.position.index);
-                if snapshot.position.index <= latest {
+                if snapshot.position.index <= self.snapshot.index() {
                     sometimes!("a snapshot was overtaken by a newer one");
                     return;
                 }
@@ -194,6 +226,7 @@ impl Replica {
             Err(error) => {
                 tracing::warn!(error = chain(&error), "no snapshot could be written; trying again");
                 self.snapshot.pause = SNAPSHOT_PAUSE_TICKS;
+                self.give_up_compaction(if no_space { Refusal::NoSpace } else { Refusal::Busy }, host);
             }
         }
     }

@@ -39,6 +39,7 @@ impl Replica {
         }
         if !self.span.has_room(write.change) {
             let payload = self.payloads.encode_write(at, write);
+            self.find_place(payload.len(), host)?;
             return self.append_payload(payload);
         }
         self.span.writes.push(at, write);

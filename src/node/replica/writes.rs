@@ -119,7 +119,10 @@ impl Replica {
             }
             _ => {
                 self.propose_span(host);
-                self.append(now, request)?
+                let at = self.expiry.stamp(now);
+                let payload = self.encode(&Proposal { at, request })?;
+                self.find_place(payload.len(), host)?;
+                self.append_payload(payload)?
             }
         };
         self.accounting.reserve(position.index, growth);
@@ -174,8 +177,13 @@ impl Replica {
     }
 
     pub(super) fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
-        let payload = self.payloads.encode(&proposal, self.map.limits());
-        self.append_payload(payload.map_err(|error| Refusal::TooLarge { what: error.to_string() })?)
+        let payload = self.encode(&proposal)?;
+        self.append_payload(payload)
+    }
+
+    fn encode(&mut self, proposal: &Proposal) -> Result<Bytes, Refusal> {
+        let payload = self.payloads.encode(proposal, self.map.limits());
+        payload.map_err(|error| Refusal::TooLarge { what: error.to_string() })
     }
 
     pub(super) fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {

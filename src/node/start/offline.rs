@@ -96,6 +96,7 @@ impl Node {
         ready.map_err(|error| {
             StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))
         })?;
+        node.compact_if_wasteful().await;
         Ok(node)
     }
 }

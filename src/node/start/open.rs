@@ -38,6 +38,10 @@ use crate::wire::peer::ENTRIES_MAX;
 pub struct Sizes {
     /// The log's segments, spares and writes.
     pub log: Options,
+    /// The size of the first segment, if segments grow from that to their size in `log`.
+    pub first_segment_bytes: Option<u64>,
+    /// Bytes by which the map must shrink, and by half, before that alone starts a compaction.
+    pub shrunk_bytes: u64,
     /// Maximum payload bytes of the log's tail that stay in memory, in addition to unsealed entries.
     pub tail_bytes: usize,
     /// Payload bytes in one append.
@@ -63,8 +67,12 @@ pub struct Sizes {
 impl Sizes {
     /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most `payload_max`.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
+        let log = Options::new(max_raft_state, payload_max);
         Self {
-            log: Options::new(max_raft_state, payload_max),
+            log,
+            first_segment_bytes: None,
+            // A compaction costs up to two new segments.
+            shrunk_bytes: 2 * log.segment_bytes,
             // A follower that lags by more gets a snapshot. The tail is at most this multiple of the log's bound.
             tail_bytes: max_raft_state
                 .map_or(TAIL_BYTES, |bound| bound.saturating_mul(64).min(TAIL_BYTES as u64) as usize),
@@ -78,6 +86,12 @@ impl Sizes {
             history_bytes: 16 << 20,
             read_snapshots: ReadSnapshotLimits::default(),
         }
+    }
+
+    /// These sizes, with files that start small. A member's do not: they reserve disk space for its leader's entries.
+    fn growing(self) -> Self {
+        let shrunk_bytes = self.log.segment_bytes / 4;
+        Self { first_segment_bytes: Some(FIRST_SEGMENT_BYTES), shrunk_bytes, ..self }
     }
 
     /// These sizes, with shorter queues if memory is short.
@@ -94,6 +108,9 @@ impl Sizes {
         }
     }
 }
+
+/// The first segment of a private map. Every open writes what is left of the active segment.
+const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
 
 /// The upper limit of [`Sizes::tail_bytes`].
 const TAIL_BYTES: usize = 8 << 20;
@@ -131,6 +148,7 @@ pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<
     let config = &options.config;
     let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
     let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));
+    let sizes = if options.private.is_some() { sizes.growing() } else { sizes };
     let opened = open_sized(fs, options, cluster, &sizes);
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
@@ -164,8 +182,12 @@ pub fn open_sized<F: Fs>(
     }
     let asked = bootstrap(options, cluster)?;
     let identity = Identity { cluster, node: NodeId(config.id) };
+    let first = sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.starting_at(bytes));
     let (mut wal, mut recovered, kept) =
-        raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, sizes.log, CONFIGURATION)?;
+        raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, first, CONFIGURATION)?;
+    if sizes.first_segment_bytes.is_some() {
+        wal.grow_to(sizes.log)?;
+    }
     wal.allow_spans(entry::span);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
@@ -272,6 +294,9 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
         max_raft_state,
         log_growth: options.log_growth,
         log_bytes_max: frames.saturating_add(SLACK_SEGMENTS * sizes.log.segment_bytes),
+        // The snapshot of a read-only map would stay in memory.
+        shrunk_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrunk_bytes },
+        first_segment_bytes: sizes.first_segment_bytes,
         addresses: addresses(options),
         waiting_max: sizes.waiting,
         round_writes: sizes.round_writes,

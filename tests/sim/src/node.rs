@@ -207,6 +207,7 @@ pub enum Effect {
     Reconnect,
     AskLeader(Question),
     DeleteQuarantine,
+    Reclaim(raftmap::storage::Reclaim),
     Forgot(String),
     LendNewest(Option<Index>),
 }
@@ -247,6 +248,14 @@ impl Host for Tray {
     fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
         self.at_once = Some(number);
         self.submit(number, batch);
+    }
+
+    fn reclaim(&mut self, step: raftmap::storage::Reclaim) {
+        self.others.push(Effect::Reclaim(step));
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.files.as_ref()?.free_bytes()
     }
 
     fn reply(&mut self, client: ClientId, response: Response) {

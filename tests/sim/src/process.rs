@@ -236,6 +236,9 @@ impl World {
                 Effect::Forgot(why) => self.was_found_out(at, &why),
                 Effect::Note(to, note) => self.send_note(at, to, &note),
                 Effect::Disconnect(peer) => self.hang_up_on(at, peer),
+                Effect::Reclaim(step) => {
+                    self.nodes[at].life.iter_mut().for_each(|life| life.writer.reclaim(step))
+                }
                 Effect::Reconnect => self.hang_up_on_all(at),
                 Effect::AskLeader(question) => self.ask_leader(at, question),
                 Effect::DeleteQuarantine => {

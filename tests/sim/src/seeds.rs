@@ -17,7 +17,7 @@ fn number(name: &str) -> Option<u64> {
 /// The random world of a test's seed. One seed of four draws protocols too: in most of those worlds members
 /// come and go, and no disk is harmed.
 pub fn drawn(seed: u64) -> Setup {
-    if seed % 4 == 3 { Setup::draw(seed) } else { Setup::fixed(seed) }
+    if seed % 4 == 3 { Setup::draw(seed) } else { Setup::fixed(seed).with_drawn_files() }
 }
 
 /// Runs seeds from 0 on until `count` of them count, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.

@@ -239,7 +239,7 @@ impl Setup {
         if seed.is_multiple_of(4) {
             return Self::with_operator(seed);
         }
-        let mut setup = Self::fixed(seed);
+        let mut setup = Self::fixed(seed).with_drawn_files();
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);
         setup.third_from = Self::draw_third_from(seed);
         let mut dice = Dice::new(seed, "manners");
@@ -275,6 +275,21 @@ impl Setup {
             (setup.no_lead, setup.faults.leave) = (Dice::new(seed, "no lead").number() | 1, true);
         }
         if seed % 8 == 1 { setup.with_packs() } else { setup }
+    }
+
+    /// In two seeds of seven, segments grow as those of a private map, or a map that halves is compacted at once, or both.
+    #[must_use]
+    pub fn with_drawn_files(mut self) -> Self {
+        let (grows, compacts) = match self.seed % 7 {
+            4 => (true, true),
+            6 => Dice::new(self.seed, "files").pick(&[(true, false), (false, true)]),
+            _ => return self,
+        };
+        self.sizes.first_segment_bytes = grows.then_some(8_192);
+        if compacts {
+            self.sizes.shrunk_bytes = 0;
+        }
+        self
     }
 
     /// The same with the first protocol, in which members are who they are.

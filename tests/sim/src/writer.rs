@@ -9,7 +9,7 @@ use raftmap::node::replica::Input;
 use raftmap::raft::BatchNumber;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::Batch;
-use raftmap::storage::{Chore, StoreError, Wal};
+use raftmap::storage::{Chore, Reclaim, StoreError, Wal};
 
 /// See the module's description.
 pub struct Writer {
@@ -48,6 +48,10 @@ impl Writer {
 
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
         self.orders.push_back(Order::Write(number, batch));
+    }
+
+    pub fn reclaim(&mut self, step: Reclaim) {
+        self.orders.push_back(Order::Reclaim(step));
     }
 
     /// Whether the thread would be woken.

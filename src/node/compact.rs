@@ -1,0 +1,52 @@
+//! Compaction on request.
+
+use super::Node;
+use super::replica::{Compact, Input};
+use crate::clerk::error::{Error, Result};
+
+impl Node {
+    /// Gives disk space back now: writes a snapshot of the map, and returns once the older log and snapshot files are deleted.
+    /// Reads and writes continue meanwhile. In a cluster, this compacts this member's directory only.
+    ///
+    /// It is rarely needed. A node compacts by itself when its log nears the bound, and when most of the map was deleted. A
+    /// private map also does when it is opened or closed, if its directory is several times as large as its pairs.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// let map = raftmap::Node::open(dir.path()).await?;
+    /// map.put("draft", vec![0; 500_000]).await?;
+    /// map.delete("draft").await?;
+    /// map.compact().await?;
+    /// assert!(map.node_status().await?.disk_bytes < 100_000);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::NoSpace`]: the disk has no room for the snapshot, which is about as large as the pairs.
+    /// [`Error::Busy`]: 1,024 calls wait already, or the process is out of file descriptors.
+    /// [`Error::Stopped`]: the node has stopped. [`Error::ReadOnly`]: the map was opened read-only. The pairs are unchanged in
+    /// every case.
+    #[doc(alias("vacuum", "shrink", "defragment"))]
+    pub async fn compact(&self) -> Result<()> {
+        self.clerk.check_usable()?;
+        if self.options.is_read_only() {
+            return Err(Error::ReadOnly);
+        }
+        self.monitor.compact(Compact::Always).await
+    }
+
+    /// Keeps the directory of a private map in proportion to its pairs, however short the program's runs are.
+    pub(super) async fn compact_if_wasteful(&self) {
+        if !self.options.is_read_only()
+            && let Err(error) = self.monitor.compact(Compact::IfWasteful).await
+        {
+            tracing::debug!(%error, "the directory was not compacted");
+        }
+    }
+}
+
+impl super::Monitor {
+    async fn compact(&self, condition: Compact) -> Result<()> {
+        self.unless_stopped(self.clients.tell(|asker| Input::Compact { asker, condition })).await.map(drop)
+    }
+}

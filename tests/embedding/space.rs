@@ -1,0 +1,179 @@
+//! Files start small and grow, and disk space comes back after deletes: by itself, and by a call.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions};
+use support::{DEADLINE, Nodes, eventually};
+
+use crate::child;
+
+const SMALL: u64 = 64 << 10;
+
+fn bytes(dir: &Path) -> u64 {
+    std::fs::read_dir(dir)
+        .unwrap()
+        .flatten()
+        .filter_map(|file| file.metadata().ok())
+        .map(|file| file.len())
+        .sum()
+}
+
+fn rows(count: usize) -> impl Iterator<Item = (String, Vec<u8>)> {
+    (0..count).map(|number| (format!("key/{number}"), vec![b'x'; 100_000]))
+}
+
+async fn counter(node: &Node, name: &str) -> u64 {
+    node.metrics().await.unwrap().counters[name]
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn every_run_with_one_write_stays_small() {
+    let written = || {
+        let io = std::fs::read_to_string("/proc/self/io").unwrap();
+        io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
+    };
+    child::isolated(|dir| {
+        for run in 0..120 {
+            let before = written();
+            let map = Map::open(dir).unwrap();
+            map.put("key", [run; 256]).unwrap();
+            map.close().unwrap();
+            let (wrote, has) = (written() - before, bytes(dir));
+            assert!(wrote <= 256 << 10 && has <= SMALL, "run {run} wrote {wrote} bytes, and left {has}");
+        }
+        assert_eq!(Map::open(dir).unwrap().get("key").unwrap().unwrap().value, [119; 256][..]);
+    });
+}
+
+#[tokio::test]
+async fn runs_that_never_close_stay_small_too() {
+    let dir = tempfile::tempdir().unwrap();
+    for run in 0..30 {
+        let node = Node::open(dir.path()).await.unwrap();
+        assert!(bytes(dir.path()) <= 2 * SMALL, "run {run}: {} bytes", bytes(dir.path()));
+        node.put("key", [run; 10_000]).await.unwrap();
+        node.crash();
+    }
+}
+
+#[tokio::test]
+async fn a_directory_with_files_of_full_size_becomes_small() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into())).await.unwrap();
+    node.with_deadline(DEADLINE).put("key", "value").await.unwrap();
+    node.shutdown().await.unwrap();
+    assert!(bytes(dir.path()) >= 16 << 20);
+    let node = Node::open(dir.path()).await.unwrap();
+    assert!(bytes(dir.path()) <= SMALL, "{} bytes", bytes(dir.path()));
+    assert_eq!(node.get("key").await.unwrap().unwrap().value, "value");
+}
+
+#[test]
+fn a_close_right_after_the_deletes_leaves_a_small_directory() {
+    for count in [5, 200] {
+        let dir = tempfile::tempdir().unwrap();
+        let map = Map::open(dir.path()).unwrap();
+        map.put_many(rows(count)).unwrap();
+        map.delete_all(Keys::all()).unwrap();
+        map.close().unwrap();
+        assert!(bytes(dir.path()) <= SMALL, "{} bytes after {count} pairs", bytes(dir.path()));
+        assert_eq!(Map::open(dir.path()).unwrap().len().unwrap(), 0);
+    }
+}
+
+#[tokio::test]
+async fn an_open_map_gives_back_the_space_of_expired_pairs() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path()).await.unwrap();
+    node.put_many(rows(200)).await.unwrap();
+    assert!(bytes(dir.path()) >= 20_000_000);
+    for (key, _) in rows(200) {
+        node.touch(key, Duration::from_millis(100)).await.unwrap();
+    }
+    let is_small =
+        async || (bytes(dir.path()) < 5 << 20).then_some(()).ok_or(format!("{}", bytes(dir.path())));
+    eventually("a small directory", is_small).await;
+    assert!(counter(&node, "node_snapshots_written").await <= 3);
+}
+
+#[tokio::test]
+async fn overwrites_and_small_deletes_cause_no_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::open(dir.path()).await.unwrap();
+    for _ in 0..10 {
+        node.put_many(rows(10)).await.unwrap();
+        node.delete_all(Keys::all()).await.unwrap();
+    }
+    assert_eq!(counter(&node, "node_snapshots_written").await, 0);
+}
+
+#[test]
+fn compact_returns_once_the_space_is_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    for _ in 0..3 {
+        map.put_many(rows(20)).unwrap();
+    }
+    assert!(bytes(dir.path()) >= 6_000_000);
+    for _ in 0..2 {
+        map.compact().unwrap();
+        assert!(bytes(dir.path()) <= 2_000_000 + SMALL, "{} bytes", bytes(dir.path()));
+    }
+    let other = map.clone();
+    map.close().unwrap();
+    assert!(matches!(other.compact(), Err(Error::Stopped)));
+    let map = Map::open_with(dir.path(), OpenOptions::new().read_only()).unwrap();
+    assert!(matches!(map.compact(), Err(Error::ReadOnly)));
+    assert_eq!(map.len().unwrap(), 20);
+}
+
+#[test]
+fn writes_go_on_beside_compactions() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    std::thread::scope(|scope| {
+        let writer =
+            scope.spawn(|| (0..200).for_each(|n| _ = map.put(format!("{n}"), vec![1; n * 300]).unwrap()));
+        scope.spawn(|| map.compact().unwrap());
+        while !writer.is_finished() {
+            map.compact().unwrap();
+        }
+    });
+    drop(map);
+    assert_eq!(Map::open(dir.path()).unwrap().len().unwrap(), 200);
+}
+
+#[test]
+fn a_client_has_nothing_to_compact() {
+    let own = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let map = Map::connect(&[own.local_addr().unwrap().into()], &ConnectOptions::default()).unwrap();
+    let refused = map.compact().unwrap_err().to_string();
+    assert!(refused.contains("not from `connect`"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_member_compacts_its_own_directory() {
+    let nodes = Nodes::start(3).await;
+    let leader = &nodes[nodes.leader().await];
+    leader.with_deadline(DEADLINE).put_many(rows(5)).await.unwrap();
+    nodes.wait_all_applied().await;
+    for member in nodes.running.values() {
+        member.node.compact().await.unwrap();
+        let status = member.node.node_status().await.unwrap();
+        assert!(status.raft_state_bytes < 10_000 && status.pairs == 5, "{status:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_log_without_a_bound_is_compacted_on_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into());
+    config.max_raft_state = None;
+    let node = Node::start(config).await.unwrap();
+    node.with_deadline(DEADLINE).put_many(rows(5)).await.unwrap();
+    node.compact().await.unwrap();
+    assert!(node.node_status().await.unwrap().raft_state_bytes < 10_000);
+}
