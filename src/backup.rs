@@ -314,6 +314,7 @@ async fn hold_remotely(clerk: &Clerk) -> Result<Held, Error> {
     // Tells why no server can be reached, which the lookups would hide.
     clerk.read_index().await?;
     let ((names, endpoint), mut servers) = (clerk.remote_servers(), Vec::new());
+    let endpoint = endpoint.ok_or(Error::Stopped)?;
     for name in names {
         servers.extend(tokio::net::lookup_host(name.as_str()).await.into_iter().flatten());
     }

@@ -197,9 +197,10 @@ async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
 
 /// The report from the first of a name's addresses that gives one.
 async fn report_of(monitor: &Monitor, name: &Address) -> Result<NodeReport, String> {
+    let endpoint = monitor.endpoint.as_ref().ok_or("a private map has no network")?;
     let mut why = format!("{name} cannot be resolved");
     for address in tokio::net::lookup_host(name.as_str()).await.into_iter().flatten() {
-        match admin::report_through(monitor.endpoint.clone(), address, MEMBER_TIMEOUT).await {
+        match admin::report_through(endpoint.clone(), address, MEMBER_TIMEOUT).await {
             Ok(report) => return Ok(report),
             Err(Error::NoAnswer { .. }) => why = format!("{name} does not respond"),
             Err(error) => why = chain(&error),

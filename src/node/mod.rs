@@ -79,9 +79,9 @@ pub struct Node {
     clerk: Clerk,
     monitor: Monitor,
     shared: Arc<Shared>,
-    /// `None` once it stops.
+    /// `None` once it stops, and for a private map.
     peers: Mutex<Option<Arc<Peers>>>,
-    renewal: Renewal,
+    renewal: Option<Renewal>,
     ended: watch::Receiver<bool>,
     soft: watch::Receiver<SoftState>,
     /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
@@ -157,7 +157,7 @@ impl Node {
         let awaits_peers =
             opened.replica.membership().info(opened.replica.raft()).state == BootstrapState::AwaitsPeers;
         let listens_alone = awaits_peers && options.members().len() == 1;
-        let node = assemble::run(fs, options, network, opened)?;
+        let node = assemble::run(fs, options, Some(network), opened)?;
         lock(&node.shared.node_info).forgot = forgot;
         if listens_alone {
             preflight::lead_alone(node.soft.clone()).await;
@@ -232,7 +232,7 @@ impl Node {
         }
     }
 
-    /// The transport's counters; `None` once the node has stopped.
+    /// The transport's counters; `None` once the node has stopped, and for a private map.
     #[doc(hidden)]
     pub fn net_stats(&self) -> Option<raftmap_net::Stats> {
         lock(&self.peers).as_ref().map(|peers| peers.stats())
@@ -280,8 +280,8 @@ impl Node {
             return Ok(false);
         }
         let peers = lock(&self.peers).clone();
-        match peers {
-            Some(peers) => self.renewal.look(&peers).await,
+        match peers.zip(self.renewal.as_ref()) {
+            Some((peers, renewal)) => renewal.look(&peers).await,
             None => Ok(false),
         }
     }
@@ -382,7 +382,7 @@ impl Node {
         let peers = lock(&self.peers).take();
         let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
         let fault = self.stopped().await;
-        if let Some(peers) = peers.filter(|_| !self.is_offline) {
+        if let Some(peers) = peers {
             // Closing a connection drops its send queue, so give the last responses time to leave.
             tokio::time::sleep(GOODBYE).await;
             peers.shutdown().await;

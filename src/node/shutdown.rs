@@ -22,7 +22,7 @@ pub(super) struct Threads<F: Fs> {
 /// Stops the node's threads in order when the replica's task ends, for any reason. The returned channel then turns `true`.
 pub(super) fn watch_over<F: Fs>(
     threads: Threads<F>,
-    peers: Arc<Peers>,
+    peers: Option<Arc<Peers>>,
     shared: Arc<Shared>,
     runtime: OwnRuntime,
     threading: Threading,
@@ -43,10 +43,13 @@ pub(super) fn watch_over<F: Fs>(
             tracing::error!(fault = %found, "the node has stopped by itself");
             shared.set_fault(found);
         }
+        let has_network = peers.is_some();
         drop(peers);
         ended.send_replace(true);
         // Dropping a node does not wait, so keep the runtime alive until its connections have been notified.
-        std::thread::sleep(GOODBYE);
+        if has_network {
+            std::thread::sleep(GOODBYE);
+        }
     });
     let run = move |replica| stop.take().into_iter().zip([replica]).for_each(|(stop, replica)| stop(replica));
     let (stopper, _detached) = worker::start("raftmap-watch", threading, run)?;

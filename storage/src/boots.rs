@@ -22,6 +22,11 @@ pub fn count<F: Fs>(fs: &F, dir: &Path) -> io::Result<u64> {
     count_from(fs, dir, 1)
 }
 
+/// The counter as it stands, if it can be read.
+pub fn current<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
+    read(fs, &dir.join(FILE_NAME))
+}
+
 /// The count of a start whose counter was lost: higher than any real count, so that peers do not mistake it for an earlier start.
 pub const LOST: u64 = 1 << 32;
 

@@ -430,6 +430,13 @@ impl Peers {
         counters
     }
 
+    /// The [`counters`](Self::counters) of a node that has no network: all are 0.
+    pub fn no_counters() -> Vec<(&'static str, u64)> {
+        let mut counters = Counters::default().named();
+        counters.push(("net_datagrams_sent", 0));
+        counters
+    }
+
     /// Closes every connection, notifies the other sides, and waits up to a second for all tasks to end. Works on any executor.
     pub async fn shutdown(&self) {
         self.shared.stop();

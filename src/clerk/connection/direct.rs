@@ -59,8 +59,8 @@ impl Clerk {
         Some(OwnNode { link: node.connect(sender)?, responses, asked: 0, deadline: self.deadline })
     }
 
-    /// The servers on the network that this client knows, and the endpoint with which it connects to them.
-    pub(crate) fn remote_servers(&self) -> (Vec<Address>, ClientEndpoint) {
+    /// The servers on the network that this client knows, and the endpoint with which it connects to them. A private map has none.
+    pub(crate) fn remote_servers(&self) -> (Vec<Address>, Option<ClientEndpoint>) {
         let servers = self.shared.act(|state, _| {
             (0..SERVERS_MAX).filter_map(|server| state.machine.address(ServerId(server)).cloned()).collect()
         });

@@ -98,7 +98,8 @@ pub(crate) struct Connector(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    endpoint: ClientEndpoint,
+    /// `None` for the client of a private map.
+    endpoint: Option<ClientEndpoint>,
     lines: Lines,
 }
 
@@ -109,10 +110,15 @@ static SHARED_IN: LazyLock<Origin> = LazyLock::new(Origin::here);
 
 impl Connector {
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
-        Self(Arc::new(Inner { endpoint, lines: Lines::default() }))
+        Self(Arc::new(Inner { endpoint: Some(endpoint), lines: Lines::default() }))
     }
 
-    pub(crate) fn endpoint(&self) -> ClientEndpoint {
+    /// A connector that reaches nobody.
+    pub(crate) fn offline() -> Self {
+        Self(Arc::new(Inner { endpoint: None, lines: Lines::default() }))
+    }
+
+    pub(crate) fn endpoint(&self) -> Option<ClientEndpoint> {
         self.0.endpoint.clone()
     }
 
@@ -129,8 +135,9 @@ impl Connector {
         };
         shared.retain(|(_, _, inner)| inner.strong_count() > 0);
         let same = shared.iter().filter(|(at, shown, _)| *at == runtime.id() && shown.passes_for(&identity));
-        if let Some(found) =
-            same.filter_map(|(_, _, inner)| inner.upgrade()).find(|one| one.endpoint.is_sound())
+        if let Some(found) = same
+            .filter_map(|(_, _, inner)| inner.upgrade())
+            .find(|one| one.endpoint.as_ref().is_some_and(ClientEndpoint::is_sound))
         {
             return Ok(Self(found));
         }
@@ -171,7 +178,9 @@ impl Connector {
         timeout: Duration,
         listener: impl Listener,
     ) -> Result<Link, Unreached> {
-        let Inner { endpoint, lines } = &*self.0;
+        let Inner { endpoint: Some(endpoint), lines } = &*self.0 else {
+            return Err(Unreached { why: "a private map has no network".into(), cause: Cause::Silence });
+        };
         let place = lines.connect(endpoint, address, timeout, listener).await?;
         Ok(Link::Remote(Arc::new(place)))
     }

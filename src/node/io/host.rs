@@ -1,5 +1,6 @@
 //! The host of a running node: the real network, log and threads.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,7 +32,8 @@ use crate::wire::hello::Hello;
 use crate::wire::members::NodeInfo;
 
 pub(in crate::node) struct LiveHost<F: Fs> {
-    pub(in crate::node) peers: PeerOutput,
+    /// `None` for a private map.
+    pub(in crate::node) peers: Option<PeerOutput>,
     pub(in crate::node) writer: WriterHandle<F>,
     pub(in crate::node) shared: Arc<Shared>,
     pub(in crate::node) jobs: JobSender,
@@ -47,11 +49,19 @@ pub(in crate::node) struct LiveHost<F: Fs> {
     pub(in crate::node) progress: Gauge,
     /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
     pub(in crate::node) memory: Option<u64>,
+    /// The usable memory as the start has just found it, which answers the first poll.
+    pub(in crate::node) memory_at_start: Cell<Option<u64>>,
+}
+
+impl<F: Fs> LiveHost<F> {
+    fn network(&self) -> Option<&Peers> {
+        self.peers.as_ref().map(|output| &*output.peers)
+    }
 }
 
 impl<F: Fs> Host for LiveHost<F> {
     fn configuration(&mut self, configuration: &Arc<Configuration>) {
-        self.peers.peers.revoke(&configuration.revoked);
+        self.network().inspect(|peers| peers.revoke(&configuration.revoked));
     }
 
     fn view(&mut self, view: ClusterView) {
@@ -66,19 +76,19 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn admission(&mut self, admission: &Arc<Admission>) {
         self.shared.set_admission(admission);
-        dial(&self.peers.peers, admission);
+        self.network().inspect(|peers| dial(peers, admission));
     }
 
     fn note(&mut self, to: NodeId, note: Note) {
-        self.peers.note(to, &note);
+        self.peers.as_ref().inspect(|peers| peers.note(to, &note));
     }
 
     fn disconnect(&mut self, peer: NodeId, why: &str) {
-        self.peers.peers.disconnect(peer.0, why);
+        self.network().inspect(|peers| peers.disconnect(peer.0, why));
     }
 
     fn reconnect(&mut self) {
-        self.peers.peers.meet_again();
+        self.network().inspect(|peers| peers.meet_again());
     }
 
     fn ask_leader(&mut self, question: Question) {
@@ -88,6 +98,10 @@ impl<F: Fs> Host for LiveHost<F> {
     fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
         match file {
             StateFile::Cluster(_) | StateFile::Fenced(_) => return self.files.store(&file),
+            // The mark is a hint for a restore: no other member can ask a sole voter to truncate its log.
+            StateFile::Commit { mark, .. } if self.peers.is_none() => {
+                self.jobs.store(StateFile::Commit { mark, sync: false });
+            }
             StateFile::Commit { .. } | StateFile::Peers(_) => self.jobs.store(file),
         }
         Ok(())
@@ -112,7 +126,7 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 
     fn may_revoke(&self, key: [u8; 32], configuration: &Configuration) -> Result<(), String> {
-        let peers = &self.peers.peers;
+        let Some(peers) = self.network() else { return Ok(()) };
         revocation::check(key, configuration, peers.own_key(), &peers.keys())
     }
 
@@ -121,7 +135,7 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 
     fn send(&mut self, outbound: Outbound) {
-        self.peers.send(&outbound);
+        self.peers.as_ref().inspect(|peers| peers.send(&outbound));
     }
 
     fn submit(&mut self, number: BatchNumber, batch: Batch) {
@@ -170,11 +184,11 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 
     fn memory(&self) -> Option<u64> {
-        crate::node::start::memory::usable(self.memory)
+        self.memory_at_start.take().or_else(|| crate::node::start::memory::usable(self.memory))
     }
 
     fn address_of(&self, member: NodeId) -> Option<SocketAddr> {
-        self.peers.peers.address(member.0)
+        self.network()?.address(member.0)
     }
 
     fn time(&self) -> Duration {
@@ -186,7 +200,7 @@ impl<F: Fs> Host for LiveHost<F> {
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {
-        let mut counters = self.peers.peers.counters();
+        let mut counters = self.network().map_or_else(Peers::no_counters, Peers::counters);
         counters.extend(self.shared.inbox.counters());
         counters.extend(self.shared.clients.counters());
         let Progress { here, of } = self.progress.read().unwrap_or_default();

@@ -43,9 +43,9 @@ pub struct Monitor {
     pub(crate) shared: Arc<Shared>,
     pub(super) ended: watch::Receiver<bool>,
     pub(super) views: watch::Receiver<ClusterView>,
-    /// For asking other members under this node's identity.
+    /// For asking other members under this node's identity. `None` for a private map.
     #[cfg_attr(not(feature = "http"), expect(dead_code))]
-    pub(crate) endpoint: raftmap_net::ClientEndpoint,
+    pub(crate) endpoint: Option<raftmap_net::ClientEndpoint>,
     #[cfg_attr(not(feature = "http"), expect(dead_code))]
     pub(crate) listen: Address,
 }

@@ -45,8 +45,8 @@ pub struct Jobs<F: Fs> {
     pub cluster: ClusterId,
     /// Where results and answers go.
     pub shared: Arc<Shared>,
-    /// How members are reached.
-    pub peers: Arc<Peers>,
+    /// How members are reached. `None` for a private map.
+    pub peers: Option<Arc<Peers>>,
     /// Keeps the data directory locked while a snapshot is written.
     pub guard: DirGuard<F>,
     /// The small files beside the log.
@@ -145,7 +145,9 @@ impl<F: Fs> Jobs<F> {
             }
             Job::SendSnapshot { peer, term, snapshot, configuration } => {
                 let announcement = Announcement { term, snapshot, membership: configuration.membership() };
-                peers::send_snapshot(&self.fs, &self.dir, &self.peers, &self.shared, peer, announcement);
+                if let Some(peers) = &self.peers {
+                    peers::send_snapshot(&self.fs, &self.dir, peers, &self.shared, peer, announcement);
+                }
             }
             Job::Discard { map } => drop(map),
             Job::ReadEvicted(read_job) => run_read_job(read_job, &self.shared.inbox),

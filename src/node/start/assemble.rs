@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use raftmap_net::{ClientEndpoint, Identity, PeerConfig, Peers, Port};
+use raftmap_net::{ClientEndpoint, ClusterId, Identity, Name, PeerConfig, Peers, Port, Role};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
@@ -40,14 +40,14 @@ pub(in crate::node) struct Network {
     pub(in crate::node) identity: Identity,
 }
 
-/// Starts the network and the threads of an opened node.
+/// Starts the threads of an opened node, and its network unless it is a private map.
 pub(in crate::node) fn run<F: Fs>(
     fs: F,
     options: NodeOptions,
-    network: Network,
+    network: Option<Network>,
     opened: Opened<F>,
 ) -> Result<Node, StartError> {
-    let (usual, usable) = (Bounds::default(), memory::usable(options.memory));
+    let (usual, usable) = (Bounds::default(), opened.memory);
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes(usual, usable));
     let shared = Arc::new(Shared::new(Bounds { peer_bytes, client_bytes, ..usual }));
@@ -58,42 +58,49 @@ pub(in crate::node) fn run<F: Fs>(
 fn assemble<F: Fs>(
     fs: F,
     options: NodeOptions,
-    network: Network,
+    network: Option<Network>,
     opened: Opened<F>,
     shared: &Arc<Shared>,
 ) -> Result<Node, StartError> {
-    let Opened { wal, replica, hello, files } = opened;
+    let Opened { wal, replica, hello, files, memory } = opened;
     let options = options.max_protocol(hello.protocol_max.0);
     let config = &options.config;
-    let Network { port, identity } = network;
     let (cluster, guard) = (hello.cluster, wal.guard());
     let admission = replica.membership().admission().clone();
     shared.set_admission(&admission);
-    let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current())
-        .map_err(raftmap_net::StartError::Identity)?;
-    let renewal = Renewal {
-        dir: config.identity.clone(),
-        shown: tokio::sync::Mutex::new(identity.clone()),
-        endpoint: endpoint.clone(),
+    let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
+    let name = match &network {
+        Some(network) => network.identity.name().clone(),
+        // Each run of a private map is a new owner of sessions.
+        None => Name { cluster: ClusterId(fs.entropy().map_err(no_thread)?), role: Role::Node(config.id) },
     };
-    let clients = LocalClients::new(shared.clone(), serve::owner(identity.name()));
+    let endpoint = network.as_ref().map(|Network { identity, .. }| {
+        ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current())
+    });
+    let endpoint = endpoint.transpose().map_err(raftmap_net::StartError::Identity)?;
+    let clients = LocalClients::new(shared.clone(), serve::owner(&name));
     let clerk = own_clerk(&options, endpoint.clone(), &clients);
     clerk.read_from(shared.shelf.clone());
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
     let progress = arrivals.progress();
-    let input =
-        PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
-
-    let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
     let runtime = OwnRuntime::start(options.private.is_none()).map_err(no_thread)?;
     let (soft_sender, soft) = watch::channel(replica.soft_state());
-    let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current()));
-    let service =
-        Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
-    let peers = start_network(port, &options, identity, input, service, runtime.handle())?;
-    // Use the newest configuration: after a restart a node does not know which one is committed.
-    peers.revoke(&replica.raft().configuration().revoked);
+    let (mut peers, mut renewal) = (None, None);
+    if let Some((Network { port, identity }, endpoint)) = network.zip(endpoint.clone()) {
+        let input =
+            PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
+        let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current()));
+        let service =
+            Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
+        let shown = tokio::sync::Mutex::new(identity.clone());
+        renewal = Some(Renewal { dir: config.identity.clone(), shown, endpoint });
+        let peers = peers.insert(start_network(port, &options, identity, input, service, runtime.handle())?);
+        // Use the newest configuration: after a restart a node does not know which one is committed.
+        peers.revoke(&replica.raft().configuration().revoked);
+        host::dial(peers, &admission);
+        peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
+    }
 
     let (writer, writer_threads) =
         threads::start(wal, shared.clone(), options.threading()).map_err(no_thread)?;
@@ -107,9 +114,7 @@ fn assemble<F: Fs>(
         files: files.clone(),
     };
     let (jobs, job_workers) = jobs.start(options.threading()).map_err(no_thread)?;
-    let peer_output = PeerOutput { peers: peers.clone() };
-    host::dial(&peers, &admission);
-    peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
+    let peer_output = peers.clone().map(|peers| PeerOutput { peers });
     let questions = leader_client::start(clerk.clone(), shared.clone());
     let (view_sender, views) = watch::channel(replica.view());
     let host = LiveHost {
@@ -125,6 +130,7 @@ fn assemble<F: Fs>(
         hello,
         progress,
         memory: options.memory,
+        memory_at_start: memory.into(),
     };
     let driver = Arc::new(Driver::new(replica, host, shared.clone()));
     if options.private.is_some() {
@@ -139,7 +145,7 @@ fn assemble<F: Fs>(
     let ended = watch_over(threads, peers.clone(), shared.clone(), runtime.clone(), options.threading())
         .map_err(no_thread)?;
     tokio::spawn(outlive(shared.clone(), ended.clone()));
-    let (shared, peers) = (shared.clone(), Mutex::new(Some(peers)));
+    let (shared, peers) = (shared.clone(), Mutex::new(peers));
     let listen = config.listen.into();
     let monitor = Monitor {
         clerk: clerk.clone(),
@@ -167,13 +173,14 @@ fn assemble<F: Fs>(
 }
 
 /// The node's own client, which tries this node first.
-fn own_clerk(options: &NodeOptions, endpoint: ClientEndpoint, clients: &LocalClients) -> Clerk {
+fn own_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clients: &LocalClients) -> Clerk {
     let mut members = options.members();
     let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
+    let connector = endpoint.map_or_else(Connector::offline, Connector::new);
     let clerk = match options.private {
-        Some(_) => Clerk::private(Connector::new(endpoint)),
-        None => Clerk::new(std::iter::once(own).chain(others).collect(), Connector::new(endpoint)),
+        Some(_) => Clerk::private(connector),
+        None => Clerk::new(std::iter::once(own).chain(others).collect(), connector),
     };
     clerk.attach(|events| clients.link(events));
     clerk

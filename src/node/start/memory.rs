@@ -1,5 +1,6 @@
 //! How much memory this process may use: the smallest of the machine's RAM, its cgroups' limits and its resource limits.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, getrlimit};
@@ -14,12 +15,13 @@ pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
     let resources = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
     #[cfg(target_os = "macos")]
     let given = given.into_iter().chain(ram_of_macos());
-    resources
-        .into_iter()
-        .flatten()
-        .chain(given)
-        .chain(of_system(|path| std::fs::read_to_string(path).ok()))
-        .min()
+    resources.into_iter().flatten().chain(given).chain(of_system(read_small)).min()
+}
+
+/// A file of `/proc` or `/sys`. These have no length, and would be read in pieces from 32 bytes up.
+fn read_small(path: &Path) -> Option<String> {
+    let mut text = String::with_capacity(4_096);
+    std::fs::File::open(path).ok()?.take(u64::MAX).read_to_string(&mut text).ok().map(|_| text)
 }
 
 /// The bound of one queue, in bytes: `usual`, or less if memory is short. A few of the largest requests always fit.

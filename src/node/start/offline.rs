@@ -1,20 +1,20 @@
-//! A single node without a network: no socket, and no certificate on disk.
+//! A single node without a network: no socket, and no certificate.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmap_net::{Authority, Port, Role};
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
 
-use super::assemble::{self, Network};
+use super::assemble;
 use super::directory;
 use super::open::Opened;
 use crate::config::NodeConfig;
-use crate::node::replica::LogGrowth;
+use crate::node::io::inbox::Lane;
+use crate::node::replica::{Input, LogGrowth};
 use crate::node::stop::chain;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, Starting, open_off_the_runtime};
 
@@ -76,22 +76,25 @@ impl Node {
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         drop(tokio::time::sleep(Duration::ZERO));
-        let identity = Authority::new()?.issue(&Role::Node(ID))?;
+        // A new log gets a name like that of a CA. One for this name can be made when the map grows into a cluster.
+        let name = fs.entropy().map_err(|source| StartError::Io { path: dir.clone(), source })?;
         let is_alone = |opened: &Opened<F>| {
             opened.replica.raft().configuration().named().map(|(id, _)| *id).eq([NodeId(ID)])
         };
-        let opened = match open_off_the_runtime(&fs, &options, ClusterId(identity.cluster().0)).await {
+        let opened = match open_off_the_runtime(&fs, &options, ClusterId(name)).await {
             Ok(opened) if is_alone(&opened) => opened,
             Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
                 return Err(StartError::NotAlone { dir });
             }
             Err(error) => return Err(error),
         };
-        let mut node = assemble::run(fs, options, Network { port: Port::offline(), identity }, opened)?;
+        let mut node = assemble::run(fs, options, None, opened)?;
         node.is_offline = true;
         if is_read_only {
             node.clerk.refuse_writes();
         }
+        // A sole voter elects itself at its first tick, which need not wait for the clock.
+        let _stopped_already = node.shared.inbox.push(Lane::Own, Input::Tick);
         let ready = node.wait_ready(Duration::MAX).await;
         ready.map_err(|error| {
             StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))

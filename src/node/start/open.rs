@@ -62,6 +62,8 @@ pub struct Sizes {
     pub history_bytes: usize,
     /// The bounds of the read snapshots that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
+    /// The usable memory for which the queues were sized.
+    pub memory: Option<u64>,
 }
 
 impl Sizes {
@@ -85,6 +87,7 @@ impl Sizes {
             round_writes: 16,
             history_bytes: 16 << 20,
             read_snapshots: ReadSnapshotLimits::default(),
+            memory: None,
         }
     }
 
@@ -104,6 +107,7 @@ impl Sizes {
                 bytes: memory::queue_bytes(self.read_snapshots.bytes, memory),
                 ..self.read_snapshots
             },
+            memory,
             ..self
         }
     }
@@ -132,6 +136,8 @@ pub struct Opened<F: Fs> {
     pub hello: Hello,
     /// The small files beside the log.
     pub files: StateFiles<F>,
+    /// The memory that the node may use, if a limit was found.
+    pub memory: Option<u64>,
 }
 
 /// Opens or creates the data directory of a node whose certificate is of `cluster`. Blocks on the disk.
@@ -149,7 +155,9 @@ pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<
     let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
     let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));
     let sizes = if options.private.is_some() { sizes.growing() } else { sizes };
-    let opened = open_sized(fs, options, cluster, &sizes);
+    // Without the stored name, every reopening of a private map would take two attempts.
+    let stored = options.private.as_ref().and_then(|_| raftmap_storage::identity_of(fs, &config.dir).ok());
+    let opened = open_sized(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
     };
@@ -197,7 +205,9 @@ pub fn open_sized<F: Fs>(
         tell_of_new_log(options);
     }
     let unknown = if recovered.fresh { 1 } else { boots::LOST };
-    let boot = boots::count_from(fs, &config.dir, unknown).map_err(io)?;
+    // Only peers tell runs apart by the count, and none meets a private map.
+    let uncounted = options.private.as_ref().and_then(|_| boots::current(fs, &config.dir));
+    let boot = uncounted.map_or_else(|| boots::count_from(fs, &config.dir, unknown), Ok).map_err(io)?;
     let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
     let mut found = found(fs, &config.dir, &files, &recovered, configurations.len()).map_err(io)?;
     let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();
@@ -257,7 +267,7 @@ pub fn open_sized<F: Fs>(
             private.wall_clock_ttls.then(|| files.wall_clock(status.last.term, status.term.next()));
         replica.begin_private_run(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
     }
-    Ok(Opened { wal, replica, hello, files })
+    Ok(Opened { wal, replica, hello, files, memory: sizes.memory })
 }
 
 /// Reads the state files beside a log that has `configurations` configuration entries.
