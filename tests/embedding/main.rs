@@ -29,6 +29,6 @@ mod read_only;
 mod read_snapshots;
 mod reads;
 mod runs;
+mod space;
 mod threads;
 mod unknown;
-mod space;

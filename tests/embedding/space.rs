@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions};
-use support::{DEADLINE, Nodes, eventually};
+use raftmap_storage::model::ModelFs;
+use support::{DEADLINE, Nodes, eventually, finishes};
 
 use crate::child;
 
@@ -176,4 +177,24 @@ async fn a_log_without_a_bound_is_compacted_on_request() {
     node.with_deadline(DEADLINE).put_many(rows(5)).await.unwrap();
     node.compact().await.unwrap();
     assert!(node.node_status().await.unwrap().raft_state_bytes < 10_000);
+}
+
+#[tokio::test]
+async fn a_disk_without_room_for_the_next_file_refuses_a_write_and_a_compaction() {
+    let disk = ModelFs::new(1);
+    let node = Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()).await.unwrap();
+    node.put_many(rows(5)).await.unwrap();
+    node.compact().await.unwrap();
+    disk.set_quota(Some(disk.used() + 100_000));
+    assert!(matches!(finishes(node.put("large", vec![0; 500_000])).await, Err(Error::NoSpace)));
+    node.put("small", "fits").await.unwrap();
+    assert!(matches!(finishes(node.compact()).await, Err(Error::NoSpace)));
+    node.put("small", "still fits").await.unwrap();
+
+    // Far less than one segment of the full size.
+    disk.set_quota(Some(disk.used() + 4_000_000));
+    node.put("large", vec![0; 500_000]).await.unwrap();
+    node.put_many(rows(5)).await.unwrap();
+    node.compact().await.unwrap();
+    node.shutdown().await.unwrap();
 }
