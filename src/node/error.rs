@@ -133,7 +133,7 @@ pub enum StartError {
         "internal error while opening the data directory: leave the directory as it is, and report this bug"
     )]
     Panicked(#[source] JoinError),
-    /// The directory holds no map yet, and another program's file has a name that a map needs. Nothing was touched.
+    /// Another program's file in the directory has a name that a map needs. Nothing was touched.
     #[error("{} is not raftmap's, which needs that name: move it, or give the map a directory of its own", path.display())]
     #[non_exhaustive]
     ForeignFile {

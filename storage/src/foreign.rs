@@ -1,7 +1,7 @@
 //! Other programs' files under the names that a data directory needs.
 //!
-//! Once a directory holds a log, those names are the log's, and a file that fails its checks is damage. Before, such a file is
-//! somebody else's, and the log must not be created: it would replace the file, or quarantine it.
+//! Until a directory holds a log, such a file is somebody else's, and the log must not be created: it would replace the file, or
+//! quarantine it. From then on, a file that fails its checks counts as damaged, unless it is text where the node writes none.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,30 @@ use crate::lock_file::{self, Content};
 use crate::{aside, boots, names, node_file, segment};
 
 /// How the files of a data directory begin, but for `BOOT`, `FORGOT` and `LOCK`.
-const MAGICS: [&str; 7] =
-    ["RAFTNODE", "RAFTMAP\x01", "RAFTSNP\x01", "RAFTCLUS", "RAFTCOMM", "RAFTPEER", "raftmap fenced"];
+const MAGICS: [&str; 9] = [
+    "RAFTNODE",
+    "RAFTMAP\x01",
+    "RAFTSNP\x01",
+    "RAFTCLCK",
+    "RAFTCLUS",
+    "RAFTCOMM",
+    "RAFTLEAS",
+    "RAFTPEER",
+    "raftmap fenced",
+];
 
-/// A file that is in the way of a new log in `dir`. `None` if there is none, or if `dir` is a data directory already, however
-/// damaged. Changes nothing.
+/// Another program's file in `dir` that a node would replace. The files of a damaged log are not foreign. Changes nothing.
 ///
 /// # Errors
 /// The directory exists, and cannot be listed.
 pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     let listed = list(fs, dir)?;
     if has_node(&listed) && has_segment(&listed) {
-        return Ok(None);
+        // A log may lack these, or be older than their names.
+        let is_binary =
+            |name: &str| name == boots::FILE_NAME || names::ALL.contains(&name) && name != names::FENCED;
+        let mut replaced = listed.iter().filter(|name| is_binary(name)).map(|name| dir.join(name));
+        return Ok(replaced.find(|path| head(fs, path).is_some_and(|head| is_text(&head))));
     }
     let mut taken: Vec<&str> = listed.iter().map(String::as_str).filter(|name| is_needed(name)).collect();
     // The list has no directories, and on some file systems `node` is `NODE`.
@@ -78,6 +90,14 @@ fn is_recognized<F: Fs>(fs: &F, path: &Path) -> bool {
             head(fs, path).is_some_and(|head| MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes())))
         }
     }
+}
+
+/// Each binary file of a node has zeros among its first bytes. One that was cut short before them still begins as a magic does.
+fn is_text(head: &[u8]) -> bool {
+    let is_cut_short = MAGICS.iter().any(|magic| magic.as_bytes().starts_with(head));
+    head.len() > 1
+        && !is_cut_short
+        && head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
 }
 
 fn head<F: Fs>(fs: &F, path: &Path) -> Option<Vec<u8>> {

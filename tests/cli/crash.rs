@@ -71,10 +71,14 @@ async fn a_follower_that_missed_the_log_comes_back_by_snapshot() {
 async fn a_node_told_to_stop_while_it_still_reads_its_disk_stops() {
     let mut cluster = Cluster::prepare(1, &[]);
     let dir = cluster.node_dir(1);
-    fs::create_dir(&dir).unwrap();
+    cluster.spawn_all().await;
+    cluster.clerk().put("key", "value").await.unwrap();
+    cluster.kill(1);
+    fs::remove_file(dir.join("BOOT")).unwrap();
     assert!(Command::new("mkfifo").arg(dir.join("BOOT")).status().unwrap().success());
     cluster.spawn(1);
-    eventually("the node to read its directory", async || dir.join("NODE").exists()).await;
+    let is_locked = async || raftmap::storage::os::lock_holder(&dir) == Some(cluster.pid(1));
+    eventually("the node to read its directory", is_locked).await;
     assert_eq!(cluster.terminate(1).await.code(), Some(0));
 }
 

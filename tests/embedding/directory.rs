@@ -203,12 +203,31 @@ fn a_directory_with_a_foreign_file_under_a_needed_name_is_refused_untouched() {
         assert!(tree(dir.path()) == before, "{name}");
     };
     let fixed = ["LOCK", "NODE", "BOOT", "COMMIT", "CLUSTER", "PEERS", "FENCED", "FORGOT", "ASIDE"];
-    let others = ["damaged", "seg-0000000000000001.wal", "snap-0000000000000001-0000000000000001.snap"];
+    let others = [
+        "CLOCK",
+        "LEASES",
+        "damaged",
+        "seg-0000000000000001.wal",
+        "snap-0000000000000001-0000000000000001.snap",
+    ];
     for name in fixed.into_iter().chain(others) {
         check(name, &|path| fs::write(path, "4242\n").unwrap());
     }
     check("BOOT", &|path| fs::create_dir(path).unwrap());
     check("LOCK", &|path| symlink("nothing", path).unwrap());
+}
+
+#[test]
+fn a_text_file_under_the_name_of_a_state_file_is_not_replaced() {
+    for name in ["BOOT", "CLOCK", "CLUSTER", "COMMIT", "LEASES", "PEERS"] {
+        let dir = tempfile::tempdir().unwrap();
+        other_map(dir.path());
+        put_files(dir.path(), &[name]);
+        let before = tree(dir.path());
+        let refused = Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls()).err();
+        assert!(matches!(refused, Some(StartError::ForeignFile { .. })), "{name}: {refused:?}");
+        assert!(tree(dir.path()) == before, "{name}");
+    }
 }
 
 #[test]

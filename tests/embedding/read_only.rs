@@ -45,13 +45,15 @@ async fn every_read_works_and_nothing_changes() {
     set_modes(0o400, 0o500);
     let before = tree(dir.path());
 
-    let map = Node::open_with(dir.path(), reading()).await.unwrap();
+    let map = Node::open_with(dir.path(), reading().wall_clock_ttls()).await.unwrap();
     assert_eq!((map.len().await.unwrap(), map.get("key/3").await.unwrap().unwrap().value[0]), (5, 39));
     assert_eq!(map.get_many(["lease", "none"]).await.unwrap().1.iter().flatten().count(), 1);
     assert!(map.snapshot().await.unwrap().get("key/0").await.unwrap().is_some());
     assert!(map.transact(|t| async move { t.get("lease").await }).await.unwrap().is_some());
     map.apply(Transaction::new().when(Condition::present("lease"))).await.unwrap();
     map.digest().await.unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
+    assert_eq!(map.backup(elsewhere.path().join("backup")).await.unwrap().pairs, 5);
     map.shutdown().await.unwrap();
 
     assert!(tree(dir.path()) == before);
@@ -89,6 +91,8 @@ async fn every_write_is_refused() {
     }
     let refused = map.put_many((0..100).map(|number| (format!("many/{number}"), "v"))).await.unwrap_err();
     assert!(format!("{refused:?}").contains("ReadOnly"), "{refused:?}");
+    let refused = map.load((0..100).map(|number| (format!("row/{number}"), "v"))).await.unwrap_err();
+    assert!((refused.stored, refused.in_doubt) == (0, 0) && format!("{refused:?}").contains("ReadOnly"));
     let refused = map.set_quota(Some(1 << 30)).await.unwrap_err();
     assert!(format!("{refused:?}").contains("ReadOnly"), "{refused:?}");
     assert_eq!(map.len().await.unwrap(), 5);

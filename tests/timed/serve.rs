@@ -34,10 +34,14 @@ async fn a_leader_under_load_and_a_node_without_a_quorum_stop_in_time() {
 async fn a_node_that_still_reads_its_disk_stops_in_time() {
     let mut cluster = Cluster::prepare(1, &[]);
     let dir = cluster.node_dir(1);
-    fs::create_dir(&dir).unwrap();
+    cluster.spawn_all().await;
+    cluster.clerk().put("key", "value").await.unwrap();
+    cluster.kill(1);
+    fs::remove_file(dir.join("BOOT")).unwrap();
     assert!(Command::new("mkfifo").arg(dir.join("BOOT")).status().unwrap().success());
     cluster.spawn(1);
-    eventually("the node to read its directory", async || dir.join("NODE").exists()).await;
+    let is_locked = async || raftmap::storage::os::lock_holder(&dir) == Some(cluster.pid(1));
+    eventually("the node to read its directory", is_locked).await;
     stops_in_time(&mut cluster, 1).await;
 }
 

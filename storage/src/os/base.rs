@@ -48,9 +48,9 @@ impl Base {
         self.0.as_ref().map_or(CWD, |dir| dir.as_fd())
     }
 
-    /// `mode` is for a file that the call creates. With `NONBLOCK`, a named pipe cannot hold the call up.
+    /// `mode` is for a file that the call creates.
     pub(super) fn open_with(&self, path: &Path, flags: OFlags, mode: Mode) -> io::Result<fs::File> {
-        let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY | OFlags::NONBLOCK;
+        let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
         Ok(retry_on_intr(|| openat(self.fd(), path, flags, mode))?.into())
     }
 

@@ -123,7 +123,10 @@ fn a_directory_is_held_whatever_becomes_of_its_lock_file() {
     let held = OsFs.claim(temp.path(), Claim::Write).unwrap();
     std::fs::remove_file(temp.path().join("LOCK")).unwrap();
     for claim in [Claim::Write, Claim::Look] {
-        assert!(matches!(OsFs.claim(temp.path(), claim), Err(LockError::Held { pid: None })), "{claim:?}");
+        assert!(
+            matches!(OsFs.claim(temp.path(), claim), Err(LockError::Held { pid }) if pid == Some(std::process::id())),
+            "{claim:?}"
+        );
     }
     assert!(!temp.path().join("LOCK").exists(), "a new one would name nobody");
     drop(held);
