@@ -52,7 +52,8 @@ impl OsDir {
         Self { overlay: Some(Arc::default()), ..self }
     }
 
-    /// While `stays` returns true, another claim of the directory in this process fails without waiting for the lock.
+    /// While `stays` returns true, another claim of the directory in this process fails without waiting for the lock. Once it
+    /// returns false, a claim through this value stops waiting.
     #[doc(hidden)]
     pub fn stays_while(&self, stays: impl Fn() -> bool + Send + Sync + 'static) {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
@@ -182,11 +183,9 @@ impl Fs for OsDir {
     fn claim(&self, dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
         let Place { base, path, overlay } = self.place(dir).map_err(LockError::Io)?;
         let (mut request, stays) = (Request::new(claim, self.lock_timeout), self.stays.clone());
-        if claim == Claim::Write {
-            request.stays = Some(Arc::new(move || {
-                let stays = stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
-                stays.is_some_and(|stays| stays())
-            }));
+        let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if claim == Claim::Write && current().is_some() {
+            request.stays = Some(Arc::new(move || current().is_some_and(|stays| stays())));
         }
         lock::directory(base, dir, path, if overlay.is_some() { request.shared() } else { request })
     }

@@ -61,6 +61,7 @@ pub(super) struct Request {
     operation: FlockOperation,
     began: Instant,
     timeout: Duration,
+    /// Whether the lock is still wanted. The wait ends when it is not.
     pub(super) stays: Option<Stays>,
 }
 
@@ -175,7 +176,7 @@ impl Wait<'_> {
             let here = holders::here(self.inode);
             let timeout = if here == Here::Stays { timeout.min(STOP_BEGINS) } else { timeout };
             let left = timeout.saturating_sub(began.elapsed());
-            if left.is_zero() {
+            if left.is_zero() || self.request.stays.as_ref().is_some_and(|stays| !stays()) {
                 let pid = if here == Here::No { self.other_process(file) } else { Some(std::process::id()) };
                 return Err(LockError::Held { pid });
             }
@@ -271,6 +272,16 @@ mod tests {
             });
             OsDir::new(temp.path()).lock_timeout(Duration::MAX).claim(temp.path(), Claim::Write).unwrap();
         });
+    }
+
+    /// A runtime cannot end while one of its blocking threads waits.
+    #[test]
+    fn a_wait_ends_when_its_caller_has_given_up() {
+        let temp = tempfile::tempdir().unwrap();
+        let _held = at_once(temp.path()).unwrap();
+        let dir = OsDir::new(temp.path()).lock_timeout(Duration::MAX);
+        dir.stays_while(|| false);
+        assert!(matches!(dir.claim(temp.path(), Claim::Write), Err(LockError::Held { .. })));
     }
 
     /// What a fork gives the child: other descriptors of the same open files.
