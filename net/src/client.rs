@@ -89,7 +89,7 @@ impl ConnectError {
 fn advice(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
-            "; name an identity of its cluster with --identity DIR or RAFTMAP_IDENTITY, and where it runs on a development \
+            "; name an identity of its cluster with `ConnectOptions::identity`, and where it runs on a development \
              identity, run as the same user, or with that user's RAFTMAP_DEV_DIR"
         }
         AdmitError::Role { .. } | AdmitError::Name(_) | AdmitError::Protocol => "",

@@ -58,8 +58,8 @@ pub(crate) fn reason(error: &ConnectionError) -> String {
                 == quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into()) =>
         {
             format!(
-                "the CA of this side's certificate was dropped there, or is not in its ca.pem; issue a new certificate with: \
-                 raftmap cert ({close})"
+                "the CA of this side's certificate was dropped there, or is not in its ca.pem; issue a new certificate with \
+                 `net::identity` ({close})"
             )
         }
         other => other.to_string(),

@@ -16,9 +16,9 @@ use crate::tls;
 /// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Distrust {
-    #[error("the certificate of {0} is from a CA that was dropped; it needs a new one, from: raftmap cert")]
+    #[error("the certificate of {0} is from a CA that was dropped; it needs a new one, from `net::identity`")]
     Authority(Role),
-    #[error("the key of {0} is revoked; it needs a new identity, from: raftmap cert")]
+    #[error("the key of {0} is revoked; it needs a new identity, from `net::identity`")]
     Revoked(Role),
     #[error("no readable certificate was presented")]
     Unnamed,

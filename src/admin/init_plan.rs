@@ -63,12 +63,12 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
     }
     if let Some(id) = in_state(BootstrapState::AwaitsPeers) {
         return Err(InitError::Refused(format!(
-            "node {id} bootstraps by its command line: start it with --join"
+            "node {id} bootstraps by its own list of peers: start it with `NodeOptions::join`"
         )));
     }
     if let Some((id, ..)) = answered().find(|(.., info)| info.is_learner) {
         return Err(InitError::Refused(format!(
-            "node {id} was started with --learner, and init lists the voters: leave it out, it joins by itself"
+            "node {id} was started with `NodeOptions::without_vote`, and init lists the voters: leave it out, it joins by itself"
         )));
     }
     if let Some(id) = in_state(BootstrapState::AwaitsLeader) {
@@ -130,8 +130,8 @@ mod tests {
         check(&[empty, empty, empty], "Bootstrap(");
         check(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
         check(&[empty, Some((AwaitsLeader, None))], "AwaitNodes(\"node 2 is empty, and has heard");
-        check(&[empty, Some((AwaitsPeers, None))], "start it with --join");
-        check(&[empty, empty, empty, empty], "node 4 was started with --learner");
+        check(&[empty, Some((AwaitsPeers, None))], "start it with `NodeOptions::join`");
+        check(&[empty, empty, empty, empty], "node 4 was started with `NodeOptions::without_vote`");
         check(&[empty, Some((HasLog, None))], "AwaitCluster(");
     }
 

@@ -47,7 +47,9 @@ pub enum Error {
         why: String,
     },
     /// Servers responded, but this client found no leader in time. Retry later.
-    #[error("no leader was found in time: is a majority of the nodes up?")]
+    #[error(
+        "no leader was found in time: the cluster is not bootstrapped yet (see `admin::init`), or too few of its voters are up"
+    )]
     NoLeader,
     /// This client cannot connect to the leader. Check the leader's advertised address: clients must reach it too.
     #[error(

@@ -40,7 +40,7 @@ pub enum MemberError {
     LastVoter,
     /// Some members run a version that does not support the request. Upgrade them.
     #[error(
-        "nothing was changed: membership changes need a newer version: upgrade node {} first, or remove --max-protocol 1",
+        "nothing was changed: membership changes need a newer version: upgrade node {} first, or remove `NodeOptions::max_protocol` 1",
         ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
     )]
     Older {

@@ -8,6 +8,7 @@ pub(crate) use raftmap::chain;
 use serde_json::{Map, Value};
 
 use super::terminal::output::{self, Style};
+use super::terminal::wording::in_flags;
 
 /// The documented exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +80,7 @@ fn with_hint(message: String) -> String {
 
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl ToString) -> Self {
-        Self { exit, message: message.to_string(), details: Map::new() }
+        Self { exit, message: in_flags(&message.to_string()).into_owned(), details: Map::new() }
     }
 
     pub(crate) fn with_details(self, details: Map<String, Value>) -> Self {

@@ -37,7 +37,7 @@ pub enum StartError {
     #[error(
         "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: use the identity that this node was \
          created with; if that is lost, any log can be opened without an identity, on loopback addresses; a single node that never \
-         had one needs a CA from `raftmap cert new-cluster --name {log}`", identity.display(), dir.display()
+         had one needs a CA from `Authority::named` with the name {log}", identity.display(), dir.display()
     )]
     OtherCluster {
         /// The identity's directory.
@@ -71,7 +71,7 @@ pub enum StartError {
     /// The node fenced itself earlier, because its log may be another cluster's or hold the last copy of writes. Nothing was
     /// touched.
     #[error(
-        "this node is fenced: {why}. Its log is kept, and raftmap restore can read it; to start the node all the same, delete {}",
+        "this node is fenced: {why}. Its log is kept, and `raftmap::restore` can read it; to start the node all the same, delete {}",
         path.display()
     )]
     Fenced {

@@ -73,7 +73,7 @@ pub enum OptionsError {
     },
     /// The cluster that this node joins could not connect to it.
     #[error(
-        "other nodes cannot connect to this node at {address}: set a reachable address with --advertise HOST:PORT"
+        "other nodes cannot connect to this node at {address}: set a reachable address with `NodeOptions::advertise`"
     )]
     Unreachable {
         /// The address that the node would advertise.
@@ -81,7 +81,7 @@ pub enum OptionsError {
     },
     /// Protocol 1 has no membership changes. Allow protocol 2 on this node and on the others.
     #[error(
-        "joining a cluster needs protocol 2, and this node is limited to protocol 1: use --max-protocol 2"
+        "joining a cluster needs protocol 2, and this node is limited to protocol 1: use `NodeOptions::max_protocol` 2"
     )]
     JoinsByTwo,
     /// A protocol version that this release does not support.

@@ -147,7 +147,7 @@ impl Hello {
         }
         if theirs.protocol_min > self.protocol_max || theirs.protocol_max < self.protocol_min {
             return Err(format!(
-                "this node supports protocols {} to {}, node {} supports {} to {}: upgrade the older one, or raise its --max-protocol",
+                "this node supports protocols {} to {}, node {} supports {} to {}: upgrade the older one, or raise its `NodeOptions::max_protocol`",
                 self.protocol_min, self.protocol_max, theirs.node, theirs.protocol_min, theirs.protocol_max
             ));
         }
@@ -242,7 +242,10 @@ mod tests {
         assert_eq!((named.features, named.protocol_min.0, named.protocol_max.0), (0x0007_0707, 2, 2));
         assert_eq!(of_origin(hello(), 0).features, 3, "an origin of zeros is one");
         let refusal = named.check(&held_back, NodeId(2)).unwrap_err();
-        assert!(refusal.contains("upgrade the older one, or raise its --max-protocol"), "{refusal}");
+        assert!(
+            refusal.contains("upgrade the older one, or raise its `NodeOptions::max_protocol`"),
+            "{refusal}"
+        );
     }
 
     #[test]

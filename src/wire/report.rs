@@ -105,9 +105,7 @@ impl NodeReport {
     /// Why the node has no log yet.
     fn without_log(&self) -> Option<&'static str> {
         match self.cluster_info.as_ref()?.state {
-            BootstrapState::AwaitsInit => {
-                Some("this node has no log, and waits for raftmap init or for a leader")
-            }
+            BootstrapState::AwaitsInit => Some("this node has no log, and waits for `init` or for a leader"),
             BootstrapState::AwaitsPeers => Some("this node has no log, and waits for its peers"),
             BootstrapState::AwaitsLeader => Some("this node waits until a leader has sent it the data"),
             BootstrapState::Initializing | BootstrapState::HasLog => None,

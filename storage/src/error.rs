@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::types::{ClusterId, Index, NodeId, Position};
 
 /// Advice to the operator of a damaged data directory. Emptying it would let a voter vote twice in the same term.
-pub const ADVICE: &str = "keep the directory as it is and do not empty it: start this member while a quorum of the \
-                          others is running, and it is rebuilt from them; without a quorum, see raftmap restore --help";
+pub const ADVICE: &str = "keep the directory as it is and do not empty it: restore a private map from its backup, or \
+                          salvage it with `restore::Found::restore_alone`; start a member of a cluster while the others \
+                          serve, and it is rebuilt from them, or else see `raftmap::restore`";
 
 /// Corruption: the location of bytes that were durable and no longer match what was written.
 #[doc(alias("Corruption"))]

@@ -24,6 +24,7 @@ mod handles;
 mod leases;
 mod loading;
 mod lock;
+mod messages;
 mod options;
 mod read_only;
 mod read_snapshots;

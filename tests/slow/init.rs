@@ -55,6 +55,9 @@ async fn nothing_begins_while_a_listed_node_is_down_or_another_one_or_would_boot
     cluster.founders = ALL.into();
     cluster.spawn(3);
     let refused = cluster.init(&ALL, TIMEOUT).code(1);
-    assert!(refused.stderr.contains("node 3 bootstraps by its command line"), "{refused:?}");
+    assert!(
+        refused.stderr.contains("node 3 bootstraps by its own list of peers: start it with --join"),
+        "{refused:?}"
+    );
     cluster.acknowledges_nothing(&[(1, AwaitsInit), (2, AwaitsInit), (3, AwaitsPeers)], "1s").await;
 }

@@ -7,6 +7,7 @@
 mod absent;
 mod clocks;
 mod faults;
+mod messages;
 mod pages;
 mod rules;
 mod scan;
@@ -110,6 +111,14 @@ fn packages_stay_behind_their_fences() {
 #[test]
 fn temporary_files_get_their_names_in_one_place() {
     holds(rules::naming);
+}
+
+#[test]
+fn the_library_speaks_of_no_flag_and_the_command_knows_the_flag_for_each_option() {
+    holds(messages::flags);
+    holds(messages::majorities);
+    let wording = sources().iter().find(|source| source.path == messages::WORDING).expect("it is there");
+    holds(|source| messages::untranslated(source, wording));
 }
 
 #[test]

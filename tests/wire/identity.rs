@@ -134,8 +134,10 @@ fn away_from_loopback_an_identity_is_needed_and_it_must_be_the_right_one() {
     let at = |name: &str| dir.path().join(name);
     let far = "192.0.2.1:7001".parse().unwrap();
     let refusal = Identity::resolve(None, far, &Role::Node(4)).unwrap_err();
-    assert!(matches!(refusal, IdentityError::Needed { .. }));
-    assert!(refusal.to_string().contains("raftmap cert node --id 4"), "{refusal}");
+    assert!(
+        matches!(&refusal, IdentityError::Needed { command, .. } if command.contains("cert node --id 4"))
+    );
+    assert!(refusal.to_string().contains("`identity::issue_node`"), "{refusal}");
     new_cluster(&at("ca")).unwrap();
     issue_node(&at("ca"), 1, &at("n1")).unwrap();
     assert!(Identity::resolve(Some(&at("n1")), far, &Role::Node(1)).is_ok());

@@ -25,7 +25,7 @@ const BEFORE_FILE: &str = "ca-before.pem";
 pub enum ExchangeError {
     /// A rotation is in progress: the previous CA is still trusted. Drop it first.
     #[error(
-        "{} still contains the previous CA: give every member and client a new identity, then run: raftmap cert drop-authority",
+        "{} still contains the previous CA: give every member and client a new identity, then run: `identity::drop_authority`",
         path.display()
     )]
     UnderWay {
@@ -33,7 +33,7 @@ pub enum ExchangeError {
         path: PathBuf,
     },
     /// No rotation is in progress. Start one with [`new_authority`].
-    #[error("{} has no previous CA to drop; start a CA rotation with: raftmap cert new-authority", path.display())]
+    #[error("{} has no previous CA to drop; start a CA rotation with: `identity::new_authority`", path.display())]
     NotBegun {
         /// The path of `ca.pem`.
         path: PathBuf,

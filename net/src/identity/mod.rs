@@ -112,7 +112,7 @@ pub enum IdentityError {
     #[error("node id 0 is invalid; ids start at 1")]
     NodeId,
     /// The identity belongs to a different node or client. Pass the right directory.
-    #[error("identity in {} is {found}, {wanted} is needed; name its directory with --identity", path.display())]
+    #[error("identity in {} is {found}, {wanted} is needed; name its directory with the option `identity`", path.display())]
     WrongRole {
         /// The identity's directory.
         path: PathBuf,
@@ -123,7 +123,8 @@ pub enum IdentityError {
     },
     /// No identity was given, and the development identity is for loopback addresses only. Issue an identity.
     #[error(
-        "{addr} is not a loopback address, so an identity is needed: make one with {command} and name it with --identity DIR"
+        "{addr} is not a loopback address, so an identity is needed: make one with {} and name it with the option `identity`",
+        function_for(command)
     )]
     Needed {
         /// The address.
@@ -139,8 +140,9 @@ pub enum IdentityError {
 /// The development identity was about to be used with a non-loopback address. Issue an identity for this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{addr} is not a loopback address, and the development identity is for loopback only: make one with {command} and name it \
-     with --identity DIR"
+    "{addr} is not a loopback address, and the development identity is for loopback only: make one with {} and name it \
+     with the option `identity`",
+    function_for(command)
 )]
 pub struct OutOfReach {
     addr: SocketAddr,
@@ -340,9 +342,15 @@ fn command_for(role: &Role) -> String {
     }
 }
 
+/// The function that does what a command of [`command_for`] does: a program that embeds a node may not have the command.
+fn function_for(command: &str) -> &'static str {
+    if command.contains("cert node") { "`identity::issue_node`" } else { "`identity::issue_client`" }
+}
+
 /// The error for a corrupt file, or one with the wrong kind of content.
 fn malformed(path: &Path, what: &'static str, why: String) -> IdentityError {
-    let advice = "restore it from a copy, or, unless it belongs to the CA, make it again with: raftmap cert";
+    let advice =
+        "restore it from a copy, or, unless it belongs to the CA, make it again with `net::identity`";
     unfit(path, what, format!("{why}; {advice}"))
 }
 

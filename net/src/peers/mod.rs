@@ -73,7 +73,7 @@ pub enum StartError {
     #[error("the configured network limits contradict each other")]
     Limits(#[from] LimitsError),
     /// The identity is a client's. Use a node's.
-    #[error("identity is {0}, but a node identity is needed; make one with: raftmap cert node")]
+    #[error("identity is {0}, but a node identity is needed; make one with `identity::issue_node`")]
     NotANode(Role),
     /// The identity's certificate, key and CAs do not match.
     #[error("this node's identity (certificate, key and CA) cannot be used for TLS")]

@@ -15,6 +15,7 @@ use super::quota;
 use crate::cli::args::size;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
+use crate::cli::terminal::wording::in_flags;
 
 const HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
@@ -80,7 +81,11 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     rows.extend(ask(moved, &args.cluster).await?);
     let verdicts = if args.ready { verdicts(&rows, &args.cluster).await } else { Vec::new() };
     let is_ready = verdicts.iter().all(Option::is_none);
-    style.print(|| table(&rows), || with_verdicts(object(&rows), &verdicts))?;
+    let report = match style {
+        Style::Human => table(&rows),
+        Style::Json => with_verdicts(object(&rows), &verdicts).to_string(),
+    };
+    output::line(&in_flags(&report))?;
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
         why.iter().for_each(|why| output::note(&format!("raftmap: {} is not ready: {why}", row.address)));
     }

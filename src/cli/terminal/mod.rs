@@ -5,3 +5,4 @@ pub(super) mod progress;
 pub(super) mod signals;
 pub(super) mod stderr;
 pub(super) mod systemd;
+pub(super) mod wording;

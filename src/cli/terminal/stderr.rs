@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustix::termios::tcgetwinsize;
 
 use super::output::Patient;
+use super::wording::in_flags;
 
 /// Capacity of the queue in bytes.
 const WAITING_MAX: usize = 1 << 20;
@@ -30,6 +31,7 @@ pub(crate) fn use_json() {
 
 /// Queues a message of the command itself, as opposed to one of the library's log.
 pub(crate) fn message(text: &str, is_error: bool) {
+    let text = &*in_flags(text);
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
         (false, _) => say(format!("{text}\n").as_bytes()),
@@ -75,12 +77,12 @@ pub(crate) fn take_panics() {
     }));
 }
 
-/// A [`Write`] adapter for [`say`].
+/// A [`Write`] adapter for [`say`], for the log. Each write is a whole event.
 pub(crate) struct Lines;
 
 impl Write for Lines {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        say(lines);
+        say(in_flags(&String::from_utf8_lossy(lines)).as_bytes());
         Ok(lines.len())
     }
 

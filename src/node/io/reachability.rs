@@ -100,8 +100,8 @@ impl Reachability {
         let before = calls.remove(&id).and_then(|call| call.failed);
         let Err(why) = result else { return Ok(()) };
         let words = format!(
-            "the leader cannot reach node {id} at {address}, the address that it advertises ({why}): correct its --advertise, or its \
-             own entry in --peers"
+            "the leader cannot reach node {id} at {address}, the address that it advertises ({why}): correct its \
+             `NodeOptions::advertise`, or its own entry in `NodeConfig::peers`"
         );
         if before.is_none_or(|(failed, _)| failed != address) {
             tracing::warn!("{words}");

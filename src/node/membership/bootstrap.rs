@@ -144,7 +144,7 @@ impl Membership {
             }
             Verdict::AwaitUpgrade { older } => tracing::warn!(
                 "the log is empty, and a cluster exists: this node catches up once node {} is upgraded; to bootstrap a new cluster \
-                 with members of version 0.1.0, start it with --max-protocol 1",
+                 with members of version 0.1.0, start it with `NodeOptions::max_protocol` 1",
                 listed(&older)
             ),
         }
@@ -204,7 +204,7 @@ impl Membership {
                 return Err(why);
             }
         }
-        tracing::info!("bootstrapping a new cluster for raftmap init");
+        tracing::info!("bootstrapping a new cluster for `admin::init`");
         self.bootstrap_or_join(raft, host);
         // The core must know of the other members before it chooses a cluster version.
         self.add_initial_members(raft, host);

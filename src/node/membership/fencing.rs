@@ -15,25 +15,27 @@ impl Admission {
         if self.is_successor(contact) {
             return Err(Cause::Successor.because(format!(
                 "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to \
-                 join that cluster, start node {own} with a new data directory and --join; if it is only a trial, stop it"
+                 join that cluster, start node {own} with a new data directory and `NodeOptions::join`; if it is only a trial, \
+                 stop it"
             )));
         }
         let why = if self.is_rolled_back_to_alone(contact) {
             format!(
                 "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the \
-                 data directory of node {own} is a stale copy; start it with its current one, or with a new one and --join"
+                 data directory of node {own} is a stale copy; start it with its current one, or with a new one and `NodeOptions::join`"
             )
         } else if !self.shows_other_cluster(contact) {
             return Ok(());
         } else if self.never_had(contact) {
             format!(
                 "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
-                 volumes not mounted, or was --peers extended? Start node {own} with its own volume, or with a new data directory and --join"
+                 volumes not mounted, or was `NodeConfig::peers` extended? Start node {own} with its own volume, or with a new \
+                 data directory and `NodeOptions::join`"
             )
         } else if self.bootstrapped_in_place_of_a_member(contact) {
             format!(
                 "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
-                 mounted; start it with that volume, or with a new data directory and --join"
+                 mounted; start it with that volume, or with a new data directory and `NodeOptions::join`"
             )
         } else {
             return Ok(());

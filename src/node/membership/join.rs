@@ -130,7 +130,7 @@ impl Membership {
         }
         if self.join.looks == 0 && self.state(raft) == BootstrapState::AwaitsInit {
             tracing::info!(
-                "this node joins the cluster at its --join addresses; to bootstrap a new one, run raftmap init"
+                "this node joins the cluster at its `NodeOptions::join` addresses; to bootstrap a new one, run `admin::init`"
             );
         }
         let (id, standing, join) = (self.admission.incarnation().id, self.standing(raft), &mut self.join);
@@ -151,7 +151,7 @@ impl Membership {
             if self.join.leaderless >= SELDOM {
                 let words = format!(
                     "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
-                     with raftmap init; if a majority of the data directories is permanently lost, see raftmap restore --help"
+                     with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
                 );
                 self.join.log(self.now, Topic::Trouble, words);
             }
@@ -233,7 +233,7 @@ impl Membership {
                 && has_vote(members, other)
             {
                 tracing::info!(
-                    "node {other} stays: --replace applies only to a node that joins as an additional member"
+                    "node {other} stays: `NodeOptions::replacing` applies only to a node that joins as an additional member"
                 );
             }
         }
@@ -257,12 +257,12 @@ impl Membership {
             }
             AdminError::Retired { disk } => format!(
                 "disk {} of node {id} was replaced, and its data is obsolete; to use this machine again, start it with a new \
-                 directory in place of {dir}, and with --join",
+                 directory in place of {dir}, and with `NodeOptions::join`",
                 DiskMark::of(*disk)
             ),
             AdminError::Closed { .. } => format!(
-                "node {id} was removed by an operator; to add it again: raftmap member allow {id}, then start it with a new \
-                 directory in place of {dir}, and with --join"
+                "node {id} was removed by an operator; to add it again, use `Clerk::allow_member` for {id}, then start it with a new \
+                 directory in place of {dir}, and with `NodeOptions::join`"
             ),
             // A leader that sends its cluster id would be in the peer table.
             AdminError::Foreign

@@ -50,7 +50,7 @@ pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Resu
         let stops = has_begun_anew && log.cluster_id.is_none();
         return Err(if stops { Cause::Indistinguishable } else { Cause::OtherCluster }.because(format!(
             "node {peer} on disk {} has a log that is not of this cluster: it was started with an empty directory and \
-             bootstrapped another cluster; stop it, then start it with its volume, or with a new directory and --join",
+             bootstrapped another cluster; stop it, then start it with its volume, or with a new directory and `NodeOptions::join`",
             DiskMark::of(theirs.disk)
         )));
     }

@@ -286,8 +286,8 @@ impl Membership {
             if !self.has_advised_join && self.advises_join() {
                 self.has_advised_join = true;
                 tracing::warn!(
-                    "this node was started without --join, and would bootstrap a second cluster if data directories were lost or \
-                     not mounted: add --join with the addresses of all members to its command line"
+                    "this node was started without `NodeOptions::join`, and would bootstrap a second cluster if data directories were \
+                     lost or not mounted: add `NodeOptions::join` with the addresses of all members"
                 );
             }
         }
@@ -382,7 +382,7 @@ impl Membership {
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
         };
         self.fault = Some(StopReason::Fenced(format!(
-            "{why}. This node is fenced: its log is kept, raftmap restore can read it, and {outcome}"
+            "{why}. This node is fenced: its log is kept, `raftmap::restore` can read it, and {outcome}"
         )));
     }
 

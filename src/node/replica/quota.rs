@@ -88,7 +88,7 @@ impl Replica {
                 used,
                 quota,
                 "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, add memory, or \
-                 set a larger quota"
+                 see `Clerk::set_quota`"
             );
         }
         self.accounting.has_warned &= used > quota / 10 * 7;

@@ -120,8 +120,9 @@ impl Replica {
             && self.config.no_lead
             && *to == self.raft.status().id
         {
-            let why =
-                format!("node {to} runs with --no-lead, and transfers leadership again: name another node");
+            let why = format!(
+                "node {to} runs with `NodeOptions::no_lead`, and transfers leadership again: name another node"
+            );
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
         }
         if let AdminRequest::Revoke(key) = admin_request

@@ -69,7 +69,7 @@ impl Replica {
         let (configuration, told) = (self.raft.configuration(), host.node_info());
         let startup_wait = || {
             format!(
-                "node {} is in its startup check until all voters have responded, or --startup-wait has elapsed",
+                "node {} is in its startup check until all voters have responded, or `NodeOptions::startup_wait` has elapsed",
                 self.raft.status().id
             )
         };

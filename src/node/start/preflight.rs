@@ -101,8 +101,8 @@ pub(in crate::node) fn warn_of_own_entry(options: &NodeOptions) {
         options.address().socket().filter(|own| options.advertise.is_none() && is_elsewhere(own))
     {
         tracing::warn!(
-            "node {id} listens at {listen}, and its entry in --peers tells others {own}: correct that entry, or confirm it with \
-             --advertise {own}"
+            "node {id} listens at {listen}, and its entry in `NodeConfig::peers` tells others {own}: correct that entry, or confirm \
+             it with `NodeOptions::advertise` {own}"
         );
     }
 }

@@ -56,7 +56,7 @@ pub(in crate::node) async fn who_fills<F: Fs>(
         tracing::warn!(
             node, %dir, %damage, asked,
             "cannot rebuild this node: the other members have no leader, or their membership cannot change yet; nothing was \
-             touched; if the members are at other addresses, name one with --join"
+             touched; if the members are at other addresses, name one with `NodeOptions::join`"
         );
         return None;
     };

@@ -109,7 +109,7 @@ pub enum AdminError {
         disk: DiskId,
     },
     /// An operator removed the node, and must allow it before it can rejoin.
-    #[error("node {id} was removed by an operator: to let it rejoin, run `raftmap member allow {id}`")]
+    #[error("node {id} was removed by an operator: to let it rejoin, use `Clerk::allow_member` for {id}")]
     Closed {
         /// The node.
         id: NodeId,

@@ -52,8 +52,8 @@ const MAKE: &str = "make a temporary file for";
 pub enum SnapshotError {
     /// The file is corrupt or incomplete. It is left untouched.
     #[error(
-        "damaged snapshot {} at byte {offset}: {what}; keep the file, and rebuild this member from the others or restore a \
-         backup",
+        "damaged snapshot {} at byte {offset}: {what}; keep the file, and restore a backup, or rebuild a member of a \
+         cluster from the others",
         path.display()
     )]
     Damaged {
@@ -67,7 +67,8 @@ pub enum SnapshotError {
     },
     /// A read failed: damage that the disk itself detected.
     #[error(
-        "cannot read snapshot {} at byte {offset}; keep the file, and rebuild this member from the others or restore a backup",
+        "cannot read snapshot {} at byte {offset}; keep the file, and restore a backup, or rebuild a member of a cluster \
+         from the others",
         path.display()
     )]
     Unreadable {

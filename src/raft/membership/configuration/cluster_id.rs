@@ -10,7 +10,7 @@ use super::Configuration;
 /// The cluster id. It is drawn at random and committed before the cluster accepts its first write; a restored
 /// cluster gets a new one. Versions and fencing tokens compare only within one id.
 ///
-/// It is written as 32 hexadecimal digits. `raftmap status` shows it.
+/// It is written as 32 hexadecimal digits. `Clerk::cluster_id` shows it.
 ///
 /// ```
 /// let id: raftmap::cluster::ClusterUuid = "000102030405060708090a0b0c0d0e0f".parse()?;
@@ -24,7 +24,7 @@ pub struct ClusterUuid([u8; 16]);
 /// The text is not a [`ClusterUuid`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[error("a cluster id has 32 hexadecimal digits: copy it from `raftmap status`")]
+#[error("a cluster id has 32 hexadecimal digits: copy it from `Clerk::cluster_id`")]
 pub struct ClusterUuidError;
 
 impl ClusterUuid {

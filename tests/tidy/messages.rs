@@ -1,0 +1,104 @@
+//! The library's messages suit a program that embeds it, and has neither the command nor, perhaps, a cluster.
+
+use super::rules::Source;
+use super::scan::Token;
+
+/// The table by which the command puts its flags in the place of the library's options.
+pub(crate) const WORDING: &str = "src/cli/terminal/wording.rs";
+
+const LIBRARY: &[&str] = &["src/", "storage/src/", "net/src/"];
+/// The command, and what only it uses or sets up.
+const COMMAND: &[&str] = &[
+    "src/cli/",
+    "src/lines/",
+    "src/mapreduce/job.rs",
+    "src/redis/session/mod.rs",
+    "src/status.rs",
+    "src/clerk/world.rs",
+];
+/// The released field `IdentityError::Needed::command`, which no message shows.
+const COMMAND_FIELD: &str = "`raftmap cert ";
+const SUBCOMMANDS: &[&str] =
+    &["backup", "cert", "export", "import", "init", "log", "member", "quota", "restore", "serve", "status"];
+
+/// Where the messages come from that a private map can show, besides the client's errors.
+const PRIVATE: &[&str] = &[
+    "src/blocking/",
+    "src/clerk/lease/",
+    "src/config.rs",
+    "src/kv/",
+    "src/node/error.rs",
+    "src/node/io/private_files.rs",
+    "src/node/io/state_files.rs",
+    "src/node/log/",
+    "src/node/options.rs",
+    "src/node/replica/",
+    "src/node/shutdown.rs",
+    "src/node/snapshot/",
+    "src/node/start/",
+    "src/node/stop.rs",
+    "storage/src/",
+];
+
+/// The string literals of a library file, up to its tests.
+fn texts(source: &Source) -> impl Iterator<Item = &Token> {
+    let is_in = |places: &[&str]| places.iter().any(|place| source.path.starts_with(place));
+    let is_library = is_in(LIBRARY) && !is_in(COMMAND) && !source.path.contains("tests");
+    let begins_tests = |three: &[Token]| three.iter().map(|token| &token.text).eq(["mod", "tests", "{"]);
+    let end = source.tokens.windows(3).position(begins_tests).unwrap_or(source.tokens.len());
+    source.tokens[..end].iter().filter(move |token| is_library && token.literal)
+}
+
+fn found(source: &Source, advice: &str, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
+    let wrong = texts(source).filter(|token| is_wrong(&token.text));
+    wrong.map(|token| format!("{}:{}: {advice}", source.path, token.line)).collect()
+}
+
+pub(crate) fn flags(source: &Source) -> Vec<String> {
+    found(source, "name the Rust option or function, not a flag or a command", |text| {
+        let words: Vec<&str> =
+            text.split([' ', '\n', '\\', '`', '(', ',', ';']).filter(|word| !word.is_empty()).collect();
+        let is_flag =
+            |word: &&str| word.strip_prefix("--").is_some_and(|name| name.starts_with(char::is_lowercase));
+        let is_command = |two: &[&str]| two[0] == "raftmap" && SUBCOMMANDS.contains(&two[1]);
+        let is_field = source.path == "net/src/identity/mod.rs" && text.starts_with(COMMAND_FIELD);
+        !is_field && (words.iter().any(is_flag) || words.windows(2).any(is_command))
+    })
+}
+
+pub(crate) fn majorities(source: &Source) -> Vec<String> {
+    let is_private = PRIVATE.iter().any(|place| source.path.starts_with(place));
+    found(source, "a private map may show this, and has no majority", |text| {
+        is_private && (text.contains("majority") || text.contains("quorum"))
+    })
+}
+
+/// Options in messages that the command would show as they are.
+pub(crate) fn untranslated(source: &Source, wording: &Source) -> Vec<String> {
+    let is_option = |name: &&str| {
+        ["NodeOptions::", "NodeConfig::", "ConnectOptions::"].iter().any(|of| name.starts_with(of))
+    };
+    let is_known = |name: &str| wording.tokens.iter().any(|token| token.text == format!("`{name}`"));
+    found(source, &format!("add the option's flag to {WORDING}"), |text| {
+        !text.split('`').skip(1).step_by(2).filter(is_option).all(is_known)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::tests::{green, red};
+
+    #[test]
+    fn planted_messages_are_found() {
+        for code in ["\"start it with --join\"", "#[error(\"see `raftmap \\\n   restore`\")] struct E;"] {
+            red(flags, "storage/src/error.rs", code);
+            green(flags, "src/cli/exit.rs", code);
+        }
+        green(flags, "src/node/error.rs", "\"see `raftmap::restore`\" // --join");
+        red(majorities, "src/node/stop.rs", "\"is a quorum up?\"");
+        let wording = Source::new(WORDING, "(\"`NodeOptions::join`\", \"--join\")");
+        let check = |code| untranslated(&Source::new("src/node/error.rs", code), &wording).len();
+        assert_eq!([check("\"use `NodeOptions::join`\""), check("\"use `NodeOptions::memory`\"")], [0, 1]);
+    }
+}
