@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use crate::config::ticks;
 use crate::kv::{LogTime, StateMachine};
 
 /// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
@@ -68,6 +69,11 @@ impl Expiry {
         let led = u64::try_from(self.led.as_millis()).unwrap_or(u64::MAX);
         self.latest = self.latest.max(LogTime(self.base.0.saturating_add(led)));
         self.latest
+    }
+
+    /// Shortens the pause by the ticks that the host has slept through.
+    pub(super) fn skip_ticks(&mut self, now: Duration) {
+        self.pause = self.pause.saturating_sub(ticks(now.saturating_sub(self.seen)).saturating_sub(1));
     }
 
     /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.

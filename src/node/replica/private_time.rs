@@ -101,6 +101,7 @@ impl Replica {
         if self.soft.role != RoleKind::Leader || self.map.applied().term != self.soft.term {
             return;
         }
+        self.expiry.skip_ticks(now);
         let wall = time.wall_clock.as_mut().and_then(|clock| Some((clock, host.wall_clock_ms()?)));
         let Some((clock, wall_ms)) = wall else { return self.expiry.wake(now, &self.map) };
         self.expiry.lead_from(now, clock.read(wall_ms, self.expiry.latest(), self.soft.term));
