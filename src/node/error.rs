@@ -37,7 +37,7 @@ pub enum StartError {
     #[error(
         "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: use the identity that this node was \
          created with; if that is lost, any log can be opened without an identity, on loopback addresses; a single node that never \
-         had one needs a CA from `Authority::named` with the name {log}", identity.display(), dir.display()
+         had one needs a CA from `cluster::authority_for`, with the name {log}", identity.display(), dir.display()
     )]
     OtherCluster {
         /// The identity's directory.
