@@ -2,8 +2,8 @@
 //! kill, and by power cuts that lose, keep or tear what was not synced. What is left is opened, and crashed again during that open.
 //! Each time the map must hold all that was acknowledged, nothing of a dead run's leases, and have all its calls at once.
 //!
-//! By default every kill is explored, and a sample of the rest. `RAFTMAP_EXHAUSTIVE=1` explores all; `RAFTMAP_SEED` picks the
-//! sample and the torn sectors. The node's threads may order their calls differently in a replay.
+//! By default every kill during the run's open is explored, and a sample of the rest. `RAFTMAP_EXHAUSTIVE=1` explores all;
+//! `RAFTMAP_SEED` picks the sample and the torn sectors. The node's threads may order their calls differently in a replay.
 
 use std::collections::HashSet;
 use std::error::Error;
@@ -131,10 +131,10 @@ impl Explorer {
             let keys = earlier.iter().chain(acked.iter().filter(|(calls, _)| *calls < until));
             let keys: Vec<String> = keys.map(|(_, key)| key.clone()).collect();
             let is_open = keys.len() > earlier.len();
-            for (first, left) in self.crashes(photo, keys.len(), if is_open { (6, 24) } else { (1, 8) }) {
+            for (first, left) in self.crashes(photo, keys.len(), if is_open { (8, 32) } else { (1, 12) }) {
                 let when = format!("{first} at call {call}");
                 for (call, photo) in self.recover_or_fail(&left, &keys, &when).await {
-                    for (second, left) in self.crashes(&photo, keys.len(), (120, 480)) {
+                    for (second, left) in self.crashes(&photo, keys.len(), (400, 1_600)) {
                         let when = format!("{when}, and {second} at call {call} of the recovery");
                         self.recover_or_fail(&left, &keys, &when).await;
                     }
