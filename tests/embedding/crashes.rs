@@ -152,25 +152,21 @@ impl Explorer {
     }
 }
 
-fn usual() -> OpenOptions {
-    OpenOptions::new().max_raft_state(64 << 10)
-}
-
 #[tokio::test]
 async fn a_first_open() {
-    let explorer = Explorer::new(usual());
+    let explorer = Explorer::new(OpenOptions::new());
     let disk = ModelFs::new(explorer.seed);
     explorer.explore(disk, Acked::new()).await;
 }
 
 #[tokio::test]
 async fn an_open_after_a_close() {
-    Explorer::new(usual()).explore_second_run(true).await;
+    Explorer::new(OpenOptions::new()).explore_second_run(true).await;
 }
 
 #[tokio::test]
 async fn an_open_after_a_crash() {
-    Explorer::new(usual()).explore_second_run(false).await;
+    Explorer::new(OpenOptions::new()).explore_second_run(false).await;
 }
 
 /// Its log is so short that each run writes a snapshot while it holds the lock.
