@@ -282,8 +282,8 @@ impl Map {
         timed fn set_quota(bytes: Option<u64>) -> Result<(), MemberError>;
         /// The members of the cluster and their state, as the leader knows them.
         timed fn members() -> Result<Members>;
-        /// Waits up to `timeout` until the member `id` is a voter and no membership change is in progress, and returns the
-        /// members. [`authority_for`](crate::cluster::authority_for) has an example.
+        /// Waits up to `timeout` until the member `id` is a voter and that change is final, and returns the members.
+        /// [`authority_for`](crate::cluster::authority_for) has an example.
         timed fn wait_voter(id: u64, timeout: Duration) -> Result<Members, MemberError>;
         /// Removes the member `id` from the cluster, and returns the remaining members once that is final.
         timed fn remove_member(id: u64) -> Result<Members, MemberError>;

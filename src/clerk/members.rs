@@ -14,7 +14,7 @@ use super::{Clerk, Forget, unexpected};
 use crate::kv::Limits;
 use crate::wire::client::{Answer, Ask, Refusal};
 use crate::wire::cluster::ClusterUuid;
-use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Members};
+use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, MemberStatus, Members};
 
 /// Between two polls for whether a change is final.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -104,7 +104,7 @@ impl Clerk {
         }
     }
 
-    /// Waits until the member `id` is a voter and no membership change is in progress, and returns the members. A node that
+    /// Waits until the member `id` is a voter and that change is final, and returns the members. A node that
     /// [joins](crate::NodeOptions::join) becomes a voter by itself, once it has caught up. `timeout` replaces the deadline.
     ///
     /// ```
@@ -131,8 +131,11 @@ impl Clerk {
                     return Err(unfinished.filter(|_| end.left().is_zero()).unwrap_or(error.into()));
                 }
             };
+            // Up to version 0.3.0 a leader lists a voter before the change is final. Another joiner is not waited for.
+            let is_joining = |member: &MemberStatus| member.role == MemberRole::Joining;
+            let is_final = members.waits_for.is_none() || members.members.iter().any(is_joining);
             let waits_for = match (members.get(id).map(|member| member.role), &members.waits_for) {
-                (Some(MemberRole::Voter), None) => return Ok(members),
+                (Some(MemberRole::Voter), _) if is_final => return Ok(members),
                 (None, _) => format!("node {id} to join"),
                 (Some(_), Some(change)) => change.clone(),
                 (Some(_), None) => format!("node {id} to ask for a vote"),

@@ -7,7 +7,7 @@ use raftmap::blocking::Map;
 use raftmap::errors::{Limit, LoadCause};
 use raftmap::results::Event;
 use raftmap::settings::Limits;
-use raftmap::{Clerk, ConnectOptions, Error, Keys};
+use raftmap::{Clerk, ConnectOptions, Error, Keys, OpenOptions};
 use support::{DEADLINE, Nodes};
 use tempfile::TempDir;
 
@@ -84,6 +84,37 @@ fn a_load_takes_values_of_every_length_and_only_one_transaction_ahead() {
     for (number, length) in lengths.into_iter().enumerate() {
         assert_eq!(map.get(key(number)).unwrap().unwrap().value, vec![7; length]);
     }
+}
+
+#[test]
+fn a_load_passes_through_a_log_that_is_shorter_than_its_transactions() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path(), OpenOptions::new().max_raft_state(1_000)).unwrap();
+    assert_eq!(map.with_deadline(DEADLINE).load(rows(4_000)).unwrap(), 4_000);
+    assert_eq!(content(&map), Vec::from_iter(rows(4_000)));
+}
+
+#[tokio::test]
+async fn a_dropped_load_leaves_its_first_rows_and_a_dropped_put_many_no_call() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = raftmap::Node::open(dir.path()).await.unwrap();
+    let map = node.with_deadline(DEADLINE);
+    let endless = || (0..).map(|number| (format!("row/{number:09}"), ""));
+    let has_rows = support::eventually("some rows", async || map.len().await.unwrap() > 0);
+    tokio::select! {
+        loaded = map.load(endless()) => panic!("{loaded:?}"),
+        () = has_rows => {}
+    }
+    // Ends after whatever is still in flight.
+    map.delete("absent").await.unwrap();
+    let (last, _) = endless().nth(map.len().await.unwrap() as usize - 1).unwrap();
+    assert!(map.get(last).await.unwrap().is_some());
+
+    // Together these would hold more sequence numbers than a session has.
+    for _ in 0..4 {
+        support::stays_pending(Duration::ZERO, map.put_many(endless())).await;
+    }
+    assert_eq!(map.put_many(rows(2_000)).await.unwrap().len(), 2_000);
 }
 
 #[test]
