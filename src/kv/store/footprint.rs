@@ -4,6 +4,7 @@ use super::pairs::Pairs;
 use crate::kv::command::Request;
 use crate::kv::machine::StateMachine;
 use crate::kv::query::history::Effect;
+use crate::kv::snapshot::format::StoredPair;
 use crate::kv::transaction::PUSHED_DIGITS;
 use crate::kv::write::{Change, Verb};
 
@@ -60,6 +61,12 @@ impl StateMachine {
     /// Bytes of all keys and values, plus the overhead of each pair and each TTL.
     pub fn footprint(&self) -> u64 {
         self.pairs.footprint()
+    }
+
+    /// The bytes that the pairs take in a snapshot.
+    pub(crate) fn pair_records_bytes(&self) -> u64 {
+        let header = StoredPair { key: &[], value: &[], version: 0 }.length();
+        self.pairs.bytes + (self.pairs.length * header) as u64
     }
 
     /// What this request would add if it were applied next.

@@ -148,6 +148,12 @@ impl Page {
         }
     }
 
+    /// The records below `first` and those above `last`, unless others lie between them.
+    pub(in crate::kv) fn around(&self, first: &[u8], last: &[u8]) -> Option<(&[u8], &[u8])> {
+        let (before, after) = self.0.split_at(self.place(first).start);
+        Pairs(after).next().is_none_or(|next| next.key > last).then_some((before, after))
+    }
+
     /// The byte range of the record of `key`; if it is absent, an empty range at the insertion point.
     fn place(&self, key: &[u8]) -> Range<usize> {
         let mut start = 0;

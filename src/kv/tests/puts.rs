@@ -114,4 +114,5 @@ fn ascending_pairs_fill_their_pages_in_a_tree_of_three_levels() {
         pairs.tree.pages_from(&[]).inspect(|page| assert!(page.records().len() <= PAGE_BYTES)).count();
     assert!(pages < 6_700 && pairs.tree.checked_branches() > 66, "{pages} pages");
     assert!(keys.iter().all(|key| pairs.find(key).is_some()));
+    assert_eq!(pairs.tree.page(b"later").unwrap().pairs().count(), 1, "it was carried from page to page");
 }

@@ -9,7 +9,7 @@ use crate::kv::store::separators::{self, WIDTH};
 
 impl Tree {
     /// Stores `pairs`, which are in ascending order and fit into a page, as a page of their own. Returns `false`, and stores
-    /// nothing, unless all belong right after the last pair of one page that has no room for them.
+    /// nothing, unless all are new, and belong right after one pair of a page that has no room for them.
     pub(in crate::kv) fn put_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
         let [first, .., last] = pairs else { return false };
         let is_stored =
@@ -44,11 +44,22 @@ impl Branch {
                 }
                 is_stored
             }
-            Some(Child::Page(page))
-                if page.records().len() + first.length() > PAGE_BYTES && page.last_key() < first.key =>
-            {
+            Some(Child::Page(page)) if page.records().len() + first.length() > PAGE_BYTES => {
+                let Some((before @ [_, ..], after)) = page.around(first.key, last.key) else { return false };
+                let later = (!after.is_empty()).then(|| Page::copy(after));
+                if later.is_some() {
+                    retained.bytes += retained.held_of_page(page);
+                    *page = Page::copy(before);
+                }
                 let separator = separators::between(page.last_key(), first.key);
                 self.insert_after(at, &separator, Child::Page(Page::of(pairs)));
+                if let Some(later) = later {
+                    self.insert_after(
+                        at + 1,
+                        &separators::between(last.key, later.first_key()),
+                        Child::Page(later),
+                    );
+                }
                 true
             }
             Some(Child::Page(_)) | None => false,
