@@ -117,6 +117,20 @@ async fn a_dropped_load_leaves_its_first_rows_and_a_dropped_put_many_no_call() {
     assert_eq!(map.put_many(rows(2_000)).await.unwrap().len(), 2_000);
 }
 
+/// A log of constant bound would be compacted at 48 MiB.
+#[test]
+fn neither_a_load_nor_the_next_open_copies_the_log_into_a_snapshot() {
+    let (map, dir) = open();
+    map.load((0..70_u8).map(|key| ([key], vec![key; 1 << 20]))).unwrap();
+    map.close().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    assert_eq!((map.add("count", 1).unwrap(), map.len().unwrap()), (1, 71));
+    map.close().unwrap();
+    let names = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name());
+    let mut snapshots = names.filter_map(|name| raftmap::storage::snapshot::parse_file_name(name.to_str()?));
+    assert_eq!(snapshots.next(), None);
+}
+
 #[test]
 fn all_rows_before_an_error_of_the_iterator_are_stored() {
     let (map, _dir) = open();

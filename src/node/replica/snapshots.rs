@@ -16,6 +16,8 @@ use crate::wire::client::Refusal;
 pub(super) struct SnapshotState {
     /// The newest snapshot published here, which is sent to lagging members.
     latest: Option<SnapshotId>,
+    /// For a long log: the most bytes that a snapshot would have had since the latest.
+    grown_to: u64,
     /// A snapshot whose file cannot be sent. Members that need it wait for the next one.
     spoiled: Option<SnapshotId>,
     /// The image and its configuration, to be written once all entries in it are durable here.
@@ -71,6 +73,11 @@ impl SnapshotState {
         }
     }
 
+    /// The size of the map that the log's bound follows.
+    fn map_bytes(&self) -> u64 {
+        self.bytes().max(self.grown_to)
+    }
+
     fn sound(&self) -> Option<SnapshotId> {
         self.latest.filter(|_| self.latest != self.spoiled)
     }
@@ -90,14 +97,24 @@ fn due_at(bound: u64, sends_one: bool) -> u64 {
 impl Replica {
     /// The log's bound, which may have grown with the latest snapshot.
     pub(super) fn log_bound(&self) -> Option<u64> {
-        self.config
-            .max_raft_state
-            .map(|configured| self.config.log_growth.bound(configured, self.snapshot.bytes()))
+        let snapshot_bytes = self.snapshot.map_bytes();
+        self.config.max_raft_state.map(|configured| self.config.log_growth.bound(configured, snapshot_bytes))
     }
 
     /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn let_log_follow_map(&mut self) {
+        self.snapshot.grown_to = 0;
         if self.config.log_growth != LogGrowth::Fixed {
+            self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
+        }
+    }
+
+    /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
+    fn let_log_follow_growth(&mut self) {
+        if self.config.log_growth == LogGrowth::Long
+            && self.map.pair_records_bytes() > self.snapshot.map_bytes()
+        {
+            self.snapshot.grown_to = self.map.pair_records_bytes();
             self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
         }
     }
@@ -106,11 +123,12 @@ impl Replica {
     /// as the latest, or larger by a whole log of new keys.
     fn has_room_to_grow(&self) -> bool {
         let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
-        self.snapshot.latest.is_none_or(|latest| self.disk.free_bytes > next(latest.length))
+        self.snapshot.map_bytes() == 0 || self.disk.free_bytes > next(self.snapshot.map_bytes())
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
     pub(super) fn maybe_snapshot(&mut self, host: &mut impl Host) {
+        self.let_log_follow_growth();
         self.tend_compaction(host);
         if self.snapshot.taken.is_none() && (self.snapshot_due() || self.compaction_needs_snapshot()) {
             self.snapshot.taken = Some(self.image());
@@ -161,6 +179,13 @@ impl Replica {
             return self.fills(self.map.applied().index);
         }
         let Some(least) = self.config.max_raft_state else { return false };
+        // The bound of a long log is known only once the log is replayed.
+        if self.config.log_growth == LogGrowth::Long
+            && self.map.applied_index() < self.found
+            && !self.is_disk_full()
+        {
+            return false;
+        }
         let bound = self.log_bound().filter(|_| self.has_room_to_grow()).unwrap_or(least);
         let most = self.staggered(due_at(bound, self.raft.sends_snapshot()));
         // On a full disk a snapshot pays as soon as a segment may go.
