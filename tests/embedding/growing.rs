@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftmap::blocking::{self, Map};
 use raftmap::cluster::authority_for;
 use raftmap::errors::{MemberError, StartError};
-use raftmap::net::{Authority, Role};
+use raftmap::net::Role;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::typed::TypedError;
 use raftmap::{ConnectOptions, Error, NodeConfig, NodeOptions, Result};
@@ -49,18 +49,6 @@ fn a_private_map_grows_to_three_members_with_certificates_and_shrinks_again() ->
         let map = Map::open(home.join(name))?;
         assert_eq!((map.len()?, map.add("count", 1)?), (2, 1));
     }
-    Ok(())
-}
-
-#[test]
-fn the_command_creates_the_authority_of_a_directory() -> Result<()> {
-    let temp = tempfile::tempdir()?;
-    let [dir, out] = ["map", "authority"].map(|name| temp.path().join(name).display().to_string());
-    let create = || support::run(&["cert", "new-cluster", "--for-dir", &dir, "--out", &out]);
-    create().code(5);
-    Map::open(&dir)?.close()?;
-    create().code(0);
-    assert_eq!(Authority::load(out.as_ref())?.cluster(), authority_for(&dir)?.cluster());
     Ok(())
 }
 

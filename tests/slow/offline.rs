@@ -3,6 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use raftmap::blocking::Map;
+use raftmap::cluster::authority_for;
+use raftmap::net::Authority;
 use support::{Cluster, Running, run};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,4 +66,16 @@ fn without_an_identity_no_server_is_to_blame() {
         assert!(refused.stderr.contains("raftmap cert client"), "{refused:?}");
         assert!(!refused.stderr.contains("refused"), "{refused:?}");
     }
+}
+
+#[test]
+fn the_command_creates_the_authority_of_a_directory() -> raftmap::Result<()> {
+    let temp = tempfile::tempdir()?;
+    let [dir, out] = ["map", "authority"].map(|name| temp.path().join(name).display().to_string());
+    let create = || run(&["cert", "new-cluster", "--for-dir", &dir, "--out", &out]);
+    create().code(5);
+    Map::open(&dir)?.close()?;
+    create().code(0);
+    assert_eq!(Authority::load(out.as_ref())?.cluster(), authority_for(&dir)?.cluster());
+    Ok(())
 }
