@@ -80,7 +80,7 @@ fn the_directory_becomes_the_first_member_of_a_cluster_with_certificates() {
     };
     let refused = Map::start(config(&Authority::new().unwrap(), 1, "foreign")).unwrap_err();
     let StartError::OtherCluster { log, .. } = &refused else { panic!("{refused}") };
-    assert!(refused.to_string().ends_with(&format!("--name {log}`")), "{refused}");
+    assert!(refused.to_string().ends_with(&format!("authority_for`, with the name {log}")), "{refused}");
 
     let authority = Authority::named(ClusterId(log.0)).unwrap();
     let first = Map::start(config(&authority, 1, "node-1")).unwrap();
