@@ -1,21 +1,38 @@
-//! A replicated in-memory map, built on Raft, to embed in an application. Every member holds all the data. A write is
-//! acknowledged once a quorum (a majority of the voters) has synced it to disk, and it is applied exactly once, even if it had to
-//! be retried.
-//!
-//! # One process
+//! **etcd's job, inside your process.** An ordered key-value map that Raft replicates among your application's own instances, so
+//! there is no separate cluster to run. A write is acknowledged once a majority has synced it, is applied exactly once, and survives
+//! `kill -9`, power loss and a damaged disk on a minority. Start with one process and no network, as you would with SQLite; the same
+//! directory [grows into a cluster](cluster::authority_for).
 //!
 //! ```
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+//! # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
 //! let map = raftmap::blocking::Map::open(dir.path())?; // in an async program: `Node::open`
-//! map.put("greeting", "hello")?;
-//! assert_eq!(map.get("greeting")?.ok_or("absent")?.value, "hello");
+//! map.put("greeting", "hello")?; // on disk when it returns
+//! assert!(map.get("greeting")?.is_some_and(|found| found.value == "hello"));
 //! # Ok(()) }
 //! ```
+//!
+//! - **It has** transactions, watches, locks, leader election, TTLs and backups, with blocking and async calls. In one process a
+//!   read runs on the caller's thread, and takes under a microsecond.
+//! - **It is not** for data larger than memory, since every member holds all of it. It has no SQL, no sharding and no old versions
+//!   of keys. It needs Unix and a C compiler, and brings tokio. It compiles for macOS, but has been run on Linux only.
+//!
+//! # Cargo features
+//!
+//! Use `default-features = false` for the library alone: the defaults build the command, with Lua and clap.
+//!
+//! | feature                  | adds                                                                        |
+//! |--------------------------|-----------------------------------------------------------------------------|
+//! | `json`                   | `typed`: maps with typed keys and values                                    |
+//! | `metrics`, `http`        | Prometheus metrics; a listener for them, for probes and for the status page |
+//! | `redis`, `redis-scripts` | a Redis port for programs in other languages; Lua scripts                   |
+//! | `mapreduce` (default)    | MapReduce over files                                                        |
+//! | `cli` (default)          | the `raftmap` command, with all of the above                                |
 //!
 //! # The main types
 //!
 //! | to                                | use                                                                         |
 //! |-----------------------------------|-----------------------------------------------------------------------------|
+//! | open a private map                | [`blocking::Map::open`], [`Node::open`], [`OpenOptions`]                    |
 //! | run a member                      | [`Node`], [`NodeConfig`], [`NodeOptions`], [`Address`]                      |
 //! | make calls                        | [`Clerk`], [`ConnectOptions`], [`Error`]; without async, [`blocking::Map`]  |
 //! | read                              | [`Versioned`], [`Pair`], [`Keys`], [`Snapshot`]                             |
@@ -76,6 +93,7 @@
 //! | [`delete`](Clerk::delete)                   | a quorum has the deletion on disk                            | a write            |
 //! | [`compare_and_put`](Clerk::compare_and_put) | as `put`, if the key still has the given version             | a write            |
 //! | [`add`](Clerk::add)                         | as `put`, adding to a counter exactly once                   | a write            |
+//! | [`load`](Clerk::load)                       | as `put`, for any number of rows from an iterator            | a write per 1,024  |
 //! | [`commit`](Clerk::commit)                   | several changes are applied atomically                       | a write            |
 //! | [`transact`](Clerk::transact)               | an optimistic read-modify-write transaction is committed     | reads and a write  |
 //! | [`put_for`](Clerk::put_for)                 | as `put`, and the key expires after a TTL                    | a write            |
@@ -84,6 +102,7 @@
 //! | [`get_many`](Clerk::get_many)               | as `get`, for many keys at one point in time                 | a read             |
 //! | [`scan`](Clerk::scan)                       | as `get`, for a page of up to 1 MiB                          | a read             |
 //! | [`pairs`](Clerk::pairs)                     | as `scan`, as a stream over a range of any size              | a read per page    |
+//! | [`range_back`](Clerk::range_back)           | as `pairs`, in descending key order                          | reads per page     |
 //! | [`snapshot`](Clerk::snapshot)               | any number of reads at one point in time                     | a read             |
 //! | [`len`](Clerk::len)                         | as `get`, for the number of pairs                            | a read             |
 //! | [`get_stale`](Clerk::get_stale)             | sees this client's writes, but may miss other clients'       | no disk, no quorum |
@@ -95,35 +114,18 @@
 //!   Concurrent writes share messages and syncs. Each is applied exactly once, even if it had to be retried.
 //! - **A read** costs a message to the leader and a round of heartbeats, which concurrent reads share. It touches no disk.
 //! - **A stale read** sees this client's own writes, unless none of the servers that it is connected to has applied them.
-//! - On the leader's own node, the message to the leader is a function call.
+//! - On the leader's own node, the message to the leader is a function call. A read that needs no other member runs on the
+//!   caller's thread.
 //! - [`with_reads`](Clerk::with_reads) lets any member serve reads, [`within`](Clerk::within) scopes a client to a key prefix,
 //!   and `typed` (feature `json`) provides typed keys and values.
 //!
-//! Each call returns by its [deadline](Clerk::with_deadline), five seconds by default. An [`Error`] means that the call had no
-//! effect, with two exceptions. [`Error::Unknown`] carries a [`Pending`], which finds out the outcome without applying the write
-//! twice. After [`Error::SessionExpired`], only reading the data shows whether the write was applied.
-//!
-//! # Membership
-//!
-//! The membership can change while the cluster serves. Each change below is made on one machine. A node with a new data directory
-//! catches up from the other members, and then becomes a voter.
-//!
-//! | to                                         | do                                                                    |
-//! |--------------------------------------------|-----------------------------------------------------------------------|
-//! | replace a dead machine or disk             | start a [`Node`] with the same settings and a new data directory      |
-//! | add a member                               | start a node with the addresses to [join](NodeOptions::join)          |
-//! | replace a running member                   | add a member, [replacing](NodeOptions::replacing) the old one         |
-//! | remove a member                            | call [`Clerk::remove_member`]                                         |
-//! | move a member to another address           | start it there with its data directory, or with an empty one          |
-//! | see the members' state and fault tolerance | call [`Clerk::members`]                                               |
-//!
-//! All of this needs protocol version 2 on every member: see [`NodeOptions::max_protocol`]. While any member supports only
-//! version 1, the membership is fixed, and no member may be started with an emptied data directory: acknowledged writes could be
-//! lost.
+//! Each call returns by its [deadline](Clerk::with_deadline): five seconds by default, and none for a private map. An [`Error`] means
+//! that the call had no effect, with two exceptions. [`Error::Unknown`] carries a [`Pending`], which finds out the outcome without
+//! applying the write twice. After [`Error::SessionExpired`], only reading the data shows whether the write was applied.
 //!
 //! # Limits
 //!
-//! Every member holds all data in memory. Keys have 1 byte to 4 KiB, values up to 1 MiB (see [`Limits`]). A [`Transaction`] has
+//! Keys have 1 byte to 4 KiB, values up to 1 MiB (see [`Limits`]). A [`Transaction`] has
 //! up to 1,024 parts. Members keep only a short history of changes: a watch that falls further behind gets [a gap](Event::Gap).
 //!
 //! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] bootstraps a cluster, and
@@ -131,7 +133,7 @@
 //! Each cluster has an id, [`ClusterUuid`], and a client never silently mixes two clusters. A [`Monitor`] gives readiness,
 //! metrics and changes of leader, and `http` (feature `http`) serves them with a status page.
 //!
-//! The manual, in `docs/` of the repository, states every guarantee in full and explains how to operate a cluster.
+//! The manual, in `docs/` of this package, states every guarantee in full, and explains how to add, replace and remove members.
 
 // Re-exported here, for its macros.
 #[macro_use(sometimes)]
@@ -234,6 +236,7 @@ pub mod settings {
 /// The manual's examples, compiled and run.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
+#[doc = include_str!("../docs/private-maps.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/calls.md")]
 #[doc = include_str!("../docs/watches.md")]
