@@ -255,7 +255,7 @@ impl Clerk {
     }
 }
 
-type Reading<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+type Reading<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + Sync + 'a>>;
 
 fn check_key_length(longest: usize) -> Result<()> {
     match longest > KEY_BYTES_MAX as usize {

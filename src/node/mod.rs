@@ -139,20 +139,21 @@ impl Node {
             options.config.listen.set_port(listen.port());
         }
         preflight::warn_of_own_entry(&options);
-        let cluster = ClusterId(identity.cluster().0);
         let mut forgot = None;
-        let opened = match open_off_the_runtime(&fs, &options, cluster).await {
-            Ok(opened) => opened,
-            Err(error) => {
-                let Some(members) = repair::who_fills(&fs, &error, &options, &identity).await else {
-                    return Err(error);
-                };
-                repair::set_aside(&fs, &options).await?;
-                forgot = repair::damage(&error).map(ToString::to_string);
-                options = options.join(members);
-                open_off_the_runtime(&fs, &options, cluster).await?
-            }
-        };
+        let opened =
+            match open_off_the_runtime(&fs, &options, preflight::cluster_name(&options, &identity)).await {
+                Ok(opened) => opened,
+                Err(error) => {
+                    let Some(members) = repair::who_fills(&fs, &error, &options, &identity).await else {
+                        return Err(error);
+                    };
+                    repair::set_aside(&fs, &options).await?;
+                    forgot = repair::damage(&error).map(ToString::to_string);
+                    options = options.join(members);
+                    open_off_the_runtime(&fs, &options, preflight::cluster_name(&options, &identity)).await?
+                }
+            };
+        preflight::record_cluster_name(&options, &identity, opened.hello.cluster);
         let network = Network { port, identity };
         let awaits_peers =
             opened.replica.membership().info(opened.replica.raft()).state == BootstrapState::AwaitsPeers;

@@ -227,8 +227,6 @@ impl Recording {
 async fn reads_stay_linearizable_while_a_node_stops_and_grows_from_one_member_to_three() {
     let (mut nodes, mut recorder) = (Nodes::prepare(3), Recorder::default());
     nodes.configs.values_mut().for_each(|config| config.peers.clear());
-    nodes.spawn(1).await;
-    nodes.shutdown(1).await;
     let private = Member::open(&nodes.configs[&1].dir).await;
     let before = recorder.add(&private);
     before.go_on().await;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftmap::Keys;
 use raftmap::blocking::Map;
 use support::{DEADLINE, eventually_blocking, pause_blocking};
 
@@ -21,6 +22,30 @@ fn sleeps() -> Vec<(String, u64)> {
     let mut all: Vec<_> = statuses.map(of_one).filter(|(name, _)| name.starts_with("raftmap")).collect();
     all.sort();
     all
+}
+
+fn wait_until_asleep() {
+    eventually_blocking("three threads, and six seconds without a wake-up", || {
+        let before = sleeps();
+        pause_blocking(Duration::from_secs(if before.len() == 3 { 6 } else { 1 }));
+        let after = sleeps();
+        if after.len() == 3 && after == before { Ok(()) } else { Err((before, after)) }
+    });
+}
+
+#[test]
+fn an_idle_map_sleeps_and_its_timers_start_again() {
+    isolated(|dir| {
+        let map = Map::open(dir).unwrap();
+        map.put("key", "value").unwrap();
+        assert_eq!(map.count(Keys::all()).unwrap(), 1);
+        wait_until_asleep();
+
+        // No call wakes the replica meanwhile: these reads do not reach it.
+        map.put_for("brief", "value", Duration::from_millis(1_500)).unwrap();
+        eventually_blocking("the key's expiry", || map.get("brief").unwrap().is_none());
+        wait_until_asleep();
+    });
 }
 
 /// The requests that the replica has taken on the caller's thread never woke its task.

@@ -146,7 +146,7 @@ fn check_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
 }
 
 /// Locates the development identity's directory and creates it.
-fn dev_dir() -> Result<PathBuf, IdentityError> {
+pub(super) fn dev_dir() -> Result<PathBuf, IdentityError> {
     if let Some(dir) = set("RAFTMAP_DEV_DIR") {
         return files::make_dir(&dir).map(|()| dir);
     }

@@ -14,6 +14,7 @@
 
 mod authority;
 mod dev;
+mod dev_names;
 mod exchange;
 mod files;
 mod fingerprint;
@@ -34,6 +35,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
 pub use dev::{dev_identity, dev_identity_beside, is_loopback};
+pub use dev_names::{dev_name_at, record_dev_name};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
 pub(crate) use name::is_restricted;

@@ -3,9 +3,10 @@
 //! A hung disk then holds the caller. So this is only for calls without a deadline, and never for async callers.
 
 use std::cell::Cell;
+use std::panic::RefUnwindSafe;
 
 /// The replica of a private map.
-pub(crate) trait InlineReplica: Send + Sync {
+pub(crate) trait InlineReplica: Send + Sync + RefUnwindSafe {
     /// Calls `submit`, which sends a request. If the replica is idle, it then serves that request on this thread.
     fn run_after(&self, submit: &mut dyn FnMut());
 }

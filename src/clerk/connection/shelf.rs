@@ -1,6 +1,7 @@
 //! Where the in-process node puts its lent map, and how its client reads there. A read takes no lock, and writes to no cache line
 //! that another reader uses.
 
+use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -20,6 +21,9 @@ pub(crate) struct Shelf {
     is_closed: AtomicBool,
     reads: [Stripe; STRIPES],
 }
+
+// A lent map never changes, and is replaced in one step.
+impl RefUnwindSafe for Shelf {}
 
 #[derive(Debug)]
 pub(in crate::clerk) struct Loan {

@@ -4,7 +4,7 @@
 //! switch. While the task sleeps, a blocking caller of a private map may take a few turns in its place: a lone write is then
 //! proposed, synced and applied on its caller's thread.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -82,6 +82,9 @@ impl<H: Host> Driver<H> {
         matches!(engine.next, Next::Sleep) && engine.ticker.doze(&engine.replica) >= engine.armed
     }
 }
+
+// A panic of the replica ends it.
+impl<H> RefUnwindSafe for Driver<H> {}
 
 impl<H: Host + Send> InlineReplica for Driver<H> {
     fn run_after(&self, submit: &mut dyn FnMut()) {

@@ -4,11 +4,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftmap_net::identity::{dev_name_at, record_dev_name};
 use raftmap_net::{Identity, Port, Role, dev_identity_beside, is_loopback};
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::stays_open_here;
-use raftmap_storage::types::NodeId;
+use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::sync::watch;
 
 use crate::config::NodeConfig;
@@ -39,6 +40,21 @@ pub(in crate::node) fn identity(options: &NodeOptions) -> Result<Identity, Start
         None if is_loopback(farthest) => dev_identity_beside(&config.dir, &role)?,
         dir => Identity::resolve(dir.as_deref(), farthest, &role)?,
     })
+}
+
+/// The cluster name for a new log: the certificate's, unless the node joins one that has another under the development identity.
+pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) -> ClusterId {
+    let joined = options.join.iter().filter(|_| options.config.identity.is_none());
+    let mut ports = joined.filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
+    ClusterId(ports.find_map(dev_name_at).unwrap_or(identity.cluster()).0)
+}
+
+/// Lets other nodes of the development identity find the name of this node's log.
+pub(in crate::node) fn record_cluster_name(options: &NodeOptions, identity: &Identity, name: ClusterId) {
+    if options.config.identity.is_none() {
+        let name = Some(raftmap_net::ClusterId(name.0)).filter(|name| *name != identity.cluster());
+        record_dev_name(options.config.listen.port(), name);
+    }
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
