@@ -32,7 +32,7 @@ pub(super) struct Runtime {
 struct Inner {
     clerk: Clerk,
     /// `None` once the map is closed. Calls in progress hold their own references, and the last of them ends the threads.
-    running: Mutex<Option<(Option<Arc<Node>>, Arc<Executor>)>>,
+    running: Mutex<Option<Running>>,
     /// `None` for a client of a cluster.
     node: Option<(Weak<Node>, Monitor)>,
     executor: Weak<Executor>,
@@ -40,6 +40,12 @@ struct Inner {
     /// For [`Runtime::block_on`] after the close.
     spare: OnceLock<Executor>,
 }
+
+/// The embedded node, if there is one, and the client's thread.
+type Running = (Option<Arc<Node>>, Arc<Executor>);
+
+/// A client, and its node if that is embedded.
+type Opened = (Clerk, Option<Node>);
 
 // A panic of the caller leaves nothing here half done.
 impl UnwindSafe for Inner {}
@@ -63,7 +69,7 @@ pub(super) enum Stop {
 impl Runtime {
     /// Starts the client's thread, and makes a client with it, and perhaps its node.
     pub(super) fn start<E: Send>(
-        open: Pin<&mut (dyn Future<Output = Result<(Clerk, Option<Node>), E>> + Send)>,
+        open: Pin<&mut (dyn Future<Output = Result<Opened, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
         with_context(|| {
             let executor = Arc::new(Executor::start()?);

@@ -49,6 +49,7 @@ impl Map {
 }
 
 /// What the async call and the caller's thread pass to each other.
+#[expect(clippy::large_enum_variant, reason = "a call has only one")]
 enum Turn {
     Call,
     Run(crate::Attempt),

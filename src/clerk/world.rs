@@ -440,10 +440,10 @@ impl World {
         let (number, log) = ((id.session, id.sequence), self.ended.len());
         match outcome {
             Outcome::Executed { .. } | Outcome::Transacted { result: Ok(Transacted::Done { .. }), .. } => {
-                if self.map.get(b"log").is_some_and(|found| found.version == self.map.applied_index().0) {
-                    let token = tokens(&self.log()).last().expect("it was appended");
-                    self.fates.executed.insert(number, (token, log));
-                }
+                let is_new =
+                    self.map.get(b"log").is_some_and(|found| found.version == self.map.applied_index().0);
+                let token = is_new.then(|| tokens(&self.log()).last().expect("it was appended"));
+                self.fates.executed.extend(token.map(|token| (number, (token, log))));
             }
             Outcome::Transacted { .. } => {
                 self.fates.voided += 1;

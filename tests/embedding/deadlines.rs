@@ -16,7 +16,8 @@ use crate::child;
 /// Makes calls of every kind, each on a thread, until the file `stop` exists.
 fn keep_calling(dir: &Path) {
     let map = Map::open(dir.join("map")).unwrap();
-    let calls: [fn(&Map) -> Result<(), Error>; 6] = [
+    type Call = fn(&Map) -> Result<(), Error>;
+    let calls: [Call; 6] = [
         |map| map.put("key", "value").map(drop),
         |map| map.get("key").map(drop),
         |map| map.count(Keys::prefix("")).map(drop),

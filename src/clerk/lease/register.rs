@@ -18,9 +18,12 @@ use crate::kv::{Condition, Transacted, Transaction};
 #[must_use = "dropping it removes the key"]
 pub struct Registration {
     clerk: Clerk,
-    /// The task removes the key when the sender is dropped. `None` once it has ended.
-    keeper: ProcessBound<Option<(oneshot::Sender<()>, JoinHandle<Result<()>>)>>,
+    /// `None` once it has ended.
+    keeper: ProcessBound<Option<KeeperTask>>,
 }
+
+/// The task removes the key when the sender is dropped.
+type KeeperTask = (oneshot::Sender<()>, JoinHandle<Result<()>>);
 
 struct Registered {
     clerk: Clerk,
