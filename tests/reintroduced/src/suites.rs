@@ -24,6 +24,7 @@ const BINARIES: &[Binary] = &[
     binary("sim", "raftmap-tests", Some("sim")),
     binary("lab", "raftmap-tests", Some("lab")),
     binary("cluster", "raftmap-tests", Some("cluster")),
+    binary("embedding", "raftmap-tests", Some("embedding")),
     binary("slow", "raftmap-tests", Some("slow")),
     binary("hostile", "raftmap-tests", Some("hostile")),
     binary("storage", "raftmap-storage", None),
