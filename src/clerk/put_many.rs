@@ -1,22 +1,19 @@
 //! Many independent puts from one caller.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashSet, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
 use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
 use super::load::is_in_doubt;
 use super::machine::{CallId, Ending};
 use super::writes::written;
-use super::{Clerk, Forget, copy, too_large};
-use crate::kv::{Change, Limits, Verb};
+use super::{Clerk, Forget, copy};
 
-/// Limits on the pairs of one call that have no result yet: their number, and their bytes. Half of the window is left to other
-/// callers.
+/// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
 const IN_FLIGHT_MAX: (usize, usize) = (super::WINDOW as usize / 2, 4 << 20);
 
 /// A [`Clerk::put_many`] in which a put failed.
@@ -60,40 +57,15 @@ impl From<PutManyError> for Error {
 /// A put that has no result yet.
 struct Started<'a> {
     key: Bytes,
-    pairs: Merged,
-    call: Result<(Forget<'a>, (CallId, oneshot::Receiver<Ending>))>,
-}
-
-/// The pairs that one put stands for. They have one key, and the put has the value of the last.
-#[derive(Default)]
-struct Merged {
-    /// Their positions in the input, ascending.
-    positions: SmallVec<[usize; 1]>,
     bytes: usize,
-}
-
-/// A call of `put_many` in progress.
-struct Puts<'a> {
-    clerk: &'a Clerk,
-    in_flight: VecDeque<Started<'a>>,
-    /// For each key in flight, the later pairs that wait for its result, with their last value. A retry could reorder two puts
-    /// that are in flight together.
-    waiting: HashMap<Bytes, Option<Box<(Merged, Bytes)>>>,
-    /// The number and the bytes of the pairs that are in flight or wait.
-    open: (usize, usize),
-    /// Of each pair that was taken; 0 unless it is stored.
-    versions: Vec<u64>,
-    errors: BTreeMap<usize, Error>,
-    /// A pair was refused before it was sent, which ends the input.
-    has_refused: bool,
+    call: Result<(Forget<'a>, (CallId, oneshot::Receiver<Ending>))>,
 }
 
 impl Clerk {
     /// Stores many pairs, hundreds at a time, and returns their versions. The puts are independent, not atomic together: each
-    /// has its own version and deadline. Puts of the same key take effect in order, those of different keys in any order. The
-    /// pairs that wait for an earlier put of their key become one put of their last value, and share its version.
+    /// has its own version and deadline. Puts of the same key take effect in order, those of different keys in any order.
     ///
-    /// [`load`](Self::load) is faster, and keeps no result for each pair.
+    /// A repeated key waits for its earlier put. [`load`](Self::load) does not, is faster, and keeps no result for each pair.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -110,93 +82,42 @@ impl Clerk {
         &self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Vec<u64>, PutManyError> {
-        let (mut pairs, mut puts) = (pairs.into_iter().fuse(), Puts::new(self));
+        let mut pairs = pairs.into_iter().map(|(key, value)| (copy(key), copy(value)));
+        let (mut results, mut failed, mut next) = (Vec::new(), None, pairs.next());
+        let (mut in_flight, mut keys, mut bytes) = (VecDeque::new(), HashSet::new(), 0);
+        let impatient = self.resolving(Duration::ZERO);
         loop {
-            while puts.has_room()
-                && let Some((key, value)) = pairs.next()
-            {
-                puts.take(key.as_ref(), value.as_ref());
+            let has_room = failed.is_none() && in_flight.len() < IN_FLIGHT_MAX.0 && bytes < IN_FLIGHT_MAX.1;
+            if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
+                let length = key.len() + value.len();
+                let call = self.begin_put(&key, &value);
+                let call = call.map(|call| (Forget { shared: &self.shared, id: Some(call.0) }, call));
+                // A pair that is refused at once ends the input.
+                next = call.is_ok().then(|| pairs.next()).flatten();
+                bytes += length;
+                in_flight.push_back(Started { key, bytes: length, call });
+                continue;
             }
-            let Some(oldest) = puts.in_flight.pop_front() else { return puts.into_result() };
-            puts.finish(oldest).await;
+            let Some(oldest) = in_flight.pop_front() else { break };
+            let result = match oldest.call {
+                Ok((guard, call)) => {
+                    guard.keep();
+                    // After one timeout, each further put would wait out its own.
+                    let clerk = if failed.is_some() { &impatient } else { self };
+                    clerk.finish_write(call).await.and_then(written).and_then(|written| written.put())
+                }
+                Err(error) => Err(error),
+            };
+            keys.remove(&oldest.key);
+            bytes -= oldest.bytes;
+            failed = failed.or(result.is_err().then_some(results.len()));
+            results.push(result);
         }
-    }
-}
-
-impl<'a> Puts<'a> {
-    fn new(clerk: &'a Clerk) -> Self {
-        let (in_flight, waiting, versions, errors) = Default::default();
-        Self { clerk, in_flight, waiting, open: (0, 0), versions, errors, has_refused: false }
-    }
-
-    fn has_room(&self) -> bool {
-        let has_failed = self.has_refused || !self.errors.is_empty();
-        !has_failed && self.open.0 < IN_FLIGHT_MAX.0 && self.open.1 < IN_FLIGHT_MAX.1
-    }
-
-    fn take(&mut self, key: &[u8], value: &[u8]) {
-        let (position, bytes) = (self.versions.len(), key.len() + value.len());
-        self.versions.push(0);
-        self.open = (self.open.0 + 1, self.open.1 + bytes);
-        let pairs = Merged { positions: smallvec![position], bytes };
-        // Checked first, so that a pair outside the limits is merged with no other.
-        if let Err(limit) = (Change { verb: Verb::Put, key, value }).check(&Limits::WIDEST) {
-            self.has_refused = true;
-            self.in_flight.push_back(Started { key: Bytes::new(), pairs, call: Err(too_large(&limit)) });
-        } else if let Some(waiting) = self.waiting.get_mut(key) {
-            let (merged, last) = &mut **waiting.get_or_insert_default();
-            merged.positions.push(position);
-            merged.bytes += bytes;
-            *last = copy(value);
-        } else {
-            self.start(copy(key), value, pairs);
+        // The pair that was taken last, and waited for room or for its key.
+        results.extend(next.map(|_| Err(Error::NotSent)));
+        match failed {
+            Some(failed) => Err(PutManyError { results, failed }),
+            None => Ok(results.into_iter().flatten().collect()),
         }
-    }
-
-    fn start(&mut self, key: Bytes, value: &[u8], pairs: Merged) {
-        let call = self.clerk.begin_put(&key, value);
-        let call = call.map(|call| (Forget { shared: &self.clerk.shared, id: Some(call.0) }, call));
-        self.has_refused |= call.is_err();
-        self.waiting.insert(key.clone(), None);
-        self.in_flight.push_back(Started { key, pairs, call });
-    }
-
-    /// Waits for the result of a put, and then starts the next one of its key.
-    async fn finish(&mut self, Started { key, pairs, call }: Started<'a>) {
-        let result = match call {
-            Ok((guard, call)) => {
-                guard.keep();
-                // After one timeout, each further put would wait out its own.
-                let impatient = (!self.errors.is_empty()).then(|| self.clerk.resolving(Duration::ZERO));
-                let answer = impatient.as_ref().unwrap_or(self.clerk).finish_write(call).await;
-                answer.and_then(written).and_then(|written| written.put())
-            }
-            Err(error) => Err(error),
-        };
-        self.record(pairs, result);
-        let Some((pairs, value)) = self.waiting.remove(&key).flatten().map(|waiting| *waiting) else {
-            return;
-        };
-        match self.errors.keys().next() {
-            Some(failed) if Some(failed) < pairs.positions.first() => self.record(pairs, Err(Error::NotSent)),
-            Some(_) | None => self.start(key, &value, pairs),
-        }
-    }
-
-    fn record(&mut self, Merged { mut positions, bytes }: Merged, result: Result<u64>) {
-        self.open = (self.open.0 - positions.len(), self.open.1 - bytes);
-        match result {
-            Ok(version) => positions.into_iter().for_each(|position| self.versions[position] = version),
-            Err(error) => {
-                self.errors.extend(positions.pop().map(|last| (last, error)));
-                self.errors.extend(positions.into_iter().map(|position| (position, Error::NotSent)));
-            }
-        }
-    }
-
-    fn into_result(mut self) -> Result<Vec<u64>, PutManyError> {
-        let Some(&failed) = self.errors.keys().next() else { return Ok(self.versions) };
-        let result = |(position, version)| self.errors.remove(&position).map_or(Ok(version), Err);
-        Err(PutManyError { results: self.versions.into_iter().enumerate().map(result).collect(), failed })
     }
 }

@@ -42,14 +42,12 @@ fn a_failed_put_many_has_a_result_for_each_pair_that_it_took() {
 }
 
 #[test]
-fn a_repeated_key_of_put_many_takes_few_rounds_and_keeps_its_order() {
+fn a_repeated_key_of_put_many_keeps_its_order_and_a_version_for_each_pair() {
     let (map, _dir) = open();
-    let mut versions = map.put_many((0..2_000).map(|number| ("key", number.to_string()))).unwrap();
+    let versions = map.put_many((0..50).map(|number| ("key", number.to_string()))).unwrap();
     let found = map.get("key").unwrap().unwrap();
-    assert_eq!((found.value, found.version), ("1999".into(), versions[1_999]));
-    assert!(versions.is_sorted());
-    versions.dedup();
-    assert!(versions.len() < 20, "{} rounds", versions.len());
+    assert_eq!((found.value, found.version), ("49".into(), versions[49]));
+    assert!(versions.is_sorted_by(|earlier, later| earlier < later));
 
     let failed = map.put_many([("a", "1"), ("a", "2"), ("", "3"), ("a", "4")]).unwrap_err();
     assert!(matches!(failed.results[..], [Ok(_), Ok(_), Err(Error::TooLarge(_))]), "{failed:?}");
