@@ -94,6 +94,7 @@
 //! | [`compare_and_put`](Clerk::compare_and_put) | as `put`, if the key still has the given version             | a write            |
 //! | [`add`](Clerk::add)                         | as `put`, adding to a counter exactly once                   | a write            |
 //! | [`load`](Clerk::load)                       | as `put`, for any number of rows from an iterator            | a write per 1,024  |
+//! | [`push`](Clerk::push)                       | as `put`, under a new key that sorts last within a prefix    | a write            |
 //! | [`commit`](Clerk::commit)                   | several changes are applied atomically                       | a write            |
 //! | [`transact`](Clerk::transact)               | an optimistic read-modify-write transaction is committed     | reads and a write  |
 //! | [`put_for`](Clerk::put_for)                 | as `put`, and the key expires after a TTL                    | a write            |
@@ -121,12 +122,14 @@
 //!
 //! Each call returns by its [deadline](Clerk::with_deadline): five seconds by default, and none for a private map. An [`Error`] means
 //! that the call had no effect, with two exceptions. [`Error::Unknown`] carries a [`Pending`], which finds out the outcome without
-//! applying the write twice. After [`Error::SessionExpired`], only reading the data shows whether the write was applied.
+//! applying the write twice. After [`Error::SessionExpired`], only reading the data shows whether the write was applied. `?` converts
+//! the crate's other errors into an [`Error`], so one [`Result`] serves for opening and calling; a membership change that goes on
+//! becomes [`Error::Unfinished`].
 //!
 //! # Limits
 //!
 //! Keys have 1 byte to 4 KiB, values up to 1 MiB (see [`Limits`]). A [`Transaction`] has
-//! up to 1,024 parts. Members keep only a short history of changes: a watch that falls further behind gets [a gap](Event::Gap).
+//! up to 1,024 parts. Members keep only a short history of changes: a watch that falls further behind gets [a gap](results::Event::Gap).
 //!
 //! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] bootstraps a cluster, and
 //! queries a single server for its status. [`restore`] creates a new cluster from backups, or from the members' data directories.
