@@ -4,6 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
+use raftmap::errors::StartError;
+use raftmap::storage::OpenError;
 use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, OpenOptions};
 use raftmap_storage::model::ModelFs;
 use support::{DEADLINE, Nodes, eventually, finishes};
@@ -197,4 +199,25 @@ async fn a_disk_without_room_for_the_next_file_refuses_a_write_and_a_compaction(
     node.put_many(rows(5)).await.unwrap();
     node.compact().await.unwrap();
     node.shutdown().await.unwrap();
+}
+
+/// Each open writes an election to the log, whose files are small.
+#[tokio::test]
+async fn an_open_fails_when_a_full_disk_has_no_room_for_its_election() {
+    let disk = ModelFs::new(1);
+    let open = || finishes(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()));
+    let node = open().await.unwrap();
+    node.put("key", vec![7; 12_000]).await.unwrap();
+    node.shutdown().await.unwrap();
+    disk.set_quota(Some(disk.used()));
+    for run in 0.. {
+        match open().await {
+            Ok(node) => node.shutdown().await.unwrap(),
+            Err(StartError::Storage(OpenError::NoSpace { .. })) if run > 0 => break,
+            Err(error) => panic!("run {run}: {error}"),
+        }
+        assert!(run < 2_000, "the log never fills");
+    }
+    disk.set_quota(None);
+    assert!(open().await.unwrap().get("key").await.unwrap().is_some());
 }

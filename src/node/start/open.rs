@@ -200,6 +200,9 @@ pub fn open_sized<F: Fs>(
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
     wal.recycle_segments(if options.log_growth == LogGrowth::Fixed { log_bytes_max } else { u64::MAX });
+    if options.private.is_some() {
+        make_room_for_election(&mut wal)?;
+    }
     let mut configurations = configurations(&kept)?;
     if recovered.fresh {
         tell_of_new_log(options);
@@ -399,6 +402,19 @@ fn write_bootstrap<F: Fs>(
     recovered.log.push(EntryMeta { term: entry.position.term, payload_len });
     recovered.tail.push(entry);
     Ok(())
+}
+
+/// The open of a private map waits for its election, and so must fail if that would wait for disk space.
+fn make_room_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
+    while !wal.has_room_for_election()
+        && let Some(chore) = wal.next_chore()
+    {
+        wal.chore_done(chore.run()?)?;
+    }
+    match wal.no_space() && !wal.has_room_for_election() {
+        true => Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into()),
+        false => Ok(()),
+    }
 }
 
 /// Makes all queued batches durable, and runs the chores that make room for them.

@@ -15,6 +15,9 @@ use crate::segment::{CAPACITY_MIN, HEADER_LEN};
 /// A growing log wants a spare at the latest when its active segment has this little room.
 const ROOM_MIN: u64 = 2 * FOR_VOTES;
 
+/// A hard state, a no-op and a configuration of one member, each with its witness, take less than this.
+const ELECTION_BYTES: u64 = 1_024;
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Growth {
     /// The size of the smallest segment.
@@ -37,6 +40,11 @@ impl<F: Fs> Wal<F> {
         self.free =
             self.fs.available_space(&self.dir).map_err(OpenError::io("get the free space of", &self.dir))?;
         Ok(())
+    }
+
+    /// Whether the frames of an election fit the files that the log has now.
+    pub fn has_room_for_election(&self) -> bool {
+        self.room() >= ELECTION_BYTES || !self.spares.is_empty()
     }
 
     /// Whether the log is to have its spares now.
