@@ -21,6 +21,9 @@ const WALL_SLEEP_MAX: Duration = Duration::from_secs(60);
 /// The pause between two tries to store the anchor on a full disk.
 const STORE_PAUSE: Duration = Duration::from_secs(1);
 
+/// The most renewals in a row. After a longer leap of the wall clock the sessions expire, and their client opens a new one.
+const RENEWALS_MAX: u64 = 4_096;
+
 /// A log time and a wall-clock time that were the same moment. It stays as long as the wall clock is not set back, so rounding
 /// errors do not add up over many runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +122,11 @@ impl Replica {
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
         while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
             let latest = self.expiry.stamp(now);
-            let Some(renewed) = time.renewed.filter(|_| self.map.sessions_len() > 0) else {
+            let is_near =
+                |renewed: &LogTime| latest.0.saturating_sub(renewed.0) / step.max(1) <= RENEWALS_MAX;
+            let Some(renewed) =
+                time.renewed.filter(|renewed| self.map.sessions_len() > 0 && is_near(renewed))
+            else {
                 time.renewed = Some(latest);
                 break;
             };

@@ -19,7 +19,7 @@ impl Replica {
             return;
         }
         self.follow_clocks(now, host);
-        let _refuses_the_writes_too = self.renew_sessions(now);
+        let _reopened_by_the_client_otherwise = self.renew_sessions(now);
         for queued in self.rounds.take() {
             let (askers, arrived) = (queued.askers(), queued.arrived);
             match (self.check_leadership(), queued.writes) {
