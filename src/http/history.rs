@@ -26,7 +26,7 @@ impl Sample {
     pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
         let applied = monitor.status().await.ok()?.applied.0;
         let timed = [Timed::Write, Timed::Read, Timed::Sync].map(|timed| {
-            let histogram = monitor.shared.timings.of(timed);
+            let histogram = monitor.shared.latencies(timed);
             (histogram.cumulative().last().map_or(0, |(_, count)| count), histogram.seconds())
         });
         Some(Self { at: Instant::now(), applied, timed })

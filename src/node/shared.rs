@@ -54,6 +54,13 @@ impl Shared {
         Self { inbox: Inbox::new(bounds), ..Self::default() }
     }
 
+    /// The latencies so far. A read of the lent map has waited for nothing.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn latencies(&self, timed: super::host::Timed) -> super::monitor::timings::Histogram {
+        let is_read = matches!(timed, super::host::Timed::Read);
+        self.timings.of(timed).plus_immediate(if is_read { self.shelf.reads() } else { 0 })
+    }
+
     /// The member that is connected under this id.
     pub fn connected(&self, member: NodeId) -> Option<Connected> {
         lock(&self.members).get(&member).copied()

@@ -77,7 +77,7 @@ pub(super) fn encode(report: &NodeReport, shared: &Shared) -> prometheus::Result
     ]);
     all.labelled("connections_refused_total", "QUIC connections that were refused.", "reason", refused);
 
-    let timed = |timed, labels| histogram(labels, shared.timings.of(timed));
+    let timed = |timed, labels| histogram(labels, &shared.latencies(timed));
     let requests = vec![timed(Timed::Write, label("op", "write")), timed(Timed::Read, label("op", "read"))];
     let help = "From a request's arrival at the replica to its result; without watches and refusals.";
     all.add("request_duration_seconds", help, MetricType::HISTOGRAM, requests);

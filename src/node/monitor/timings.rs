@@ -9,7 +9,7 @@ use crate::node::host::Timed;
 const FIRST_MICROS: u64 = 64;
 const BOUNDS: usize = 18;
 
-/// One histogram for each kind of [`Timed`]. Only the replica's task records.
+/// One histogram for each kind of [`Timed`]. Only the thread that runs the replica records.
 #[derive(Debug, Default)]
 pub struct Timings([Histogram; 3]);
 
@@ -40,6 +40,14 @@ impl Histogram {
 
 #[cfg(any(feature = "metrics", test))]
 impl Histogram {
+    /// A copy, with `count` more latencies of zero.
+    pub(crate) fn plus_immediate(&self, count: u64) -> Self {
+        let copy = |counter: &AtomicU64| AtomicU64::new(counter.load(Ordering::Relaxed));
+        let sum = Self { buckets: self.buckets.each_ref().map(copy), micros: copy(&self.micros) };
+        sum.buckets[0].fetch_add(count, Ordering::Relaxed);
+        sum
+    }
+
     /// Each bound in seconds, with the number of latencies up to it. The last bound is infinite.
     pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
         let bounds = (0..BOUNDS).map(|at| (FIRST_MICROS << at) as f64 / 1e6).chain([f64::INFINITY]);
@@ -70,5 +78,6 @@ mod tests {
         assert_eq!(all[..3], [(0.000_064, 2), (0.000_128, 4), (0.000_256, 5)]);
         assert_eq!(all[BOUNDS - 1..], [(8.388_608, 5), (f64::INFINITY, 6)]);
         assert_eq!(histogram.seconds(), 9.000_386);
+        assert_eq!(histogram.plus_immediate(10).cumulative().nth(1), Some((0.000_128, 14)));
     }
 }
