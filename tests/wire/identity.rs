@@ -260,7 +260,7 @@ fn strangers_are_no_clients() {
     let refused = connect(&runtime, client(&foreign, "eve"), server.addr).unwrap_err();
     let (theirs, ours) = (home.cluster().to_string(), foreign.cluster().to_string());
     assert!(refused.is_about_identity(), "{refused}");
-    for words in [&theirs, &ours, "--identity DIR", "RAFTMAP_DEV_DIR"] {
+    for words in [&theirs, &ours, "`ConnectOptions::identity`", "RAFTMAP_DEV_DIR"] {
         assert!(refused.to_string().contains(words), "{words}: {refused}");
     }
     let lost = home.issue_for(ClusterId([9; 16]), &Role::Client("eve".into())).unwrap();

@@ -15,7 +15,7 @@ use super::Configuration;
 /// ```
 /// let id: raftmap::cluster::ClusterUuid = "000102030405060708090a0b0c0d0e0f".parse()?;
 /// assert_eq!(id.to_bytes()[15], 15);
-/// # Ok::<(), raftmap::cluster::ClusterUuidError>(())
+/// # Ok::<(), raftmap::errors::ClusterUuidError>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[doc(alias = "cluster id")]
