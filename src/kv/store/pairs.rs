@@ -45,6 +45,8 @@ impl Pairs {
 
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<Versioned> {
         let page = self.tree.page(key)?;
+        // The search and the copy would each wait for their cache misses in turn.
+        std::hint::black_box(page.touch());
         let found = page.get(key)?;
         Some(Versioned { value: page.value(found), version: found.version })
     }
