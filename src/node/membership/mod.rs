@@ -211,13 +211,13 @@ impl Membership {
     /// Whether no tick has an effect before the next input: no other node is known, and the configuration and the state files
     /// are up to date.
     pub fn is_at_rest(&self) -> bool {
-        self.admission.peers.iter().next().is_none()
+        (self.marks.is_written() || !self.admission.speaks_extension())
+            && self.admission.peers.iter().next().is_none()
             && self.admission.own.join.is_empty()
             && !self.admission.has_moved()
             && self.quarantine.is_none()
             && self.id_to_propose().is_none()
             && !self.is_unrecorded
-            && (self.marks.is_written() || !self.admission.speaks_extension())
     }
 
     /// What keeps this node out of its cluster, as it was logged.

@@ -95,6 +95,8 @@ impl Node {
         }
         // A sole voter elects itself at its first tick, which need not wait for the clock.
         let _stopped_already = node.shared.inbox.push(Lane::Own, Input::Tick);
+        // A read before the election would be refused, and its retry would wait.
+        let _fails_below_if_stopped = node.soft.wait_for(|soft| soft.leader.is_some()).await.is_ok();
         let ready = node.wait_ready(Duration::MAX).await;
         ready.map_err(|error| {
             StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))
