@@ -80,7 +80,8 @@
 //! ```
 //!
 //! On loopback addresses members need no certificates. Anywhere else each needs an mTLS [identity](NodeConfig::identity), which
-//! the command `raftmap cert` creates. [`local_cluster`] starts a whole cluster in one process, for tests.
+//! the command `raftmap cert` creates, or a program with [`net::identity`]. [`local_cluster`] starts a whole cluster in one process,
+//! for tests.
 //!
 //! # Calls
 //!

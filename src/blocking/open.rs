@@ -80,9 +80,10 @@ impl Map {
     /// Closes the map for all its handles, and returns once an embedded node has [shut down](Node::shutdown) and its directory is
     /// unlocked. Of several concurrent calls each waits for that.
     ///
-    /// Writes that were already sent get their result, unless a cluster takes more than a second for it. Every other call, waiting
-    /// or later, fails with [`Error::Stopped`](crate::Error::Stopped), and iterators end after that error. Locks and
-    /// registrations are no longer renewed, and expire after their TTL.
+    /// Writes that were already sent get their result, unless a cluster takes more than a second for it, or they wait for space on
+    /// a full disk. Every other call, waiting or later, fails with [`Error::Stopped`](crate::Error::Stopped), and iterators end
+    /// after that error. Locks and registrations are no longer renewed: they expire after their TTL, and those of a private map
+    /// are gone at its next open.
     ///
     /// # Errors
     /// The node had stopped by itself, for this reason. Or this process is a forked child, which leaves the map open.

@@ -91,7 +91,7 @@ const NO_CALL: CallId = CallId(0);
 /// expires, or while its cluster is bootstrapped again or restored from a copy.
 ///
 /// The calls of a [private map](crate::Node::open) have no deadline unless one is set. They wait for the disk, and end as unknown
-/// only if the disk fails or the node [crashes](crate::Node::crash).
+/// only if the disk fails, the node [crashes](crate::Node::crash), or it stops while a write in its log waits for disk space.
 ///
 /// A `tokio::time::timeout` around a write discards its `Pending`, and with it the way to learn the write's outcome. Give the
 /// client a [deadline](Self::with_deadline) instead.

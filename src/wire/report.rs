@@ -58,7 +58,7 @@ impl fmt::Display for Readiness {
             Self::Ready => f.write_str("ready"),
             Self::NotAMember { waits_for: Some(what) } => f.write_str(what),
             Self::NotAMember { waits_for: None } => f.write_str("this node is neither a voter nor a learner"),
-            Self::NoLeader => f.write_str("no leader has a quorum, or this node cannot reach it"),
+            Self::NoLeader => f.write_str("no leader answered this node in time"),
             Self::CatchingUp { behind } => {
                 write!(f, "this node is catching up: {behind} entries are not applied yet")
             }

@@ -24,8 +24,9 @@ impl Node {
     /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket. Its data
     /// directory is that of node 1, so it can later be [started](Self::start) as the first member of a cluster.
     ///
-    /// The sessions, locks, claims and registrations of earlier runs are gone when it returns. The TTLs of other keys stand still
-    /// while the map is closed, unless it has [`OpenOptions::wall_clock_ttls`].
+    /// Its calls have no deadline unless one is set. The sessions, locks, claims and registrations of earlier private runs are gone
+    /// when it returns. The TTLs of other keys stand still while the map is closed, unless it has
+    /// [`OpenOptions::wall_clock_ttls`].
     ///
     /// The node keeps a long log, which makes writes faster and a restart slower: up to 128 MiB for a map of up to 8 MiB, up to
     /// 512 MiB for one of up to 192 MiB, and 4 GiB at most. [`OpenOptions::max_raft_state`] sets another bound.
@@ -39,6 +40,8 @@ impl Node {
     ///
     /// # Errors
     /// As [`start`](Self::start). [`StartError::NotAlone`]: the directory belongs to a cluster with other members.
+    /// [`StartError::ForeignFile`]: another program's file has a name that the map needs. A second open of a directory in one
+    /// process fails at once.
     ///
     /// # Panics
     /// If the runtime was built without its time driver, before anything is touched.
