@@ -174,6 +174,9 @@ pub mod kv;
 pub mod lines;
 #[doc(hidden)]
 pub mod node;
+#[cfg(feature = "json")]
+#[doc(hidden)]
+pub mod printable;
 #[doc(hidden)]
 pub mod raft;
 #[cfg(feature = "json")]

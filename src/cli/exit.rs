@@ -110,7 +110,7 @@ impl Failure {
             return self.exit;
         }
         let message = with_hint(self.message);
-        super::terminal::stderr::message(&output::printable(&format!("raftmap: {message}")), true);
+        super::terminal::stderr::message(&format!("raftmap: {message}"), true);
         if style == Style::Json {
             let mut object = self.details;
             object.insert("error".into(), message.into());

@@ -161,10 +161,17 @@ fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
-/// On invalid arguments, clap prints the error and exits with code 2.
+/// Exits with code 2 on invalid arguments.
 fn parse() -> Cli {
-    let matches = without_empty_variables(Cli::command()).get_matches();
-    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    let matches = without_empty_variables(Cli::command()).try_get_matches();
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|error| {
+        if !error.use_stderr() {
+            error.exit();
+        }
+        // The message quotes the argument.
+        stderr::usage(&error.to_string());
+        std::process::exit(error.exit_code())
+    })
 }
 
 /// Treats empty environment variables as unset, and those of switches also if they say no: a switch that is present requires or
@@ -172,6 +179,9 @@ fn parse() -> Cli {
 fn without_empty_variables(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let Some(value) = arg.get_env().and_then(std::env::var_os) else { return arg };
+        // The help shows the value, and clap prints the help itself.
+        let is_printable = value.to_str().is_some_and(|text| raftmap::printable::inline(text) == text);
+        let arg = if is_printable { arg } else { arg.hide_env_values(true) };
         let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
         let says_no = ["false", "f", "no", "n", "off", "0"].iter().any(|no| value.eq_ignore_ascii_case(no));
         match is_switch {

@@ -48,6 +48,8 @@ mod service;
 mod session_heap;
 mod slow_disks;
 mod slow_fs;
+#[cfg(target_os = "linux")]
+mod terminal;
 mod told;
 mod torture;
 mod transactions;

@@ -332,6 +332,7 @@ fn print_version(style: Style, version: u64) -> std::io::Result<()> {
 /// Print the value of a key alone, byte for byte; exit code 1 if it is absent.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With --json: key, found, version, and value (value_base64 if it is not UTF-8).\n\
+                        A terminal shows control characters and bytes that are not UTF-8 as escapes.\n\
                         Example: raftmap get color")]
 pub(crate) struct Get {
     /// The key

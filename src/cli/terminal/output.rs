@@ -3,13 +3,15 @@
 //! Keys and values are bytes. In JSON, valid UTF-8 appears under the field's name (`"value"`), and other bytes as base64 under
 //! the name plus `_base64` (`"value_base64"`). Tables escape characters that would break a line.
 //!
+//! A terminal receives only [`printable`] text. A pipe or a file receives values and lists unchanged.
+//!
 //! A broken pipe (`| head`, `| grep -q`) is not a failure, and is not reported.
 
-use std::borrow::Cow;
-use std::io::{self, BufWriter, ErrorKind, Write};
+use std::io::{self, BufWriter, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
 pub(crate) use raftmap::lines::insert_bytes;
+use raftmap::printable;
 use serde_json::{Map, Value};
 
 use super::stderr;
@@ -47,10 +49,10 @@ pub(crate) fn line(text: &str) -> io::Result<()> {
     if text.is_empty() {
         return Ok(());
     }
-    print(&[printable(text).as_bytes(), b"\n"])
+    print(&[printable::text(text).as_bytes(), b"\n"])
 }
 
-/// Prints bytes as they are.
+/// Prints bytes as they are, except on a terminal.
 pub(crate) fn bytes(bytes: &[u8]) -> io::Result<()> {
     print(&[bytes])
 }
@@ -63,9 +65,29 @@ fn print(parts: &[&[u8]]) -> io::Result<()> {
 }
 
 /// Locks stdout, after flushing stderr to keep the two in order.
-pub(crate) fn stdout() -> Patient<io::StdoutLock<'static>> {
+pub(crate) fn stdout() -> Stdout {
     stderr::flush();
-    Patient(io::stdout().lock())
+    let out = io::stdout().lock();
+    Stdout { is_terminal: out.is_terminal(), out: Patient(out) }
+}
+
+/// The only way to stdout. Each write holds whole characters.
+pub(crate) struct Stdout {
+    out: Patient<io::StdoutLock<'static>>,
+    is_terminal: bool,
+}
+
+impl Write for Stdout {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.is_terminal {
+            true => self.out.write_all(printable::bytes(bytes).as_bytes()).map(|()| bytes.len()),
+            false => self.out.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }
 
 /// How the items of a [`List`] are printed.
@@ -90,7 +112,7 @@ impl From<Style> for ListStyle {
 
 /// Streams items to stdout, because the whole list may not fit in memory.
 pub(crate) struct List {
-    out: BufWriter<Patient<io::StdoutLock<'static>>>,
+    out: BufWriter<Stdout>,
     style: ListStyle,
     /// The text to write before the next JSON array element.
     before: String,
@@ -144,20 +166,7 @@ impl List {
 
 /// Prints a line to stderr without blocking.
 pub(crate) fn note(text: &str) {
-    stderr::message(&printable(text), false);
-}
-
-/// Escapes control characters, so that user data cannot inject terminal sequences. Uses JSON escapes, so JSON keeps its value.
-pub(crate) fn printable(text: &str) -> Cow<'_, str> {
-    let commands = |character: char| character.is_control() && !matches!(character, '\n' | '\t');
-    if !text.contains(commands) {
-        return text.into();
-    }
-    let escaped = |character: char| match commands(character) {
-        true => format!("\\u{:04x}", u32::from(character)),
-        false => character.into(),
-    };
-    text.chars().map(escaped).collect::<String>().into()
+    stderr::message(text, false);
 }
 
 /// A writer that retries on `WouldBlock`: another process may have made a shared pipe or terminal non-blocking.
@@ -216,6 +225,9 @@ fn escape_each(bytes: &[u8], text: &mut String) {
 
 /// Formats a table. The first `left` columns are left-aligned, the others right-aligned.
 pub(crate) fn table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
+    let cells =
+        |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| printable::inline(cell).into_owned()));
+    let rows = &Vec::from_iter(rows.iter().map(cells));
     let widths: Vec<usize> = heading
         .iter()
         .enumerate()
@@ -263,5 +275,6 @@ mod tests {
             vec![vec!["1".into(), "leader".into(), "1200".into()], vec!["2".into(), "-".into(), "7".into()]];
         let expected = "id  role    last\n1   leader  1200\n2   -          7";
         assert_eq!(table(&["id", "role", "last"], &rows, 2), expected);
+        assert_eq!(table(&["a", "b"], &[vec!["\n".into(), "c".into()]], 2), "a       b\n\\u000a  c");
     }
 }

@@ -1,13 +1,14 @@
 //! Non-blocking stderr, so that a node keeps running when its log is no longer read.
 //!
 //! Output is queued, and a thread writes it line by line. Lines that do not fit in the queue or cannot be written are dropped and
-//! counted. The count is reported once writing resumes.
+//! counted. The count is reported once writing resumes. Messages and log events are made [`printable`] here.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use raftmap::printable;
 use rustix::termios::tcgetwinsize;
 
 use super::output::Patient;
@@ -34,13 +35,19 @@ pub(crate) fn message(text: &str, is_error: bool) {
     let text = &*in_flags(text);
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
-        (false, _) => say(format!("{text}\n").as_bytes()),
+        (false, _) => say(format!("{}\n", printable::text(text)).as_bytes()),
         (true, false) => tracing::info!(target: NOTES, "{bare}"),
         (true, true) => tracing::error!(target: NOTES, "{bare}"),
     }
 }
 
-/// Queues whole lines, each with its newline.
+/// Prints a refusal of the command line, before anything is queued.
+pub(crate) fn usage(text: &str) {
+    // A failure cannot be reported anywhere.
+    let _gone = Patient(io::stderr()).write_all(printable::text(text).as_bytes());
+}
+
+/// Queues whole lines, each with its newline, as they are: never a user's text.
 pub(crate) fn say(lines: &[u8]) {
     static WRITES: OnceLock<bool> = OnceLock::new();
     let thread = || std::thread::Builder::new().name("raftmap-stderr".into());
@@ -77,18 +84,23 @@ pub(crate) fn take_panics() {
     }));
 }
 
-/// A [`Write`] adapter for [`say`], for the log. Each write is a whole event.
+/// A [`Write`] adapter for [`say`], for the log. Each write is a whole event, and becomes one line.
 pub(crate) struct Lines;
 
 impl Write for Lines {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        say(in_flags(&String::from_utf8_lossy(lines)).as_bytes());
+        say(log_line(&String::from_utf8_lossy(lines)).as_bytes());
         Ok(lines.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// A line feed within an event is escaped: what follows it would pass for another event.
+fn log_line(event: &str) -> String {
+    format!("{}\n", printable::inline(&in_flags(event.strip_suffix('\n').unwrap_or(event))))
 }
 
 /// A status line that is updated in place. Disabled if stderr is not a terminal.
@@ -122,7 +134,7 @@ impl Live {
     /// Replaces the text of the status line.
     pub(crate) fn show(self, words: &str) {
         if self.0 {
-            let words: String = super::output::printable(words).chars().take(width().into()).collect();
+            let words: String = printable::inline(words).chars().take(width().into()).collect();
             say(format!("\r\x1b[K{words}").as_bytes());
         }
     }
@@ -238,6 +250,11 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn a_log_event_is_one_printable_line() {
+        assert_eq!(log_line("WARN dir=a\nERROR \u{202e}\n"), "WARN dir=a\\u000aERROR \\u202e\n");
     }
 
     #[test]
