@@ -14,7 +14,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::process::{Resource, getrlimit};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -31,7 +32,9 @@ const ACCEPTS_AT_ONCE: usize = 8;
 const REQUEST_PAUSE: Duration = Duration::from_millis(1);
 /// For a request's head, and so also for an idle connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(20);
-const BUFFER_BYTES_MAX: usize = 32 << 10;
+/// A longer head, or one with more header fields, gets the status 431.
+const HEAD_BYTES_MAX: usize = 32 << 10;
+const HEAD_FIELDS_MAX: usize = 100;
 
 /// What a connection is doing.
 #[derive(Default)]
@@ -72,7 +75,12 @@ pub(super) async fn accept(socket: TcpListener, site: Arc<Site>) {
     }
 }
 
-async fn serve(stream: TcpStream, site: Arc<Site>, line: Arc<Mutex<()>>, activity: Arc<Activity>) {
+async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    site: Arc<Site>,
+    line: Arc<Mutex<()>>,
+    activity: Arc<Activity>,
+) {
     let (site, line, activity) = (&site, &line, &activity);
     let service = service_fn(|request: hyper::Request<_>| async move {
         if activity.has_asked.swap(true, Relaxed) {
@@ -88,9 +96,72 @@ async fn serve(stream: TcpStream, site: Arc<Site>, line: Arc<Mutex<()>>, activit
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(BUFFER_BYTES_MAX)
+        .max_header_size(HEAD_BYTES_MAX)
+        .max_headers(HEAD_FIELDS_MAX)
+        .max_buf_size(HEAD_BYTES_MAX)
         .half_close(true);
     if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "an HTTP connection failed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::time::Instant;
+
+    use super::*;
+
+    const GET: &str = "GET /livez HTTP/1.1\r\n";
+
+    /// Sends the parts a second apart. Returns the status codes, and how long the listener kept the connection.
+    async fn exchange(parts: Vec<String>) -> (Vec<String>, Duration) {
+        let ((client, server), begun) = (duplex(1 << 20), Instant::now());
+        let ((mut reader, mut writer), mut text) = (tokio::io::split(client), String::new());
+        tokio::spawn(serve(server, Arc::default(), Arc::default(), Arc::default()));
+        tokio::spawn(async move {
+            for part in parts {
+                let _closed = writer.write_all(part.as_bytes()).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+        reader.read_to_string(&mut text).await.unwrap();
+        (text.split("HTTP/1.1 ").skip(1).map(|response| response[..3].into()).collect(), begun.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_head_is_refused_from_the_first_byte_beyond_the_limit() {
+        for (bytes, code) in [(32_768, "200"), (32_769, "431"), (40_000, "431"), (200_000, "431")] {
+            let head = format!("{GET}a: {}\r\n\r\n", "b".repeat(bytes - GET.len() - 7));
+            for first in [bytes, 10, 30_000] {
+                let (first, rest) = head.split_at(first);
+                assert_eq!(
+                    exchange(vec![first.into(), rest.into()]).await.0,
+                    [code],
+                    "{bytes}, {}",
+                    first.len()
+                );
+            }
+        }
+        for (fields, code) in [(100, "200"), (101, "431")] {
+            assert_eq!(exchange(vec![format!("{GET}{}\r\n", "a: b\r\n".repeat(fields))]).await.0, [code]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn neither_silence_nor_a_trickle_keeps_a_connection() {
+        let trickle = |first: String| [vec![first], vec!["b".into(); 100]].concat();
+        let body = format!("{GET}content-length: 1000000\r\n\r\n");
+        for parts in [vec![], vec![format!("{GET}\r\n")], trickle(format!("{GET}a: ")), trickle(body)] {
+            let first = parts.first().cloned();
+            assert!(exchange(parts).await.1.as_secs() <= 20, "{first:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn further_requests_are_served_at_a_thousand_a_second() {
+        let requests = format!("{GET}\r\n").repeat(500) + GET + "connection: close\r\n\r\n";
+        let (codes, took) = exchange(vec![requests]).await;
+        assert!(codes.len() == 501 && took >= Duration::from_millis(500), "{} in {took:?}", codes.len());
     }
 }
