@@ -69,6 +69,21 @@ impl Row {
         }
     }
 
+    /// The free space on the node's disk. Releases before 0.4.0 do not report it.
+    pub fn disk_free_bytes(&self) -> Option<u64> {
+        self.counters.get("node_disk_free_bytes_now").copied()
+    }
+
+    /// Whether the node gives leadership away. Releases before 0.4.0 do not report it.
+    pub fn no_lead(&self) -> Option<bool> {
+        self.counters.get("node_no_lead").map(|flag| *flag > 0)
+    }
+
+    /// Seconds since the leader heard the member that is expected here, if it has in its term and that is a second or more.
+    pub fn silent_s(&self, members: &Members) -> Option<u64> {
+        Some(members.get(self.expected(members)?)?.heard_ms? / 1_000).filter(|seconds| *seconds > 0)
+    }
+
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.info.as_ref()?.cluster_id
     }
@@ -99,9 +114,9 @@ pub fn leader<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Option<&'a
     nodes.into_iter().filter(|node| node.leader == Some(node.id)).max_by_key(|node| node.term)
 }
 
-/// Entries of the leader's log that are not on the node's disk yet.
+/// Entries of the leader's log that are not on the node's disk yet. A leader is never behind itself, even while it syncs.
 pub fn lag(node: &NodeStatus, leader: Option<&NodeStatus>) -> Option<u64> {
-    leader.map(|leader| leader.last.0.saturating_sub(node.durable.0))
+    leader.map(|leader| if leader == node { 0 } else { leader.last.0.saturating_sub(node.durable.0) })
 }
 
 /// The membership according to the leader, or else to the node with the latest configuration. A deposed leader may not know yet
@@ -134,10 +149,16 @@ pub fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
     clusters
 }
 
-/// The map's size and its quota, from the leader's metrics. Releases before 0.3.0 do not report them.
+/// The node with the latest map: the leader, or else the one that has applied the most.
+pub fn freshest(rows: &[Row]) -> Option<&NodeStatus> {
+    leader(answered(rows))
+        .or_else(|| answered(rows).filter(|node| node.applied.0 > 0).max_by_key(|node| node.applied))
+}
+
+/// The map's size and its quota, according to the [`freshest`] node. Releases before 0.3.0 do not report them.
 pub fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
-    let leader = leader(answered(rows))?;
-    let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters;
+    let node = freshest(rows)?;
+    let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(node))?.counters;
     Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
 }
 
@@ -180,7 +201,7 @@ pub fn object(rows: &[Row]) -> Value {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
+            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.silent_s(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
         })
         .collect();
     let ids: Vec<String> = clusters(rows).keys().map(ToString::to_string).collect();
@@ -195,6 +216,7 @@ pub fn object(rows: &[Row]) -> Value {
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,
         "change": change(members),
+        "usage_from": freshest(rows).map(|node| node.id.0),
         "used_bytes": usage(rows).map(|(used, _)| used),
         "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
     })
@@ -246,6 +268,8 @@ pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, memb
         "raft_state_bytes": node.raft_state_bytes,
         "max_raft_state": node.max_raft_state,
         "disk_bytes": node.disk_bytes,
+        "disk_free_bytes": row.disk_free_bytes(),
+        "no_lead": row.no_lead(),
         "snapshot": node.snapshot.0,
         "fsync_p50_us": node.fsync_p50_us,
         "fsync_p99_us": node.fsync_p99_us,

@@ -1,4 +1,4 @@
-//! A node's rates and latencies of the last five minutes, so that the page has plots as soon as it opens.
+//! A node's rates, latencies and leaders of the last five minutes, so that the page has plots as soon as it opens.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,18 +18,21 @@ const SAMPLES_MAX: usize = 151;
 pub(super) struct Sample {
     at: Instant,
     applied: u64,
+    leader: Option<u64>,
+    term: u64,
     /// The number and the seconds of writes, reads and syncs.
     timed: [(u64, f64); 3],
 }
 
 impl Sample {
     pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
-        let applied = monitor.status().await.ok()?.applied.0;
+        let status = monitor.status().await.ok()?;
+        let (applied, leader, term) = (status.applied.0, status.leader.map(|leader| leader.0), status.term.0);
         let timed = [Timed::Write, Timed::Read, Timed::Sync].map(|timed| {
             let histogram = monitor.shared.latencies(timed);
             (histogram.cumulative().last().map_or(0, |(_, count)| count), histogram.seconds())
         });
-        Some(Self { at: Instant::now(), applied, timed })
+        Some(Self { at: Instant::now(), applied, leader, term, timed })
     }
 
     /// The interval that ends with this sample. A counter that has started over with its node counts as unchanged.
@@ -42,6 +45,8 @@ impl Sample {
         };
         json!({
             "age_s": self.at.elapsed().as_secs_f64(),
+            "leader": self.leader,
+            "is_new_leader": self.leader.is_some() && (self.leader, self.term) != (before.leader, before.term),
             "writes_per_s": self.applied.saturating_sub(before.applied) as f64 / seconds,
             "reads_per_s": count(Timed::Read) as f64 / seconds,
             "write_ms": mean_ms(Timed::Write),

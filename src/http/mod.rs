@@ -4,7 +4,7 @@
 //! |-------------------|----------------------------------------------------------------------------|
 //! | `/livez`          | 200 while the node loads or runs, with or without a leader                 |
 //! | `/readyz`         | 200 if the node is [ready](crate::Readiness), or else 503 with the reason  |
-//! | `/metrics`        | [`Monitor::metrics_text`]                                                  |
+//! | `/metrics`        | [`Monitor::metrics_text`], and the readiness as `raftmap_ready`            |
 //! | `/status`         | this node's object of `raftmap status --ready --json`                      |
 //! | `/status/cluster` | the status of all members, and this node's recent rates and latencies      |
 //! | `/`               | a page that shows `/status/cluster`                                        |
@@ -18,6 +18,7 @@
 //! # Ok(()) }
 //! ```
 
+mod absences;
 mod connections;
 mod history;
 mod routes;

@@ -11,10 +11,11 @@ use hyper::{Method, Response, StatusCode};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::absences::Absences;
 use super::history::{self, History, Sample};
 use super::lock;
 use crate::status::{self, Row};
-use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain};
+use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain, printable};
 
 /// How long a response is reused.
 const FRESH: Duration = Duration::from_millis(250);
@@ -22,6 +23,10 @@ const FRESH: Duration = Duration::from_millis(250);
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// For another member's report.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// The metric that has the verdict of `/readyz`, up to its value.
+const READY: &str =
+    "# HELP raftmap_ready 1 if this node is ready.\n# TYPE raftmap_ready gauge\nraftmap_ready";
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -38,7 +43,7 @@ impl Reply {
     }
 
     fn line(code: StatusCode, text: impl fmt::Display) -> Self {
-        Self(code, TEXT, format!("{text}\n").into())
+        Self(code, TEXT, format!("{}\n", printable::text(&text.to_string())).into())
     }
 
     fn unavailable(why: impl fmt::Display) -> Self {
@@ -64,6 +69,7 @@ pub(super) struct Site {
     pub(super) monitor: Mutex<Option<Monitor>>,
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
     history: Mutex<History>,
+    absences: Mutex<Absences>,
     /// The latest response to each [`Query`]. Requests wait here while one of them asks the node.
     latest: [Arc<Latest>; 4],
 }
@@ -136,7 +142,9 @@ impl Site {
                 return Ok(Reply::line(code, verdict));
             }
             Query::Metrics => {
-                let (own, more) = (monitor.metrics_text().await?, lock(&self.more_metrics).clone());
+                let is_ready = monitor.readiness().await.is_ok_and(|verdict| verdict.is_ready());
+                let own = format!("{}{READY} {}\n", monitor.metrics_text().await?, u8::from(is_ready));
+                let more = lock(&self.more_metrics).clone();
                 return Ok(Reply::ok(METRICS, own + &more.map(|more| more()).unwrap_or_default()));
             }
             Query::Status => {
@@ -147,11 +155,13 @@ impl Site {
                 let (rows, verdict) = tokio::try_join!(all_rows(monitor), monitor.readiness())?;
                 let mut object = status::object(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).json());
+                let nodes = object["nodes"].as_array_mut().into_iter().flatten();
+                nodes.for_each(|node| lock(&self.absences).add_to(node));
                 (object, verdict)
             }
         };
         status::add_readiness(&mut object, (!verdict.is_ready()).then(|| verdict.to_string()));
-        Ok(Reply::ok(JSON, format!("{object}\n")))
+        Ok(Reply::ok(JSON, format!("{}\n", printable::text(&object.to_string()))))
     }
 
     pub(super) async fn keep_history(self: Arc<Self>) {
@@ -161,6 +171,7 @@ impl Site {
                 && let Some(sample) = Sample::take(&monitor).await
             {
                 lock(&self.history).add(sample);
+                lock(&self.absences).observe(monitor.connections());
             }
         }
     }

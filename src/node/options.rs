@@ -267,6 +267,12 @@ impl NodeOptions {
         self.join.is_empty().then(|| self.members().into_keys().collect())
     }
 
+    /// Whether the peers or the join addresses name another node.
+    pub(crate) fn names_peers(&self) -> bool {
+        let own = [self.address(), self.config.listen.into()];
+        self.members().len() > 1 || self.join.iter().any(|address| !own.contains(address))
+    }
+
     /// Whether members on other machines could have joined this node.
     pub(crate) fn is_open_to_others(&self) -> bool {
         self.config.identity.is_some() && !self.address().socket().is_some_and(raftmap_net::is_loopback)

@@ -30,6 +30,7 @@ def page(binary: Path) -> None:
         with cluster.load():
             healthy(browser, cluster)
         appearance(browser)
+        idle(browser, cluster)
         leader = cluster.leader()
         report = fetch(cluster.url(leader, "status/cluster")).json()
         files = {path: fetch(cluster.url(leader, path)) for path in ("", "page.css", "page.js")}
@@ -38,6 +39,7 @@ def page(binary: Path) -> None:
 
         with Canned(browser, files, report) as canned:
             rebuild(canned)
+            qualifiers(canned)
             verdicts(canned)
             no_report(canned)
             hostile(canned)
@@ -87,13 +89,16 @@ def healthy(browser: Browser, cluster: Cluster) -> None:
     }.items():
         check(f"{selector} shows {wanted}", browser.texts(selector) == wanted, browser.texts(selector))
     for selector, pattern in {
-        ".lag": r"([\d,]+\n?){3}",
+        ".lag:not(:empty)": r"[\d,]+\n[\d,]+",
+        ".free": r"([\d.,]+ .iB\n?){3}",
         ".version": r"(\d+\.\d+\.\d+\n?){3}",
         "#quota": r"of [\d.]+ .iB \(<?\d+%\)",
     }.items():
         check(
             f"{selector} shows numbers", re.fullmatch(pattern, browser.text(selector)), browser.text(selector)
         )
+    lag = browser.text('[data-leads="true"] .lag')
+    check("the leader shows no lag", not lag, lag)
     extents = "[...document.querySelectorAll('.line[d]')].map((line) => line.getBBox())"
     eventually(
         "without a reload, the plots grow five lines that are not flat",
@@ -115,6 +120,22 @@ def appearance(browser: Browser) -> None:
     fits_a_phone(browser, "healthy")
 
 
+def idle(browser: Browser, cluster: Cluster) -> None:
+    """The page is open, and polls."""
+    url = cluster.url(cluster.leader(), "status/cluster")
+    eventually(
+        "the page's own probes are no reads",
+        lambda: [sample["reads_per_s"] for sample in fetch(url).json()["history"][-3:]],
+        lambda rates: rates == [0] * 3,
+    )
+
+
+def marks(browser: Browser, name: str) -> list[int]:
+    """How many marks of this class each plot has."""
+    paths = f"[...document.querySelectorAll('.plot .{name}')]"
+    return list(browser.evaluate(f"{paths}.map((path) => path.getAttribute('d').split('M').length - 1)"))
+
+
 def failures(browser: Browser, cluster: Cluster) -> None:
     """Begins on the leader's page."""
     old = cluster.leader()
@@ -129,6 +150,18 @@ def failures(browser: Browser, cluster: Cluster) -> None:
     roles = dict(zip(IDS, browser.texts(".role"), strict=True))
     is_right = roles[old] == "unreachable" and roles[cluster.leader()] == "leader"
     check("it shows the killed member and the new leader", is_right, roles)
+    eventually(
+        "it says since when the old leader is dead",
+        lambda: [browser.text("#findings"), browser.text(".qualifier:not(:empty)")],
+        lambda seen: re.fullmatch(
+            rf"Node {old} has been unreachable since \d\d:\d\d\. for \d+ s", " ".join(seen)
+        ),
+    )
+    eventually(
+        "every plot marks the change of leader",
+        lambda: [browser.text("#elections"), marks(browser, "elections")],
+        lambda seen: f"node {cluster.leader()}," in seen[0] and len(seen[1]) == 4 and all(seen[1]),
+    )
     browser.screenshot("killed-leader")
     fits_a_phone(browser, "killed-leader")
 
@@ -139,7 +172,15 @@ def failures(browser: Browser, cluster: Cluster) -> None:
         "No leader, and no quorum in reach",
         "bad",
     )
+    eventually(
+        "its role is in plain words", lambda: browser.texts(".role"), lambda seen: "seeks a leader" in seen
+    )
+    eventually("the plots mark the time without a leader", lambda: marks(browser, "leaderless"), all)
+    card = f"{browser.text('#used')}, {browser.text('#pairs')}"
+    is_shown = re.fullmatch(rf"[\d.]+ .iB, [\d,]+ keys, as node {survivor} last knew it", card)
+    check("the map's card has what the member last knew", is_shown, card)
     browser.screenshot("no-quorum")
+    fits_a_phone(browser, "no-quorum")
 
     cluster.start(old)
     cluster.start(other)
@@ -185,8 +226,8 @@ class Canned(ThreadingHTTPServer):
 
 
 def check_known(changes: dict[str, object], real: dict[str, object]) -> None:
-    """Keeps the canned reports to fields that a real one has. Only an unreachable node has `error`."""
-    if unknown := changes.keys() - real.keys() - {"error"}:
+    """Keeps the canned reports to fields that a real one has. Only an unreachable node has these three."""
+    if unknown := changes.keys() - real.keys() - {"error", "silent_s", "silent_longer"}:
         check("a canned field is in the real report", False, unknown)
 
 
@@ -217,6 +258,21 @@ def rebuild(canned: Canned) -> None:
     fits_a_phone(browser, "rebuild")
 
 
+def qualifiers(canned: Canned) -> None:
+    browser = canned.browser
+    dead: dict[str, object] = {
+        "reachable": False,
+        "error": "none",
+        "silent_s": 200_000,
+        "silent_longer": True,
+    }
+    canned.show({2: {"no_lead": True}, 3: dead}, tolerates=0)
+    expect(browser, "canned: a member was dead before this node started", FRAGILE, "warn")
+    seen = [browser.text("#findings"), *browser.texts(".qualifier:not(:empty)")]
+    is_right = seen[0].endswith(" or earlier.") and seen[1:] == ["--no-lead", "for at least 55 h"]
+    check("canned: the page gives a lower bound, and shows --no-lead", is_right, seen)
+
+
 def verdicts(canned: Canned) -> None:
     cases: list[tuple[dict[str, Any], str, str]] = [
         ({"used_bytes": 80, "quota_bytes": 100}, SAFE, "good"),
@@ -225,6 +281,7 @@ def verdicts(canned: Canned) -> None:
         ({"used_bytes": 999, "quota_bytes": 1000}, "The map is at its quota", "bad"),
         ({"nodes": {1: {"no_space": True}}}, "Writes fail: the leader's disk is full", "bad"),
         ({"nodes": {2: {"no_space": True}}, "voters": 5}, ATTENTION, "warn"),
+        ({"nodes": {2: {"disk_free_bytes": 1}}}, ATTENTION, "warn"),
         ({"waits_for": "node 4 to catch up"}, ATTENTION, "warn"),
         ({"ready": False, "not_ready": "it is catching up"}, ATTENTION, "warn"),
         ({"tolerates": None}, "Fault tolerance is unknown", "warn"),
@@ -278,6 +335,13 @@ def hostile(canned: Canned) -> None:
     injected = browser.evaluate("document.querySelectorAll('.injected').length")
     check("canned: the markup stays text", not missing and not injected, (missing, injected))
     fits_a_phone(browser, "hostile")
+
+    canned.show(ready=False, not_ready="a\u202eb\u009bc")
+    eventually(
+        "canned: controls are shown as escapes",
+        lambda: browser.text("#findings"),
+        lambda seen: "a\\u202eb\\u009bc" in seen,
+    )
 
     canned.answer(500, "text/plain", markup)
     eventually(

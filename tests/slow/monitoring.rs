@@ -85,6 +85,51 @@ async fn a_node_is_live_without_a_quorum_and_ready_only_with_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_member_without_a_leader_reports_its_disk_and_flags() {
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.spawn_all().await;
+    cluster.call(&["put", "k", "v"]).code(0);
+    let node = |cluster: &Cluster| {
+        cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).code(0).json()["nodes"][0].take()
+    };
+    eventually_blocking("node 1 to have the write", || node(&cluster)["pairs"] == 1);
+    assert_eq!(node(&cluster)["no_lead"], false);
+    cluster.kill_all();
+    cluster.spawn_with(1, &["--no-lead", "--disk-quota", "1GiB"]);
+    let node = node(&cluster);
+    let [used, free] = ["disk_bytes", "disk_free_bytes"].map(|name| node[name].as_u64().unwrap());
+    assert!(used > 0 && free > 0 && used + free <= 1 << 30 && node["no_lead"] == true, "{node}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_readiness_check_is_not_timed_as_a_read() {
+    let nodes = Nodes::start(1).await;
+    let monitor = nodes[1].node.monitor();
+    let reads = async || {
+        metric(&monitor.metrics_text().await.unwrap(), r#"raftmap_request_duration_seconds_count{op="read"}"#)
+    };
+    let before = reads().await;
+    eventually("readiness", async || monitor.readiness().await.unwrap() == Readiness::Ready).await;
+    assert_eq!(reads().await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_metric_that_an_alert_names_is_exported() {
+    let mut cluster = Cluster::prepare(2, &[]);
+    let all = [1, 2].map(|id| spawn(&mut cluster, id));
+    let rules = include_str!("../../examples/deploy/monitoring/alerts.yml");
+    let words = rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    let named = Vec::from_iter(words.filter(|word| word.starts_with("raftmap_")));
+    assert!(named.len() > 20);
+    eventually_blocking("the leader to export them", || {
+        let text = all.map(|address| once(address, "/metrics", 200)).concat();
+        let has = |name| text.lines().any(|line| line.split([' ', '{']).next() == Some(name));
+        let missing = Vec::from_iter(named.iter().copied().filter(|name| !has(name)));
+        if missing.is_empty() { Ok(()) } else { Err(missing) }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn many_clients_do_not_lock_out_a_probe() {
     let mut cluster = Cluster::prepare(1, &[]);
     let address = spawn(&mut cluster, 1);

@@ -19,7 +19,7 @@ use crate::cli::terminal::wording::in_flags;
 
 const HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
-in the leader's log that are not yet on this node's disk. The lines below the table show how many more voters may fail without \
+in the leader's log that are not yet on this node's disk, and `free` is the space left on that disk. The lines below the table show how many more voters may fail without \
 stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
 
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
@@ -197,7 +197,7 @@ fn why(address: SocketAddr, error: &raftmap::Error) -> String {
     if words.contains(&address.to_string()) { words } else { format!("{address}: {words}") }
 }
 
-const HEADING: [&str; 13] = [
+const HEADING: [&str; 14] = [
     "id",
     "address",
     "role",
@@ -207,6 +207,7 @@ const HEADING: [&str; 13] = [
     "applied",
     "raft state",
     "disk",
+    "free",
     "snapshot",
     "fsync p50",
     "fsync p99",
@@ -222,7 +223,9 @@ fn table(rows: &[Row]) -> String {
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
                 let id = row.expected(members).map_or("?".into(), |id| id.to_string());
-                vec![id, row.address.to_string(), state.into()]
+                let silence = row.silent_s(members).filter(|_| !row.is_refused);
+                let silence = silence.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
+                vec![id, row.address.to_string(), format!("{state}{silence}")]
             }
         })
         .collect();
@@ -263,7 +266,10 @@ fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Me
     let seat = seat(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
     let filled = row.filled().map(|(here, of)| format!("{} of {}", size::show(here), size::show(of)));
-    let role = [Some(&*node.role), seat, filled.as_deref(), full]
+    let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
+    let no_lead = (row.no_lead() == Some(true)).then_some("--no-lead");
+    let sync_time = |micros| if node.syncs > 0 { format!("{micros}us") } else { "-".into() };
+    let role = [Some(role), seat, no_lead, filled.as_deref(), full]
         .into_iter()
         .flatten()
         .collect::<Vec<_>>()
@@ -278,9 +284,10 @@ fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Me
         node.applied.to_string(),
         size::show(node.raft_state_bytes),
         size::show(node.disk_bytes),
+        row.disk_free_bytes().map_or("?".into(), size::show),
         node.snapshot.to_string(),
-        format!("{}us", node.fsync_p50_us),
-        format!("{}us", node.fsync_p99_us),
+        sync_time(node.fsync_p50_us),
+        sync_time(node.fsync_p99_us),
         lag(node, leader).map_or("?".into(), |entries| entries.to_string()),
     ]
 }
@@ -353,6 +360,43 @@ mod tests {
     #[test]
     fn a_row_for_each_server_also_for_one_that_is_silent() {
         crate::cli::tests::snapshot("status", &table(&rows()));
+    }
+
+    #[test]
+    fn a_leader_that_is_syncing_has_no_lag() {
+        let mut rows = rows();
+        rows[0].answer.as_mut().unwrap().durable = Index(110);
+        assert_eq!(object(&rows)["nodes"][0]["lag"], 0);
+    }
+
+    #[test]
+    fn without_a_leader_the_map_is_that_of_the_node_that_applied_the_most() {
+        let mut rows = rows();
+        for (row, (id, applied)) in rows.iter_mut().zip([(2, 9), (3, 8)]) {
+            row.answer = Ok(node(id, "pre-candidate", 4, applied));
+            row.counters.insert("map_used_bytes_now".into(), applied);
+        }
+        assert_eq!([&object(&rows)["used_bytes"], &object(&rows)["usage_from"]], [9, 2]);
+        assert!(
+            table(&rows).contains("seeks a leader") && !table(&rows).contains("pre-"),
+            "{}",
+            table(&rows)
+        );
+        assert_eq!(object(&rows)["nodes"][0]["role"], "pre-candidate");
+    }
+
+    #[test]
+    fn rows_show_no_lead_free_space_and_how_long_a_member_is_silent() {
+        let (mut rows, mut dead) = (rows(), raftmap::MemberStatus::default());
+        (dead.id, dead.heard_ms, dead.address) = (3, Some(42_500), Some(rows[2].server.clone()));
+        rows[0].members.members.push(dead);
+        rows[1].counters.extend([("node_no_lead".into(), 1), ("node_disk_free_bytes_now".into(), 5 << 30)]);
+        let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
+        for words in [", --no-lead", " 5GiB ", "unreachable for 42 s"] {
+            assert_eq!(table.matches(words).count(), 1, "{words}:\n{table}");
+        }
+        assert!(nodes[1]["no_lead"] == true && nodes[0]["no_lead"].is_null(), "{nodes}");
+        assert!(nodes[1]["disk_free_bytes"] == 5_u64 << 30 && nodes[2]["silent_s"] == 42, "{nodes}");
     }
 
     #[test]

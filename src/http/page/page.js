@@ -14,9 +14,14 @@ const QUOTA_FULL = 0.99;
 // The `viewBox` of a plot.
 const WIDTH = 600;
 const HEIGHT = 100;
-// Samples are 2 s apart. A line is not drawn across a longer pause.
+const SAMPLE_S = 2;
+// A line is not drawn across a longer pause between two samples.
 const GAP_S = 7;
 const NONE = "–";
+// Characters that reorder a line or hide in it, as in src/printable.rs.
+const UNPRINTABLE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2064\u2066-\u206f\ufeff\ufff9-\ufffb]/g;
+// Raft's roles during an election, for a reader who does not know them.
+const ROLES = { "pre-candidate": "seeks a leader", candidate: "asks for votes" };
 
 // Formatting
 
@@ -28,6 +33,7 @@ const percent = (share) => (share > 0 && share < 0.01 ? "<1%" : `${Math.floor(sh
 const perSecond = (value) => `${rounded(value)}/s`;
 const millis = (value) => `${rounded(value)} ms`;
 const nameOf = (id) => (isNumber(id) ? `Node ${id}` : "Unknown node");
+const printable = (text) => text.replace(UNPRINTABLE, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
 function bytes(value) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -38,6 +44,13 @@ function bytes(value) {
 function duration(seconds) {
   if (seconds < 60) return `${Math.round(seconds)} s`;
   return seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
+}
+
+/** When a member fell silent, to the minute. */
+function silentSince(node) {
+  const day = node.silent_s > 12 * 3600 ? { month: "short", day: "numeric" } : {};
+  const time = new Date(latest.at - node.silent_s * 1000).toLocaleString([], { ...day, hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+  return `since ${time}${node.silent_longer ? " or earlier" : ""}`;
 }
 
 // The verdict
@@ -52,7 +65,7 @@ const quotaShare = (report) => (isNumber(report.used_bytes) && report.quota_byte
 
 /** What is wrong with a member, as the rest of a sentence that begins with its name; null if nothing is. */
 function trouble(node) {
-  if (isDown(node)) return "is unreachable";
+  if (isDown(node)) return isNumber(node.silent_s) ? `has been unreachable ${silentSince(node)}` : "is unreachable";
   if (node.error) return "belongs to another cluster";
   if (node.no_space) return "has a full disk";
   if (isFilling(node)) return `is being rebuilt from a snapshot: ${percent(node.filled_bytes / node.fill_bytes)}`;
@@ -66,6 +79,8 @@ function trouble(node) {
 /** Everything that needs attention, one sentence each. */
 function findings(report) {
   const found = report.nodes.filter(trouble).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${trouble(node)}.`);
+  const lacksRoom = (node) => !node.no_space && isNumber(node.disk_free_bytes) && node.disk_free_bytes < report.used_bytes;
+  found.push(...report.nodes.filter(lacksRoom).map((node) => `${nameOf(node.id)} may lack disk space for its next snapshot.`));
   if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
   if (report.waits_for) found.push(`A membership change is waiting for ${report.waits_for}.`);
   if (!report.ready) found.push(`Not ready: ${report.not_ready ?? "no reason given"}.`);
@@ -122,7 +137,7 @@ const fromTemplate = (id) => byId(id).content.firstElementChild.cloneNode(true);
 
 /** Leaves equal text alone, so that a selection survives an update and a screen reader does not repeat it. */
 function setText(element, text) {
-  const wanted = String(text ?? "");
+  const wanted = printable(String(text ?? ""));
   if (element.textContent !== wanted) element.textContent = wanted;
 }
 
@@ -162,9 +177,11 @@ function showSummary(report) {
 
   const isKnown = isNumber(report.used_bytes);
   setText(byId("used"), isKnown ? bytes(report.used_bytes) : NONE);
-  const withoutQuota = isKnown ? "no quota" : "";
+  const withoutQuota = isKnown ? "no quota" : leader ? "" : "unknown until a leader is elected";
   setText(byId("quota"), share === null ? withoutQuota : `of ${bytes(report.quota_bytes)} (${percent(share)})`);
-  setText(byId("pairs"), isNumber(leader?.pairs) ? counted(leader.pairs, "key") : "");
+  const source = report.nodes.find((node) => node.id === report.usage_from && !node.error);
+  const lastKnown = leader ? "" : `, as node ${source?.id} last knew it`;
+  setText(byId("pairs"), isNumber(source?.pairs) ? counted(source.pairs, "key") + lastKnown : "");
   byId("usage").hidden = share === null;
   byId("usage").value = share ?? 0;
   byId("usage").dataset.tone = share >= QUOTA_FULL ? "bad" : share > QUOTA_WARN ? "warn" : "good";
@@ -175,9 +192,15 @@ function roleOf(node, report) {
   if (node.error) return "other cluster";
   if (isFilling(node)) return "rebuilding";
   // A deposed leader may not know yet that its term is over.
-  const role = node.role === "leader" && node.id !== report.leader ? "former leader" : node.role;
+  const role = node.role === "leader" && node.id !== report.leader ? "former leader" : (ROLES[node.role] ?? node.role);
   if (!node.seat || node.seat === "voter") return role;
   return role === "follower" ? node.seat : `${role}, ${node.seat}`;
+}
+
+/** What follows the role. */
+function qualifierOf(node) {
+  if (isDown(node) && isNumber(node.silent_s)) return `for ${node.silent_longer ? "at least " : ""}${duration(node.silent_s)}`;
+  return node.no_lead ? "--no-lead" : "";
 }
 
 function showMember(row, node, report) {
@@ -189,9 +212,11 @@ function showMember(row, node, report) {
   setText(part(".name"), nameOf(node.id));
   setText(part(".here"), node.id === report.node ? "this node" : "");
   setText(part(".role"), roleOf(node, report));
+  setText(part(".qualifier"), qualifierOf(node));
   setText(part(".address"), node.address);
-  setText(part(".lag"), known(node.lag, whole));
+  setText(part(".lag"), node === leaderOf(report) ? "" : known(node.lag, whole));
   setText(part(".disk"), known(node.disk_bytes, bytes));
+  setText(part(".free"), known(node.disk_free_bytes, bytes));
   setText(part(".version"), known(node.version, String));
 
   part(".rebuild").hidden = !isFilling(node);
@@ -216,7 +241,7 @@ function showMember(row, node, report) {
 
 const PLOTS = [
   { id: "writes", title: "Writes (log entries applied)", format: perSecond, series: [["writes_per_s", ""]] },
-  { id: "reads", title: "Reads answered here", format: perSecond, series: [["reads_per_s", ""]] },
+  { id: "reads", title: "Reads of keys answered here", format: perSecond, series: [["reads_per_s", ""]] },
   {
     id: "latency",
     title: "Mean latency",
@@ -249,6 +274,18 @@ function runsOf(history, field) {
   return runs;
 }
 
+const elections = (history) => history.filter((sample) => sample.is_new_leader);
+const leaderless = (history) => history.filter((sample) => sample.leader === null);
+
+/** Explains the marks in the plots. */
+function showLegend({ history }) {
+  const shown = history.filter((sample) => sample.age_s <= spanOf(history));
+  const last = elections(shown).at(-1);
+  const count = elections(shown).length > 1 ? `${elections(shown).length} new leaders, the last` : "new leader";
+  setText(byId("elections"), last && `${count}: node ${last.leader}, ${duration(last.age_s)} ago`);
+  setText(byId("leaderless"), leaderless(shown).length > 0 ? "no leader" : "");
+}
+
 function showPlot(plot) {
   const part = (selector) => plot.figure.querySelector(selector);
   const span = spanOf(latest.report.history);
@@ -274,6 +311,9 @@ function showPlot(plot) {
     }
     setText(part(`.readout ${series}`), label + (isNumber(chosen?.[field]) ? plot.format(chosen[field]) : NONE));
   });
+  part(".elections").setAttribute("d", elections(history).map((sample) => `M${x(sample)} 0V${HEIGHT}`).join(""));
+  const band = (sample) => `M${x(sample)} 0V${HEIGHT}H${x({ age_s: Math.min(span, sample.age_s + SAMPLE_S) })}V0Z`;
+  part(".leaderless").setAttribute("d", leaderless(history).map(band).join(""));
   part(".cursor").setAttribute("d", isPointing ? `M${x(chosen)} 0V${HEIGHT}` : "");
   setText(part(".top"), values.length > 0 ? plot.format(top) : "");
   setText(part(".empty"), values.length > 0 ? "" : history.length > 0 ? plot.empty : "No samples yet.");
@@ -305,13 +345,14 @@ const clock = (time) => new Date(time).toLocaleTimeString([], { hourCycle: "h23"
 const thisNode = () => (latest ? nameOf(latest.report.node) : "This node");
 
 function showReport(report) {
-  const found = findings(report);
   const nodes = [...report.nodes].sort((a, b) => (a.id ?? Number.MAX_VALUE) - (b.id ?? Number.MAX_VALUE));
   latest = { report, at: Date.now() };
+  const found = findings(report);
   showSummary(report);
   showEach(document.querySelector("table"), ".member", nodes, () => fromTemplate("member"), (row, node) => showMember(row, node, report));
   setText(byId("activity"), `Activity on node ${report.node}`);
   PLOTS.forEach(showPlot);
+  showLegend(report);
   byId("report").hidden = false;
   showVerdict("live", judge(report, found.length > 0), found);
 }

@@ -11,6 +11,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
 use tokio::sync::{mpsc, watch};
 
+use super::free_space::FreeSpace;
 use super::peers::PeerOutput;
 use super::state_files::StateFiles;
 use crate::clerk::machine::Lent;
@@ -40,6 +41,8 @@ pub(in crate::node) struct LiveHost<F: Fs> {
     pub(in crate::node) soft: watch::Sender<SoftState>,
     pub(in crate::node) views: watch::Sender<ClusterView>,
     pub(in crate::node) files: StateFiles<F>,
+    /// `None` for a private map, which sends no heartbeats and so asks its disk directly.
+    pub(in crate::node) free_space: Option<FreeSpace>,
     /// Requests to the leader: see [`leader_client`](super::leader_client).
     pub(in crate::node) questions: mpsc::Sender<Question>,
     pub(in crate::node) started: Instant,
@@ -211,6 +214,13 @@ impl<F: Fs> Host for LiveHost<F> {
             ("node_filled_bytes_now", here),
             ("node_fill_bytes_now", of),
         ]);
+        let files = self.files.clone();
+        let free = match &self.free_space {
+            Some(free_space) => free_space.bytes(move || files.free_bytes()),
+            None => files.free_bytes(),
+        };
+        // A file system without a limit reports the maximum.
+        counters.extend(free.filter(|free| *free < u64::MAX).map(|free| ("node_disk_free_bytes_now", free)));
         counters
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod clients;
 pub mod driver;
+pub(super) mod free_space;
 pub(super) mod host;
 pub mod inbox;
 pub(super) mod leader_client;

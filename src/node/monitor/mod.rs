@@ -48,6 +48,9 @@ pub struct Monitor {
     pub(crate) endpoint: Option<raftmap_net::ClientEndpoint>,
     #[cfg_attr(not(feature = "http"), expect(dead_code))]
     pub(crate) listen: Address,
+    /// Whether the node's options name another node.
+    #[cfg_attr(not(feature = "metrics"), expect(dead_code))]
+    pub(super) expects_peers: bool,
 }
 
 impl Monitor {
@@ -78,7 +81,7 @@ impl Monitor {
     /// As [`report`](Self::report).
     #[cfg(feature = "metrics")]
     pub async fn metrics_text(&self) -> Result<String> {
-        let text = prometheus_text::encode(&self.report().await?, &self.shared);
+        let text = prometheus_text::encode(&self.report().await?, &self.shared, self.expects_peers);
         text.map_err(|error| Error::Protocol(format!("the metrics cannot be encoded: {error}")))
     }
 
@@ -93,6 +96,14 @@ impl Monitor {
     /// Whether the node has stopped.
     pub fn has_stopped(&self) -> bool {
         self.clerk.is_forked() || *self.ended.borrow() || self.ended.has_changed().is_err()
+    }
+
+    /// Each member's id, and whether this node has a connection to it.
+    #[cfg(feature = "http")]
+    pub(crate) fn connections(&self) -> Vec<(u64, bool)> {
+        let ids = Vec::from_iter(self.views.borrow().members.iter().map(|member| member.id));
+        let is_connected = |id| self.shared.connected(raftmap_storage::types::NodeId(id)).is_some();
+        ids.into_iter().map(|id| (id, is_connected(id))).collect()
     }
 
     /// As [`Node::stop_reason`](crate::Node::stop_reason).

@@ -9,7 +9,11 @@ use crate::node::shared::Shared;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
 
-pub(super) fn encode(report: &NodeReport, shared: &Shared) -> prometheus::Result<String> {
+pub(super) fn encode(
+    report: &NodeReport,
+    shared: &Shared,
+    expects_peers: bool,
+) -> prometheus::Result<String> {
     let (mut all, status) = (Families::default(), &report.status);
     let (counters, members) =
         (report.metrics.clone().unwrap_or_default().counters, report.members.clone().unwrap_or_default());
@@ -27,6 +31,17 @@ pub(super) fn encode(report: &NodeReport, shared: &Shared) -> prometheus::Result
         "version",
         [(env!("CARGO_PKG_VERSION"), 1)],
     );
+    let cluster_id = report.cluster_info.as_ref().and_then(|info| info.cluster_id).map(|id| (id, 1));
+    all.labelled("cluster_info", "Always 1; the label has the cluster id.", "cluster_id", cluster_id);
+    all.plain("restore_epoch", "Above 0 in a cluster that was restored.", u64::from(members.era));
+    all.plain(
+        "expects_peers",
+        "1 if this node was started with another node's address.",
+        u64::from(expects_peers),
+    );
+    // In a restored directory, the count begins at `LOST`.
+    let starts = count("node_boot").map(|boot| boot % raftmap_storage::boots::LOST);
+    all.plain("starts_total", "Starts from this data directory.", starts);
     all.plain("has_leader", "1 if this node knows a leader.", u64::from(status.leader.is_some()));
     all.plain("is_leader", "1 if this node is the leader.", u64::from(status.leader == Some(status.id)));
     all.plain("leader_changes_total", "Leaders that this node has learned of.", count("raft_leader_changes"));
@@ -37,6 +52,7 @@ pub(super) fn encode(report: &NodeReport, shared: &Shared) -> prometheus::Result
         "Voters that may still fail; from the leader only.",
         members.tolerates.map(u64::from),
     );
+    all.plain("last_index", "The highest index in the log.", status.last.0);
     all.plain("commit_index", "The highest log index known to be committed.", status.committed.0);
     all.plain("applied_index", "The highest log index applied to the map.", status.applied.0);
     peers(&mut all, &members, status.last.0, shared);
@@ -52,6 +68,14 @@ pub(super) fn encode(report: &NodeReport, shared: &Shared) -> prometheus::Result
     all.plain("watches", "Watch requests that wait for a change.", count("map_followers_now"));
     all.plain("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
     all.plain("disk_bytes", "All log segments and snapshots.", status.disk_bytes);
+    all.plain(
+        "disk_free_bytes",
+        "The space that the data directory can still take.",
+        count("node_disk_free_bytes_now"),
+    );
+    let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
+    let needed = count("map_used_bytes_now").map(|map| map.saturating_add(log_growth));
+    all.plain("disk_needed_bytes", "The space for the next snapshot, and for the log until then.", needed);
     all.plain("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
     let fill = count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|all| *all > 0));
     let fill = fill.map(|(here, all)| (Vec::new(), here as f64 / all as f64));
@@ -79,7 +103,7 @@ pub(super) fn encode(report: &NodeReport, shared: &Shared) -> prometheus::Result
 
     let timed = |timed, labels| histogram(labels, &shared.latencies(timed));
     let requests = vec![timed(Timed::Write, label("op", "write")), timed(Timed::Read, label("op", "read"))];
-    let help = "From a request's arrival at the replica to its result; without watches and refusals.";
+    let help = "From a request's arrival at the replica to its result; without watches, refusals and readiness checks.";
     all.add("request_duration_seconds", help, MetricType::HISTOGRAM, requests);
     let syncs = vec![timed(Timed::Sync, Vec::new())];
     all.add("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);

@@ -116,6 +116,8 @@ impl Replica {
         responses: &mut Vec<(ClientId, Response)>,
     ) -> usize {
         let index = self.map.applied().index;
+        // Readiness checks ask for the length, and would pass for load.
+        let reads_keys = !matches!(query, Query::Len);
         let (cost, answer) = match query {
             Query::Get { key } => (1, Answer::Got { index, found: self.map.get(&key) }),
             Query::Scan(scan) => (PAGE_COST, Answer::Page { index, page: self.map.scan(&scan) }),
@@ -142,7 +144,9 @@ impl Replica {
                 (cost, Answer::Snapshot { index, response })
             }
         };
-        host.timed(Timed::Read, now.saturating_sub(arrived));
+        if reads_keys {
+            host.timed(Timed::Read, now.saturating_sub(arrived));
+        }
         responses.push((client, Response { id, body: Ok(answer) }));
         cost
     }

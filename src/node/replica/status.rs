@@ -39,6 +39,11 @@ impl Counts {
 }
 
 impl Replica {
+    /// Sets the size of the files that were recovered. From its first sync on, the log writer reports it.
+    pub fn set_disk_bytes(&mut self, bytes: u64) {
+        self.disk.disk_bytes = bytes;
+    }
+
     /// This node's status.
     pub fn status(&self) -> NodeStatus {
         let raft = self.raft.status();
@@ -92,6 +97,7 @@ impl Replica {
             ("map_used_bytes_now", quota.used),
             ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
             ("raft_leader_changes", self.counts.leader_changes),
+            ("node_no_lead", self.config.no_lead.into()),
             ("node_snapshots_written", self.counts.snapshots_written),
             ("node_write_batches", self.counts.write_batches),
             ("node_asked_write", self.counts.writes),

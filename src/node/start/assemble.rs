@@ -16,6 +16,7 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::error::StartError;
 use crate::node::io::driver::Driver;
+use crate::node::io::free_space::FreeSpace;
 use crate::node::io::host::{self, LiveHost};
 use crate::node::io::inbox::Bounds;
 use crate::node::io::local::LocalClients;
@@ -124,6 +125,7 @@ fn assemble<F: Fs>(
         jobs,
         soft: soft_sender,
         views: view_sender,
+        free_space: options.private.is_none().then(|| FreeSpace::new(files.free_bytes())),
         files,
         questions,
         started: Instant::now(),
@@ -155,6 +157,7 @@ fn assemble<F: Fs>(
         views,
         endpoint,
         listen,
+        expects_peers: options.names_peers(),
     };
     clerk.flush_in_process_on(runtime.handle());
     let options = Box::new(options);

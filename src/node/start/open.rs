@@ -264,6 +264,7 @@ pub fn open_sized<F: Fs>(
     let mut raft = raft(raft_config, recovered, membership, configurations)?;
     let membership = Membership::new(settings, found, &mut raft, &map);
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
+    replica.set_disk_bytes(wal.disk_bytes());
     if let Some(private) = &options.private {
         let status = replica.raft().status();
         let wall_clock =

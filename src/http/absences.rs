@@ -1,0 +1,63 @@
+//! Since when each member has had no connection to this node. A leader knows only whom it has heard in its own term, and so nothing
+//! of a predecessor that died.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use tokio::time::Instant;
+
+#[derive(Clone, Copy, Debug)]
+struct Seen {
+    at: Instant,
+    /// False: the member has had no connection since `at`, when this node first looked for it.
+    was_connected: bool,
+}
+
+/// When each member of the current configuration was last seen.
+#[derive(Debug, Default)]
+pub(super) struct Absences(BTreeMap<u64, Seen>);
+
+impl Absences {
+    /// Takes every member's id, and whether it is connected now.
+    pub(super) fn observe(&mut self, members: impl IntoIterator<Item = (u64, bool)>) {
+        let seen = |(id, is_connected): (u64, bool)| {
+            let earlier = self.0.get(&id).copied().filter(|_| !is_connected);
+            (id, earlier.unwrap_or(Seen { at: Instant::now(), was_connected: is_connected }))
+        };
+        self.0 = members.into_iter().map(seen).collect();
+    }
+
+    /// Fills in `silent_s` of an unreachable node, unless the leader knows it. `silent_longer`: it is only a lower bound.
+    pub(super) fn add_to(&self, node: &mut Value) {
+        let seen = node["id"].as_u64().and_then(|id| self.0.get(&id));
+        if let Some(seen) = seen.filter(|_| node["reachable"] == false && node["silent_s"].is_null()) {
+            node["silent_s"] = seen.at.elapsed().as_secs().into();
+            node["silent_longer"] = (!seen.was_connected).into();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_is_silent_since_it_was_last_connected() {
+        let mut absences = Absences::default();
+        for is_second_connected in [false, true, false, false] {
+            absences.observe([(2, is_second_connected), (3, false)]);
+            tokio::time::advance(Duration::from_secs(10)).await;
+        }
+        let silence = |id: u64, from_leader: Option<u64>| {
+            let mut node = json!({ "id": id, "reachable": false, "silent_s": from_leader });
+            absences.add_to(&mut node);
+            (node["silent_s"].as_u64(), node["silent_longer"] == true)
+        };
+        assert_eq!([silence(2, None), silence(3, None)], [(Some(30), false), (Some(40), true)]);
+        assert_eq!([silence(3, Some(99)), silence(4, None)], [(Some(99), false), (None, false)]);
+    }
+}
