@@ -1,4 +1,4 @@
-# Unit tests of alerts.yml: `promtool test rules alerts.test.yml`.
+# Unit tests of alerts.yml: `promtool test rules alerts.test.yml`. tests/monitoring/outages.py plays whole outages.
 rule_files:
   - alerts.yml
 evaluation_interval: 1m
@@ -87,7 +87,7 @@ tests:
           - exp_labels: { severity: warning, job: raftmap, cluster: a, instance: n1 }
             exp_annotations:
               summary: "n1 cannot be scraped"
-              description: "The member is down, is still loading its data, or runs without --http."
+              description: "The member is down or fenced, is still loading its data, or runs without --http."
 
   - name: the leader has lost one member
     interval: 1m

@@ -1,16 +1,103 @@
 # Prometheus alert rules for raftmap. They expect the job name `raftmap`, and a label `cluster` on every target, as in
 # prometheus.yml. After a change, run `promtool test rules alerts.test.yml`.
+#
+# `critical`: clients fail, or data is at risk. No restart of one member and no election raises one.
 groups:
   - name: raftmap
     rules:
+      # The second half finds targets that answer, but are no raftmap members.
+      - alert: RaftmapClusterDown
+        expr: |
+          max by (cluster) (up{job="raftmap"}) == 0
+            or (group by (cluster) (up{job="raftmap"}) unless group by (cluster) (raftmap_has_leader))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No member of cluster {{ $labels.cluster }} can be scraped"
+          description: "All members are down or still loading, or Prometheus cannot reach their --http addresses."
+
+      # Without a target there is no `up`. A cluster is remembered for a week: silence this for one that you have retired.
+      - alert: RaftmapTargetsMissing
+        expr: |
+          (group by (cluster) (last_over_time(up{job="raftmap"}[7d])) unless group by (cluster) (up{job="raftmap"}))
+            or absent_over_time(up{job="raftmap"}[7d])
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus has no raftmap target{{ with $labels.cluster }} in cluster {{ . }}{{ end }}"
+          description: "No other alert can fire. The members were deleted, or service discovery has lost them."
+
+      # A member may remember a leader that no quorum confirms. Releases before 0.4.0 lack `raftmap_ready`.
       - alert: RaftmapNoLeader
-        expr: max by (cluster) (raftmap_has_leader) == 0
+        expr: max by (cluster) (raftmap_has_leader) == 0 or max by (cluster) (raftmap_ready or raftmap_has_leader) == 0
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "Cluster {{ $labels.cluster }} has no leader"
           description: "Writes and linearizable reads fail. Bring a quorum of the voters up, and check UDP between them."
+
+      # Four outages in a quarter of an hour, each of which may be too short for the alerts above.
+      - alert: RaftmapClusterFlapping
+        expr: changes((max by (cluster) (raftmap_has_leader or 0 * up{job="raftmap"}))[15m:30s]) >= 8
+        labels:
+          severity: critical
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} keeps losing its last leader"
+          description: "Look for members that crash after each start, such as for lack of memory, and for packet loss."
+
+      - alert: RaftmapSeveralClusterIds
+        expr: count by (cluster) (group by (cluster, cluster_id) (raftmap_cluster_info)) > 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The members of cluster {{ $labels.cluster }} have {{ $value }} cluster ids"
+          description: "They are separate clusters, and share no writes. `raftmap status` shows which member has which id."
+
+      # A deposed leader steps down within an election timeout.
+      - alert: RaftmapSeveralLeaders
+        expr: sum by (cluster) (raftmap_is_leader) > 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has {{ $value }} leaders"
+          description: "Each takes writes that the others never see, or several clusters have one `cluster` label. Run `raftmap status`."
+
+      # A node that is meant to be alone has neither another node's address nor another target beside it.
+      - alert: RaftmapRestoredNodeAlone
+        expr: |
+          (raftmap_restore_epoch > 0 and raftmap_voters == 1)
+            and (raftmap_expects_peers == 1 or (raftmap_voters and on (cluster) count by (cluster) (up{job="raftmap"}) > 1))
+            unless ignoring (peer) raftmap_peer_connected == 1
+        for: 4m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No member has joined the restored node {{ $labels.instance }}"
+          description: "Every write is on one disk only. Start the other members with --join and empty data directories."
+
+      # Reads may go on meanwhile, so the members can be ready.
+      - alert: RaftmapWritesStalled
+        expr: |
+          raftmap_is_leader == 1 and raftmap_last_index > raftmap_commit_index and changes(raftmap_commit_index[2m]) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The leader of cluster {{ $labels.cluster }} commits nothing"
+          description: "The disks of a quorum hang or are full. `raftmap status` shows who lags."
+
+      - alert: RaftmapWritesRefusedAtQuota
+        expr: sum by (cluster) (increase(raftmap_requests_refused_total{reason="quota"}[5m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} refuses writes at its quota"
+          description: "Delete keys, add memory, or run `raftmap quota`."
 
       # A single voter never tolerates a failure, so it is left out.
       - alert: RaftmapNoFailureTolerated
@@ -29,7 +116,26 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: "The member is down, is still loading its data, or runs without --http."
+          description: "The member is down or fenced, is still loading its data, or runs without --http."
+
+      # The second half finds a target that answers, but is no raftmap member.
+      - alert: RaftmapMemberNotReady
+        expr: raftmap_ready == 0 or (up{job="raftmap"} == 1 unless raftmap_has_leader)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} can be scraped, but is not ready"
+          description: "It is cut off, behind, or waits to become a member. Its /readyz says which."
+
+      # The count is kept on disk, so it includes the starts between two scrapes.
+      - alert: RaftmapMemberRestarting
+        expr: round(increase(raftmap_starts_total[30m])) > 3
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps restarting"
+          description: "Its log or its supervisor says why it stops."
 
       # Also finds a member that service discovery has dropped, for which there is no `up`.
       - alert: RaftmapMemberDisconnected
@@ -49,6 +155,40 @@ groups:
         annotations:
           summary: "The map of cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota"
           description: "At the quota, writes that grow the map are refused. Delete keys, add memory, or run `raftmap quota`."
+
+      - alert: RaftmapDiskLow
+        expr: raftmap_disk_free_bytes < raftmap_disk_needed_bytes
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.instance }} may lack room for the next snapshot"
+          description: "Without a snapshot the log is not compacted, and fills the disk. Free some space."
+
+      # The short range leaves out a single large file.
+      - alert: RaftmapDiskFillsUp
+        expr: |
+          predict_linear(raftmap_disk_free_bytes[1h], 12 * 3600) < raftmap_disk_needed_bytes
+            and predict_linear(raftmap_disk_free_bytes[15m], 12 * 3600) < raftmap_disk_needed_bytes
+            and delta(raftmap_disk_free_bytes[15m]) < 0
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within 12 hours"
+          description: "Find what grows on it, or enlarge it."
+
+      # The second half leaves out the node's own snapshot.
+      - alert: RaftmapDiskFullSoon
+        expr: |
+          predict_linear(raftmap_disk_free_bytes[3m], 3600) < 0
+            and -delta(raftmap_disk_free_bytes[10m]) > 1.5 * raftmap_disk_needed_bytes
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within an hour"
+          description: "Stop what grows on it, or free some space."
 
       # A disk that is nearly full changes between the two states as the log is compacted.
       - alert: RaftmapDiskFull

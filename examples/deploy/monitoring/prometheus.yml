@@ -7,7 +7,8 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  # alerts.yml and dashboard.json expect this job name, and tell clusters apart by the label `cluster`.
+  # alerts.yml and dashboard.json expect this job name, and tell clusters apart by the label `cluster`. With service
+  # discovery, keep the members that are not ready among the targets.
   - job_name: raftmap
     static_configs:
       - targets: ["node-1:7080", "node-2:7080", "node-3:7080"]
