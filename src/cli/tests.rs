@@ -10,6 +10,7 @@ const PAGES: &[&str] = &[
     include_str!("../../docs/benchmarks.md"),
     include_str!("../../docs/certificates.md"),
     include_str!("../../docs/command.md"),
+    include_str!("../../docs/import.md"),
     include_str!("../../docs/mapreduce.md"),
     include_str!("../../docs/operations/bootstrap.md"),
     include_str!("../../docs/operations/replace-a-member.md"),

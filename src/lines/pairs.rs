@@ -72,6 +72,7 @@ pub fn begins(head: &[u8]) -> bool {
     is_end
         || has("value")
         || has("value_base64")
+        || has("key") && has("mod_revision")
         || (has("key") || has("key_base64")) && object.keys().all(|name| FIELDS.contains(&name.as_str()))
 }
 
@@ -84,6 +85,8 @@ pub struct Foreign {
     flags: Option<u64>,
     mod_revision: Option<IgnoredAny>,
     lease: Option<Value>,
+    namespace: Option<String>,
+    partition: Option<String>,
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
     #[serde(rename = "version")]
@@ -122,6 +125,43 @@ impl Foreign {
     }
 }
 
+/// Decodes the pairs of one export of etcd or Consul, and checks what no single pair shows.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct ForeignExport {
+    /// Consul's partition and namespace of the first pair.
+    scope: Option<String>,
+    /// `None` before the first pair.
+    has_only_keys: Option<bool>,
+}
+
+impl ForeignExport {
+    /// The next key and value, as [`Foreign::pair`] gives them.
+    ///
+    /// # Errors
+    /// Those of [`Foreign::pair`]. Unless `lossy` is set, also a pair from another Consul namespace than the first.
+    pub fn pair(&mut self, pair: Foreign, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
+        let [partition, namespace] = [&pair.partition, &pair.namespace]
+            .map(|name| name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default"));
+        let scope = format!("{partition}/{namespace}");
+        let first = self.scope.get_or_insert_with(|| scope.clone());
+        if !lossy && *first != scope {
+            return Err(format!(
+                "is in Consul's partition and namespace `{scope}`, and the first pair in `{first}`: export each by itself; \
+                 --lossy merges them"
+            ));
+        }
+        *self.has_only_keys.get_or_insert(true) &= pair.mod_revision.is_some() && pair.value.is_none();
+        pair.pair(lossy)
+    }
+
+    /// Whether there were pairs, all of etcd and without a value. That is what `etcdctl get --keys-only` prints, and also how
+    /// etcd exports values that are all empty.
+    pub fn has_only_keys(&self) -> bool {
+        self.has_only_keys == Some(true)
+    }
+}
+
 /// Reads pairs, a line at a time.
 pub struct Pairs<R> {
     input: R,
@@ -134,6 +174,7 @@ pub struct Pairs<R> {
     partial: bool,
     /// See [`Foreign::pair`].
     lossy: bool,
+    foreign: ForeignExport,
     /// The highest `index` of any trailer.
     index: u64,
 }
@@ -163,6 +204,7 @@ impl<R: BufRead> Pairs<R> {
             whole: false,
             partial: false,
             lossy: false,
+            foreign: ForeignExport::default(),
             index: 0,
         }
     }
@@ -194,6 +236,11 @@ impl<R: BufRead> Pairs<R> {
         self.index
     }
 
+    /// See [`ForeignExport::has_only_keys`]; lines in raftmap's own format do not count.
+    pub fn has_only_keys(&self) -> bool {
+        self.foreign.has_only_keys()
+    }
+
     fn read(&mut self) -> Result<Option<Pair>, String> {
         while next_line(&mut self.input, &mut self.bytes).inspect_err(|_| self.line += 1)? {
             self.line += 1;
@@ -211,11 +258,15 @@ impl<R: BufRead> Pairs<R> {
                     let foreign = serde_json::from_slice::<Foreign>(text).ok();
                     let foreign =
                         foreign.filter(|foreign| foreign.flags.is_some() || foreign.mod_revision.is_some());
-                    let (key, value) = foreign.ok_or_else(|| malformed(&error))?.pair(self.lossy)?;
+                    let (key, value) =
+                        self.foreign.pair(foreign.ok_or_else(|| malformed(&error))?, self.lossy)?;
                     return Ok(Some(self.counted(key, value, None)));
                 }
             };
             if let Some(told) = raw.pairs {
+                if raw.key.is_some() || raw.key_base64.is_some() {
+                    return Err("has both a key and `pairs`: the count has a line of its own".into());
+                }
                 self.check_count(&told)?;
                 self.index = self.index.max(raw.index.and_then(|index| index.as_u64()).unwrap_or(0));
                 continue;
@@ -331,6 +382,7 @@ mod tests {
             (r#"{"key":"a"}"#, "has no `value`"),
             (r#"{"key_base64":"?","value":"x"}"#, "not base64"),
             (r#"{"pairs":3}"#, "is 3 pairs, but 1 precede it"),
+            (r#"{"pairs":1,"key":"b","value":"x"}"#, "has both a key and `pairs`"),
             (r#"{"pairs":null,"key":"a"}"#, "has no `value`"),
         ] {
             let text = format!("{good}\n\n{bad}\n");

@@ -32,6 +32,28 @@ fn other_formats_are_imported_whole_or_not_at_all() {
 }
 
 #[test]
+fn a_refused_pipe_writes_nothing() {
+    let node = Alone::start(&[]);
+    let piped = |text: String, flags: &[&str]| {
+        let mut import = raftmap(&[&["import", "-"], flags].concat());
+        import.args(node.reach()).stdin(fs::File::open(file(&node, "piped", text)).unwrap());
+        Ended::of(import.output().unwrap())
+    };
+    // More than a batch of each.
+    let without_end = (0..300).map(|at| format!("{}\n", json!({ "key": format!("k{at}"), "value": "v" })));
+    assert!(piped(without_end.collect(), &[]).code(2).stderr.contains("has no last line"));
+    let keys = (1000..1300).map(|key| format!("{}\n", json!({ "key": key.to_string(), "mod_revision": 2 })));
+    assert!(piped(keys.collect(), &["--partial"]).code(2).stderr.contains("--keys-only"));
+    assert_eq!(node.call(&["export"]).code(0).text().lines().count(), 1);
+
+    assert!(piped("A=1\nA=2\n".into(), &["--if-absent"]).code(0).stderr.contains("replaces line 1"));
+    piped("role;name\nadmin;ann\n".into(), &["--key-column", "name", "--value-column", "role"]).code(0);
+    for (key, value) in [("A", "2"), ("ann", "admin")] {
+        assert_eq!(node.call(&["get", key]).code(0).text(), value);
+    }
+}
+
+#[test]
 fn a_ttl_survives_export_and_import() {
     let (from, to) = (Alone::start(&[]), Alone::start(&[]));
     from.call(&["put", "brief", "v", "--for", "1h30m"]).code(0);

@@ -369,11 +369,10 @@ const FENCES: &[(&[&str], &[&str])] = &[
     (&["smallvec"], &["src/kv", "src/clerk"]),
     (&["forkguard"], &["src/clerk/fork.rs"]),
     (&["pollster"], &["src/blocking/executor.rs"]),
-    (&["csv", "dotenvy"], &["src/cli/commands/import"]),
     (&["hyper", "hyper_util", "http_body_util"], &["src/http"]),
     (&["mlua", "sha1_smol"], &["src/redis/scripts"]),
     (&["prometheus"], &["src/node/monitor/prometheus_text.rs"]),
-    (&["flate2"], &["src/cli/args/files.rs"]),
+    (&["flate2"], &["src/cli/args/files.rs", "src/cli/commands/import/formats/round_trips.rs"]),
     (&["humantime", "parse_size"], &["src/cli/args/duration.rs", "src/cli/args/size.rs"]),
     (&["indicatif"], &["src/cli/commands/mapreduce"]),
     (

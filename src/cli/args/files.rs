@@ -4,8 +4,9 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
+
+use super::utf16::Utf16;
 
 /// The gzip magic bytes.
 const GZIP: &[u8] = &[0x1f, 0x8b];
@@ -18,16 +19,26 @@ pub(crate) fn open(file: &Path) -> io::Result<Text> {
     if file == Path::new("-") { unpacked(io::stdin()) } else { unpacked(File::open(file)?) }
 }
 
-fn unpacked(mut bytes: impl Read + Send + 'static) -> io::Result<Text> {
-    let mut head = Vec::new();
-    bytes.by_ref().take(GZIP.len() as u64).read_to_end(&mut head)?;
+pub(crate) fn unpacked(bytes: impl Read + Send + 'static) -> io::Result<Text> {
+    let (head, bytes) = first_two(bytes)?;
     let (is_packed, bytes) = (head == GZIP, io::Cursor::new(head).chain(bytes));
-    Ok(if is_packed { Box::new(text(MultiGzDecoder::new(bytes))) } else { Box::new(text(bytes)) })
+    if is_packed { text(MultiGzDecoder::new(bytes)) } else { text(bytes) }
 }
 
-/// Input without a byte order mark passes through unchanged.
-fn text(bytes: impl Read) -> impl BufRead {
-    BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).build(bytes))
+/// Input without a byte order mark of UTF-16 passes through unchanged.
+fn text(bytes: impl Read + Send + 'static) -> io::Result<Text> {
+    let (head, bytes) = first_two(BufReader::new(bytes))?;
+    Ok(match head[..] {
+        [0xff, 0xfe] => Box::new(BufReader::new(Utf16::new(bytes, u16::from_le_bytes))),
+        [0xfe, 0xff] => Box::new(BufReader::new(Utf16::new(bytes, u16::from_be_bytes))),
+        _ => Box::new(BufReader::new(io::Cursor::new(head).chain(bytes))),
+    })
+}
+
+fn first_two<R: Read>(mut bytes: R) -> io::Result<(Vec<u8>, R)> {
+    let mut head = Vec::new();
+    bytes.by_ref().take(2).read_to_end(&mut head)?;
+    Ok((head, bytes))
 }
 
 #[cfg(test)]
@@ -51,7 +62,7 @@ mod tests {
         let words = "{\"key\":\"größe €\"}\r\n";
         let read = |bytes: Vec<u8>| {
             let mut found = Vec::new();
-            text(&bytes[..]).read_to_end(&mut found).map(|_| found).unwrap()
+            text(io::Cursor::new(bytes)).unwrap().read_to_end(&mut found).map(|_| found).unwrap()
         };
         let marked = format!("\u{feff}{words}");
         let encoded = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect();

@@ -8,3 +8,4 @@ pub(super) mod members;
 pub(super) mod size;
 pub(super) mod spool;
 pub(super) mod standalone;
+mod utf16;

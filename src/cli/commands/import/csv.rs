@@ -1,131 +1,317 @@
-//! CSV input, as people and spreadsheets save it: a header with the columns `key`, `value` and optionally `for_ms`.
+//! Pairs in a table, as people and spreadsheets save it: which delimiter it has, and which columns hold the pairs.
 
-use std::cell::Cell;
 use std::io::{self, BufRead, Read};
-use std::num::NonZeroU64;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::time::Duration;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::{Bounded, HEAD_BYTES, Sink};
+use super::formats::{End, HEAD_BYTES, Sink};
+use super::rows::{Cell, Row, Rows};
 
-const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
-/// Maximum number of lines above the header, such as a title, empty rows, or Excel's `sep=;`.
+const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+/// Maximum number of lines with text above the header, such as a title or Excel's `sep=;`.
 const ABOVE_HEADER_MAX: usize = 10;
-/// A sentinel row appended to the input. An unclosed quote swallows it.
-const LAST_ROW: &str = "\u{0}end";
+/// A column with a word that starts so changes what a pair means.
+const ESSENTIAL: [&str; 4] = ["ttl", "expir", "lease", "base64"];
 
-struct Header {
-    delimiter: u8,
-    /// In lower case.
-    names: Vec<String>,
-    /// The header has spaces after its delimiters, so the other rows are taken to be padded too.
-    is_padded: bool,
+/// What the user says about a table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+#[group(skip)]
+pub(super) struct Layout {
+    /// In a table, the column of the keys: its name, or with --no-header its number. Default: key, or 1
+    #[arg(long, value_name = "COLUMN")]
+    pub(super) key_column: Option<String>,
+    /// In a table, the column of the values. Default: value, or 2
+    #[arg(long, value_name = "COLUMN")]
+    pub(super) value_column: Option<String>,
+    /// The table's first row is a pair
+    #[arg(long)]
+    pub(super) no_header: bool,
+    /// The character between a table's cells, or `tab`. Default: detected
+    #[arg(long, value_name = "CHAR", value_parser = delimiter)]
+    pub(super) delimiter: Option<u8>,
 }
 
-impl Header {
-    fn find(head: &str) -> Option<Self> {
-        head.split(['\r', '\n']).filter(|line| !line.is_empty()).take(ABOVE_HEADER_MAX).find_map(Self::of)
+fn delimiter(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("write one ASCII character other than a quote, or `tab`"),
     }
+}
 
-    fn of(line: &str) -> Option<Self> {
-        let line = line.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
-        DELIMITERS.into_iter().find_map(|delimiter| {
-            let cells: Vec<&str> = line.split(char::from(delimiter)).collect();
-            let names: Vec<String> =
-                cells.iter().map(|cell| cell.trim().trim_matches('"').trim().to_lowercase()).collect();
-            let is_padded = cells.iter().skip(1).all(|cell| cell.starts_with(' '));
-            let is_header = ["key", "value"].iter().all(|name| names.iter().any(|found| found == name));
-            is_header.then_some(Self { delimiter, names, is_padded })
-        })
-    }
+/// The form in which names of columns are compared.
+fn name(text: &str) -> String {
+    text.trim_start_matches('\u{feff}').trim().trim_matches('"').to_lowercase()
+}
 
-    fn check(&self) -> Result<(), String> {
-        for (at, name) in self.names.iter().enumerate().filter(|(_, name)| !name.is_empty()) {
-            if !["key", "value", "for_ms"].contains(&name.as_str()) {
-                return Err(format!(
-                    "the column `{name}` would be lost: remove it, or name it key, value or for_ms"
-                ));
-            }
-            if self.names[..at].contains(name) {
-                return Err(format!("two columns are named `{name}`"));
-            }
-        }
-        Ok(())
-    }
+/// The delimiter that Excel's first line `sep=;` announces.
+fn announced(head: &str) -> Option<u8> {
+    let first = head.split(['\r', '\n']).next()?.trim_matches('"');
+    let (word, rest) = first.split_once('=')?;
+    let (delimiter, padding) = rest.as_bytes().split_first()?;
+    let is_announcement = word.eq_ignore_ascii_case("sep") && padding.iter().all(|byte| byte == delimiter);
+    (is_announcement && DELIMITERS.contains(delimiter)).then_some(*delimiter)
+}
 
-    fn pair(&self, line: usize, row: &csv::ByteRecord) -> Result<Pair, String> {
-        let text = |cell| std::str::from_utf8(cell).map_err(|_| "is not UTF-8: save the file as CSV UTF-8");
-        let cells = row.iter().map(text).collect::<Result<Vec<_>, _>>()?;
-        let is_unnamed = |at: usize| self.names.get(at).is_none_or(String::is_empty);
-        if cells.iter().enumerate().any(|(at, cell)| is_unnamed(at) && !cell.trim().is_empty()) {
-            return Err("has a cell outside the header's columns: put a value that holds the delimiter in double quotes".into());
-        }
-        if self.is_padded
-            && cells.iter().any(|cell| cell.starts_with(' ') && cell.trim_start().starts_with('"'))
-        {
-            return Err(
-                "has a blank before a quote, which makes the quote part of the value: remove the blanks"
-                    .into(),
-            );
-        }
-        let cell = |name: &str| {
-            let cell = *cells.get(self.names.iter().position(|found| found == name)?)?;
-            Some(if self.is_padded { cell.trim() } else { cell })
-        };
-        let (key, value) = (cell("key").ok_or("has no key")?, cell("value").ok_or("has no value")?);
-        let ttl = cell("for_ms").map(str::trim).filter(|text| !text.is_empty()).map(|text| {
-            let millis = text
-                .parse::<NonZeroU64>()
-                .map_err(|_| format!("`for_ms` is `{text}`: write whole milliseconds"))?;
-            Ok::<_, String>(Duration::from_millis(millis.get()))
-        });
-        Ok(Pair { line, key: key.into(), value: value.into(), ttl: ttl.transpose()?, version: 0 })
-    }
+/// Whether a file that starts with `head` is a table, even if its first line looks like an assignment.
+pub(super) fn is_announced(head: &str) -> bool {
+    announced(head).is_some() && has_header(head)
+}
+
+/// Whether `line` may be a row.
+pub(super) fn begins(line: &str) -> bool {
+    line.bytes().any(|byte| DELIMITERS.contains(&byte))
 }
 
 pub(super) fn has_header(head: &str) -> bool {
-    Header::find(head).is_some()
+    Layout::default().dialect(head).is_ok()
 }
 
-/// Returns the number of lines.
-pub(super) fn read(mut input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
-    let mut head = Vec::new();
-    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head).map_err(|error| error.to_string())?;
-    let header = Header::find(&String::from_utf8_lossy(&head));
-    let header =
-        header.ok_or("has no header: make its first row `key,value`, or `value,key` if that is the order")?;
-    header.check()?;
+/// How the cells are separated.
+struct Dialect {
+    delimiter: u8,
+    /// The header has spaces after its delimiters, so those of the other rows are padding too.
+    is_padded: bool,
+    /// The header has blanks around a name, so blanks at the end of a cell may or may not be meant.
+    is_aligned: bool,
+}
 
-    let (read, last_row) = (Cell::new(0), format!("\n{LAST_ROW}\n"));
-    let input = io::Cursor::new(head).chain(input).chain(last_row.as_bytes());
-    let mut rows = csv::ReaderBuilder::new()
-        .has_headers(false)
-        .flexible(true)
-        .delimiter(header.delimiter)
-        .from_reader(Bounded { input, read: &read });
-    let (mut row, mut is_below_header, mut line) = (csv::ByteRecord::new(), false, 0);
-    while rows.read_byte_record(&mut row).map_err(|error| format!("after line {line}: {error}"))? {
-        read.set(0);
-        line = row.position().map_or(0, |position| position.line() as usize).max(line + 1);
-        let mut filled = row.iter().filter(|cell| !cell.trim_ascii().is_empty());
-        match filled.clone().count() {
-            1 if filled.next() == Some(LAST_ROW.as_bytes()) => return Ok(line - 1),
-            0 => {}
-            _ if row.as_slice().ends_with(last_row.as_bytes()) => break,
-            _ if is_below_header => {
-                sink(header.pair(line, &row).map_err(|why| format!("line {line}: {why}"))?)?
+impl Layout {
+    pub(super) fn is_given(&self) -> bool {
+        *self != Self::default()
+    }
+
+    fn names_columns(&self) -> bool {
+        self.key_column.is_some() || self.value_column.is_some()
+    }
+
+    /// The names of the key's and the value's column.
+    fn names(&self) -> [String; 2] {
+        [(&self.key_column, "key"), (&self.value_column, "value")]
+            .map(|(given, usual)| name(given.as_deref().filter(|_| !self.no_header).unwrap_or(usual)))
+    }
+
+    fn dialect(&self, head: &str) -> Result<Dialect, String> {
+        let known = self.delimiter.or(announced(head));
+        let delimiters = known.as_ref().map_or(&DELIMITERS[..], std::slice::from_ref);
+        let lines = head.split(['\r', '\n']).skip(usize::from(announced(head).is_some()));
+        let mut lines = lines.filter(|line| !line.trim().is_empty());
+        if self.no_header {
+            let first = lines.next().unwrap_or_default();
+            let outside_quotes: String = first.split('"').step_by(2).collect();
+            let mut found = delimiters.iter().filter(|byte| outside_quotes.as_bytes().contains(byte));
+            let only = found.next().filter(|_| found.next().is_none());
+            let delimiter = known.or(only.copied()).or(first.is_empty().then_some(b','));
+            let delimiter =
+                delimiter.ok_or("its first row does not show the delimiter: name it with --delimiter")?;
+            return Ok(Dialect { delimiter, is_padded: false, is_aligned: false });
+        }
+        let names = self.names();
+        let header = lines.take(ABOVE_HEADER_MAX + 1).find_map(|line| {
+            delimiters.iter().find_map(|delimiter| Dialect::of_header(line, *delimiter, &names))
+        });
+        header.ok_or_else(|| {
+            let [key, value] = names;
+            format!(
+                "line 1: starts no header with the columns `{key}` and `{value}`: name the columns with --key-column and \
+                 --value-column, or pass --no-header if the table has none"
+            )
+        })
+    }
+}
+
+impl Dialect {
+    /// `None` unless `line` has both `names`.
+    fn of_header(line: &str, delimiter: u8, names: &[String; 2]) -> Option<Self> {
+        let cells =
+            |is_padded| Some(Rows::new(line.as_bytes(), delimiter, is_padded).next_row().ok()??.cells);
+        let unpadded = cells(delimiter != b' ').filter(|cells| is_header(cells, names))?;
+        let starts_with_space =
+            |cell: &Cell| !cell.is_quoted && !cell.is_blank() && cell.text.starts_with(' ');
+        let is_padded = cells(false).is_none_or(|cells| cells.iter().any(starts_with_space));
+        Some(Self { delimiter, is_padded, is_aligned: is_padded || unpadded.iter().any(ends_with_blank) })
+    }
+}
+
+fn is_header(cells: &[Cell], names: &[String; 2]) -> bool {
+    // The length spares large values a copy.
+    let has = |wanted: &String| {
+        cells.iter().any(|cell| cell.text.trim().len() < 4 * wanted.len() + 8 && name(&cell.text) == *wanted)
+    };
+    names.iter().all(has)
+}
+
+fn ends_with_blank(cell: &Cell) -> bool {
+    !cell.is_quoted && cell.text.ends_with([' ', '\t'])
+}
+
+/// Where the parts of a pair are in a row, counted from 0.
+struct Columns {
+    key: usize,
+    value: usize,
+    ttl: Option<usize>,
+    /// The number of columns, without unnamed ones at the end.
+    count: usize,
+    /// The fewest cells that a row may have.
+    count_min: usize,
+    /// See [`Dialect::is_aligned`].
+    is_aligned: bool,
+}
+
+impl Columns {
+    /// Adds a note about the columns that are not imported.
+    fn of_header(
+        header: &Row,
+        layout: &Layout,
+        is_aligned: bool,
+        notes: &mut Vec<String>,
+    ) -> Result<Self, String> {
+        let names: Vec<String> = header.cells.iter().map(|cell| name(&cell.text)).collect();
+        let find = |wanted: &str| match names.iter().filter(|name| *name == wanted).count() {
+            0 | 1 => Ok(names.iter().position(|name| name == wanted)),
+            _ => Err(format!("two columns are named `{wanted}`")),
+        };
+        let [key, value] = layout.names();
+        let (Some(key), Some(value)) = (find(&key)?, find(&value)?) else {
+            return Err("has several cells, and stands above the header: move the header to the top".into());
+        };
+        let ttl = find("for_ms")?.filter(|ttl| ![key, value].contains(ttl));
+        let used = [Some(key), Some(value), ttl];
+        let count = names.iter().rposition(|name| !name.is_empty()).unwrap_or(0).max(key).max(value) + 1;
+        let others: Vec<usize> = (0..count).filter(|at| !used.contains(&Some(*at))).collect();
+        let is_essential = |at: &&usize| {
+            let mut words = names[**at].split(|char: char| !char.is_alphanumeric());
+            words.any(|word| ESSENTIAL.iter().any(|start| word.starts_with(start)))
+        };
+        if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.names_columns()) {
+            return Err(format!(
+                "the column `{}` would be lost: a TTL is whole milliseconds in a column `for_ms`; --key-column and \
+                 --value-column leave other columns out",
+                names[*at]
+            ));
+        }
+        if !others.is_empty() && !layout.names_columns() {
+            let label = |at: &usize| match names[*at].as_str() {
+                "" => format!("number {}", at + 1),
+                name => format!("`{name}`"),
+            };
+            let labels: Vec<String> = others.iter().map(label).collect();
+            notes.push(format!("columns that are not imported: {}", labels.join(", ")));
+        }
+        // In a short row, any cell may be the missing one. If that can be another column's, the pair may have moved.
+        let last = key.max(value);
+        let count_min =
+            if others.iter().any(|at| *at < last.max(ttl.unwrap_or(0))) { count } else { last + 1 };
+        Ok(Self { key, value, ttl, count, count_min, is_aligned })
+    }
+
+    fn of_first_pair(row: &Row, layout: &Layout) -> Result<Self, String> {
+        let position = |given: &Option<String>, usual| match given {
+            None => Ok(usual),
+            Some(text) => text.parse().map(|number: NonZeroUsize| number.get() - 1).map_err(|_| {
+                format!("without a header, no column is named `{text}`: give its number, counted from 1")
+            }),
+        };
+        let (key, value) = (position(&layout.key_column, 0)?, position(&layout.value_column, 1)?);
+        let count = if layout.names_columns() { row.cells.len() } else { 2 };
+        Ok(Self { key, value, ttl: None, count, count_min: count, is_aligned: false })
+    }
+
+    /// Whether the key or value has a blank at either end that no quotes show to be meant.
+    fn keeps_blank(&self, row: &Row) -> bool {
+        let mut cells = [self.key, self.value].into_iter().filter_map(|at| row.cells.get(at));
+        cells.any(|cell| !cell.is_quoted && cell.text.trim_ascii().len() < cell.text.len())
+    }
+
+    fn pair(&self, Row { line, cells }: Row) -> Result<Pair, String> {
+        if !cells.iter().skip(self.count).all(Cell::is_blank) {
+            return Err(format!(
+                "has a cell outside the table's {} columns: put a value that holds the delimiter in double quotes",
+                self.count
+            ));
+        }
+        let key = cells.get(self.key).ok_or("has no key")?;
+        let value = cells.get(self.value).ok_or("has no value")?;
+        if cells.len() < self.count_min {
+            return Err(format!(
+                "has {} cells, and the table {}: add the missing ones",
+                cells.len(),
+                self.count
+            ));
+        }
+        if self.is_aligned && (ends_with_blank(key) || ends_with_blank(value)) {
+            return Err(
+                "has a blank at the end of a cell, which may be padding as in the header: remove it, or put the cell in double \
+                 quotes"
+                    .into(),
+            );
+        }
+        if cells.first().is_some_and(|cell| cell.text.starts_with('\u{feff}')) {
+            return Err("starts with a byte order mark, as where two files were joined: remove it".into());
+        }
+        let ttl = self.ttl.and_then(|at| cells.get(at)).filter(|cell| !cell.is_blank()).map(|cell| {
+            let millis = cell.text.trim().parse::<NonZeroU64>();
+            let millis =
+                millis.map_err(|_| format!("`for_ms` is `{}`: write whole milliseconds", cell.text))?;
+            Ok::<_, String>(Duration::from_millis(millis.get()))
+        });
+        let (key, value) = (key.text.as_str().into(), value.text.as_str().into());
+        Ok(Pair { line, key, value, ttl: ttl.transpose()?, version: 0 })
+    }
+}
+
+pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> Result<End, String> {
+    let mut head = Vec::new();
+    let read = input.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
+    read.map_err(|error| format!("cannot be read: {error}"))?;
+    let head = head.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&head);
+    let text = String::from_utf8_lossy(head);
+    let Dialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
+    let mut rows = Rows::new(io::BufReader::new(head.chain(input)), delimiter, is_padded);
+    if announced(&text).is_some() {
+        rows.next_row()?;
+    }
+
+    let (names, mut notes, mut columns) = (layout.names(), Vec::new(), None::<Columns>);
+    let mut first_blank = None;
+    while let Some(row) = rows.next_row()? {
+        let (line, filled) = (row.line, row.cells.iter().filter(|cell| !cell.is_blank()).count());
+        let at_line = |why: String| format!("line {line}: {why}");
+        let is_header = is_header(&row.cells, &names);
+        if columns.is_none() && filled > 0 && layout.no_header {
+            columns = Some(Columns::of_first_pair(&row, layout).map_err(at_line)?);
+        }
+        match &columns {
+            _ if filled == 0 => {}
+            None if filled == 1 && !is_header => {
+                notes.push(format!("line {line} stands above the header, and is not imported"));
             }
-            1 => {}
-            _ if row.iter().any(|cell| cell.trim_ascii().eq_ignore_ascii_case(b"key")) => {
-                is_below_header = true
+            None => {
+                columns = Some(Columns::of_header(&row, layout, is_aligned, &mut notes).map_err(at_line)?)
             }
-            _ => {
-                return Err(format!(
-                    "line {line}: has several cells, and stands above the header: move the header to the top"
+            Some(_) if is_header => {
+                return Err(at_line(
+                    "is a header, where a pair should be: remove it; if it is a pair, import that one from JSON".into(),
                 ));
             }
+            Some(columns) => {
+                first_blank = first_blank.or(columns.keeps_blank(&row).then_some(line));
+                sink(columns.pair(row).map_err(at_line)?)?;
+            }
+        }
+        if columns.is_none() && notes.len() > ABOVE_HEADER_MAX {
+            break;
         }
     }
-    Err(format!("line {line}: a double quote is not closed"))
+    if columns.is_none() && !layout.no_header {
+        return Err(
+            "line 1: starts a quoted cell that swallows the header: remove the lines above the header".into(),
+        );
+    }
+    notes.extend(
+        first_blank.map(|line| format!("blanks around a key or value are kept, first in line {line}")),
+    );
+    Ok(End { lines: rows.lines(), index: 0, notes })
 }

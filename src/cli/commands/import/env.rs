@@ -1,88 +1,241 @@
-//! Pairs in a `.env` file: `KEY=VALUE`, with the quotes and comments of a shell.
+//! `.env` files, in the grammar that Docker Compose, python-dotenv and Node's dotenv have in common.
+//!
+//! The format has no specification, and nothing in a file says which of these readers it was written for. So a line on which they
+//! differ is refused. `tests/imports` compares this module with all three.
+//!
+//! | line | Compose | python-dotenv | Node's dotenv |
+//! |---|---|---|---|
+//! | `A=x#y` | `x#y` | `x#y` | `x` |
+//! | `A= # y` | `# y` | empty | empty |
+//! | `A=$B` | expanded | `$B` | `$B` |
+//! | `A='${B}'` | `${B}` | expanded | `${B}` |
+//! | `A="x\"y"` | `x"y` | `x"y` | `x\"y` |
+//! | `A='x\\y'` | `x\\y` | `x\y` | `x\\y` |
+//! | `A: x` | `x` | ignored | `x` |
 
-use std::io::{BufRead, Read};
+use std::io::BufRead;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::{RECORD_BYTES_MAX, Sink};
+use super::formats::Sink;
+use super::text::Lines;
 
-/// Replaces `$` during parsing, to prevent variable expansion. A Unicode noncharacter, so it does not occur in text.
-const DOLLAR: &str = "\u{fdd0}";
+/// The white space that all three skip after `export` and around `=`.
+const BLANKS: [char; 5] = [' ', '\t', '\u{b}', '\u{c}', '\u{a0}'];
+/// Each of these ends a line for some of the three.
+const LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
+const QUOTES: [char; 2] = ['\'', '"'];
+/// The advice for a pair that no line of a `.env` file expresses.
+const OTHER_FORMAT: &str = "import this pair from CSV or JSON";
 
-/// Whether the first line that is neither empty nor a comment is an assignment.
-pub(super) fn begins(head: &str) -> bool {
-    let first = head.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
-    let name = first.and_then(|line| line.trim_start_matches("export ").split_once('='));
-    name.is_some_and(|(name, _)| {
-        name.trim().chars().all(|char| char.is_ascii_alphanumeric() || "_.".contains(char))
-    })
+/// Whether `line`, the first that is neither empty nor a comment, is meant as an assignment.
+pub(super) fn begins(line: &str) -> bool {
+    line.split_once('=').is_some_and(|(name, _)| !name.contains([',', ';', '|', '"', ':', '<']))
 }
 
 /// Returns the number of lines.
-pub(super) fn read(mut input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
-    // The assignment so far, and its first line number. An open quote continues it on the next line.
-    let (mut text, mut first, mut number) = (String::new(), 1, 0);
-    loop {
-        let mut line = Vec::new();
-        let room = RECORD_BYTES_MAX.saturating_sub(text.len()) as u64;
-        input
-            .by_ref()
-            .take(room)
-            .read_until(b'\n', &mut line)
-            .map_err(|error| format!("cannot be read: {error}"))?;
-        if line.len() as u64 == room {
-            return Err(format!(
-                "line {first}: is longer than {RECORD_BYTES_MAX} bytes: is a quote not closed?"
-            ));
+pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
+    let (mut lines, mut text) = (Lines::new(input), String::new());
+    while let Some(line) = lines.start(&mut text)? {
+        let refused = |doubt: Doubt| format!("line {line}: {}", doubt.words());
+        let Some((key, rest)) = assignment(&text).map_err(refused)? else { continue };
+        let (key, start) = (key.into(), text.len() - rest.len());
+        if let Some(quote) = rest.chars().next().filter(|first| QUOTES.contains(first)) {
+            let mut searched = start + 1;
+            while !text[searched..].contains(quote) {
+                searched = text.len();
+                if !lines.append(&mut text)? {
+                    return Err(format!("line {line}: a quote is not closed"));
+                }
+            }
         }
-        if line.is_empty() {
-            return if text.is_empty() {
-                Ok(number)
-            } else {
-                Err(format!("line {first}: a quote is not closed"))
-            };
-        }
-        number += 1;
-        let line = String::from_utf8(line)
-            .map_err(|_| format!("line {number}: is not UTF-8: save the file with that encoding"))?;
-        if line.trim_end_matches(['\r', '\n']).contains('\r') {
-            return Err(format!(
-                "line {number}: has a carriage return inside: save the file with LF or CRLF line ends"
-            ));
-        }
-        let may_end = text.is_empty() || line.contains(['"', '\'']);
-        text.push_str(line.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']));
-        text.push('\n');
-        if !may_end || is_open(&text) {
-            continue;
-        }
-        if let Some((key, value)) = assignment(&text).map_err(|why| format!("line {first}: {why}"))? {
-            sink(Pair { line: first, key: key.into(), value: value.into(), ttl: None, version: 0 })?;
-        }
-        (text, first) = (String::new(), number + 1);
+        let value = value(&text[start..]).map_err(refused)?.into();
+        sink(Pair { line, key, value, ttl: None, version: 0 })?;
+    }
+    Ok(lines.count())
+}
+
+/// What the three readers disagree on. A `String` is the value that the author is likely to have meant.
+enum Doubt {
+    NoEqualsSign,
+    Colon,
+    Name,
+    ByteOrderMark,
+    LineEnd,
+    CarriageReturnInQuotes,
+    Hash(String),
+    Dollar(String),
+    Backslash(String),
+    Backtick(String),
+    Space(String),
+    AfterQuote(String),
+}
+
+impl Doubt {
+    /// Quotes no value: these files hold passwords, and messages end up in logs.
+    fn words(&self) -> String {
+        let (what, advice) = match self {
+            Self::NoEqualsSign => {
+                ("a line without `=`", "write KEY=VALUE, or start a comment with `#`".into())
+            }
+            Self::Colon => ("`KEY: VALUE`", "write KEY=VALUE".into()),
+            Self::Name => {
+                ("this key", format!("use only ASCII letters, digits, `_`, `.` and `-`, or {OTHER_FORMAT}"))
+            }
+            Self::ByteOrderMark => ("a byte order mark after the first line", "remove it".into()),
+            Self::LineEnd => (
+                "a carriage return or Unicode line separator inside a line",
+                "save the file with LF or CRLF line ends".into(),
+            ),
+            Self::CarriageReturnInQuotes => (
+                "a carriage return between quotes",
+                "save the file with LF line ends, or write line ends as \\n or \\r\\n in double quotes"
+                    .into(),
+            ),
+            Self::Hash(meant) => (
+                "a `#` that does not follow a value and a space",
+                format!("write a comment as KEY=VALUE # … or KEY='' # …; to keep the `#`, {}", advice(meant)),
+            ),
+            Self::Dollar(meant) => (
+                "expanding this `$`",
+                format!("write what the variable stands for; to keep the `$`, {}", advice(meant)),
+            ),
+            Self::Backslash(meant) => {
+                ("this backslash between quotes", format!("use no escapes, and {}", advice(meant)))
+            }
+            Self::Backtick(meant) => (
+                "a value that starts with a backtick",
+                format!("quote with ' instead; to keep the backtick, {}", advice(meant)),
+            ),
+            Self::Space(meant) => (
+                "an invisible character at either end of a value",
+                format!("remove it; to keep it, {}", advice(meant)),
+            ),
+            Self::AfterQuote(meant) => (
+                "text after a closing quote",
+                format!("close the quote at the end of the value; to keep the quotes, {}", advice(meant)),
+            ),
+        };
+        format!("Docker Compose, python-dotenv and Node's dotenv disagree on {what}: {advice}")
     }
 }
 
-fn parse(text: &str) -> Option<dotenvy::Result<(String, String)>> {
-    dotenvy::Iter::new(text.as_bytes()).next()
+/// How to write `meant` so that all three read it. Each way is tried before it is recommended.
+fn advice(meant: &str) -> &'static str {
+    let ways = [
+        (format!("'{meant}'"), "put the value in single quotes"),
+        (meant.to_owned(), "write the value without quotes"),
+        (format!("\"{}\"", meant.replace('\r', "\\r")), "put the value in double quotes"),
+    ];
+    let mut working = ways.into_iter().filter(|(written, _)| value(written).is_ok_and(|read| read == meant));
+    working.next().map_or(OTHER_FORMAT, |(_, words)| words)
 }
 
-/// Whether `text` would be a valid assignment with a closing quote added.
-fn is_open(text: &str) -> bool {
-    let closes = |quote| matches!(parse(&format!("{}{quote}", text.replace('$', DOLLAR))), Some(Ok(_)));
-    text.contains(['"', '\'']) && matches!(parse(text), Some(Err(_))) && ['"', '\''].into_iter().any(closes)
-}
-
-/// `None`: an empty line, or a comment.
-fn assignment(text: &str) -> Result<Option<(String, String)>, &'static str> {
-    let unclear = "is not a KEY=VALUE line that all tools read alike: put a value with blanks, quotes or backslashes in single quotes";
-    let literal = text.replace('$', DOLLAR).replace(&format!("\\{DOLLAR}"), "\\$");
-    let Some((key, value)) = parse(&literal).transpose().map_err(|_| unclear)? else { return Ok(None) };
-    let value = value.replace(DOLLAR, "$");
-    match parse(text) {
-        Some(Ok((_, expanded))) if expanded == value => Ok(Some((key, value))),
-        Some(_) | None => Err(
-            "has a `$`, which some tools expand and others keep: put the value in single quotes, or write what it stands for",
-        ),
+/// Splits a line into its key, and the text from the value's first character on. `None`: an empty line, or a comment.
+fn assignment(line: &str) -> Result<Option<(&str, &str)>, Doubt> {
+    let line = line.trim_start_matches(is_space);
+    if is_comment_or_empty(line)? {
+        return Ok(None);
     }
+    if line.starts_with('\u{feff}') {
+        return Err(Doubt::ByteOrderMark);
+    }
+    let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
+    let line = exported.map_or(line, |rest| rest.trim_start_matches(BLANKS));
+    let is_in_key = |char: char| char.is_ascii_alphanumeric() || "_.-".contains(char);
+    let (key, rest) = line.split_at(line.find(|char| !is_in_key(char)).unwrap_or(line.len()));
+    let rest = rest.trim_start_matches(BLANKS);
+    match rest.strip_prefix('=') {
+        // JavaScript drops the key `__proto__`.
+        Some(_) if key.is_empty() || key == "__proto__" => Err(Doubt::Name),
+        Some(value) => Ok(Some((key, value.trim_start_matches(BLANKS)))),
+        None if rest.starts_with(": ") => Err(Doubt::Colon),
+        None if rest.contains('=') => Err(Doubt::Name),
+        None => Err(Doubt::NoEqualsSign),
+    }
+}
+
+/// The white space that all three skip at the start of a line, and after a value.
+fn is_space(char: char) -> bool {
+    char.is_whitespace() && char != '\u{85}' && !LINE_ENDS.contains(&char)
+}
+
+fn is_comment_or_empty(text: &str) -> Result<bool, Doubt> {
+    let text = text.trim_end_matches(['\r', '\n']);
+    if text.starts_with('#') { one_line(text).map(|_| true) } else { Ok(text.is_empty()) }
+}
+
+/// `text` without its line end.
+fn one_line(text: &str) -> Result<&str, Doubt> {
+    let text = text.trim_end_matches(['\r', '\n']);
+    if text.contains(LINE_ENDS) { Err(Doubt::LineEnd) } else { Ok(text) }
+}
+
+/// `text` reaches from the value's first character to the end of its last line.
+fn value(text: &str) -> Result<String, Doubt> {
+    let Some(quote) = text.chars().next().filter(|first| QUOTES.contains(first)) else {
+        return unquoted(one_line(text)?);
+    };
+    let whole = || Doubt::AfterQuote(text.trim_end().to_owned());
+    let (inside, after) = text[1..].split_once(quote).ok_or_else(whole)?;
+    if inside.ends_with('\\') {
+        let (inside, _) = text[1..].rsplit_once(quote).ok_or_else(whole)?;
+        return Err(Doubt::Backslash(without_escapes(inside, quote)));
+    }
+    if !is_comment_or_empty(after.trim_start_matches(is_space))? {
+        return Err(whole());
+    }
+    if inside.contains('\r') {
+        return Err(Doubt::CarriageReturnInQuotes);
+    }
+    if quote == '"' { double_quoted(inside) } else { single_quoted(inside) }
+}
+
+fn unquoted(text: &str) -> Result<String, Doubt> {
+    let uncommented = text.split_once(" #").map_or(text, |(value, _)| value);
+    let value = uncommented.trim_end_matches(is_space);
+    let is_space_to_some =
+        |char: char| char.is_whitespace() || matches!(char, '\u{1c}'..='\u{1f}' | '\u{feff}');
+    if value.starts_with('`') {
+        Err(Doubt::Backtick(value.into()))
+    } else if value.contains('#') {
+        Err(Doubt::Hash(value.into()))
+    } else if has_variable(value) {
+        Err(Doubt::Dollar(value.into()))
+    } else if value.starts_with(is_space_to_some) || value.ends_with(is_space_to_some) {
+        Err(Doubt::Space(value.into()))
+    } else {
+        Ok(value.into())
+    }
+}
+
+fn single_quoted(inside: &str) -> Result<String, Doubt> {
+    if inside.contains("\\\\") {
+        Err(Doubt::Backslash(inside.into()))
+    } else if inside.split_once("${").is_some_and(|(_, rest)| rest.contains('}')) {
+        Err(Doubt::Dollar(inside.into()))
+    } else {
+        Ok(inside.into())
+    }
+}
+
+/// `\n` and `\r` are the escapes that all three know. A backslash that none of them takes for an escape is kept.
+fn double_quoted(inside: &str) -> Result<String, Doubt> {
+    let mut escaped = inside.match_indices('\\').map(|(at, _)| &inside[at + 1..]);
+    if escaped.any(|rest| rest.starts_with(['\\', '\'', '$', '0', 'a', 'b', 'f', 't', 'v'])) {
+        return Err(Doubt::Backslash(without_escapes(inside, '"')));
+    }
+    let value = inside.replace("\\n", "\n").replace("\\r", "\r");
+    if has_variable(&value) { Err(Doubt::Dollar(value)) } else { Ok(value) }
+}
+
+/// Whether Compose expands something in `text`. Its names ignore case, so the long s and the Kelvin sign are letters too.
+fn has_variable(text: &str) -> bool {
+    let begins_variable = |char: char| char.is_ascii_alphabetic() || "_{$\u{17f}\u{212a}".contains(char);
+    text.match_indices('$').any(|(at, _)| text[at + 1..].starts_with(begins_variable))
+}
+
+/// What a shell's user means by `inside`. Only the choice of advice depends on it.
+fn without_escapes(inside: &str, quote: char) -> String {
+    inside.replace(&format!("\\{quote}"), &quote.to_string()).replace("\\$", "$").replace("\\\\", "\\")
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use raftmap::lines::pairs::{self, Pair, Pairs};
 
-use super::{csv, env, json};
+use super::{csv, env, json, properties, unsupported};
 
 /// Bytes at the beginning of a file by which its format is guessed.
 pub(super) const HEAD_BYTES: u64 = 64 << 10;
@@ -17,10 +17,12 @@ pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
 pub(super) enum Format {
     /// One JSON object per line, as `raftmap export` prints
     Jsonl,
-    /// A table with a header row of key, value and optionally for_ms; separated by commas, semicolons or tabs
+    /// A table with the columns key, value and optionally for_ms; separated by commas, semicolons, tabs or bars
     Csv,
-    /// KEY=VALUE lines
+    /// KEY=VALUE lines, as Docker Compose, python-dotenv and Node's dotenv all read them
     Env,
+    /// Java's .properties, without escapes
+    Properties,
     /// One JSON object, whose members are the pairs
     Json,
     /// What `etcdctl get --prefix -w json` prints
@@ -29,13 +31,28 @@ pub(super) enum Format {
     Consul,
 }
 
-/// What the user allows.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Allowed {
+/// What the user allows, or says about the file.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Options {
     /// Pairs may be missing.
     pub(super) partial: bool,
-    /// etcd's leases and Consul's flags may be dropped.
+    /// etcd's leases, and Consul's flags and namespaces, may be dropped.
     pub(super) lossy: bool,
+    /// An export of etcd may have no value at all.
+    pub(super) empty_values: bool,
+    pub(super) layout: csv::Layout,
+}
+
+impl Options {
+    /// etcd omits an empty value, so only a value elsewhere in an export tells it from a list of keys.
+    pub(super) fn check_values(&self, has_only_keys: bool) -> Result<(), String> {
+        if has_only_keys && !self.empty_values {
+            return Err("has no value at all, as after `etcdctl get --keys-only`, and would blank its keys: export it \
+                        without that flag; if all values are empty, pass --empty-values"
+                .into());
+        }
+        Ok(())
+    }
 }
 
 /// Receives each pair. An error stops the reader, which returns it.
@@ -48,44 +65,48 @@ pub(super) struct End {
     pub(super) lines: usize,
     /// The log index of the cluster that it was exported from; 0 if it has none.
     pub(super) index: u64,
+    /// Tell the user what is in the file but not imported.
+    pub(super) notes: Vec<String>,
 }
 
 impl Format {
     /// What [`Pair::line`] counts.
     pub(super) fn unit(self) -> &'static str {
         match self {
-            Self::Jsonl | Self::Csv | Self::Env => "line",
+            Self::Jsonl | Self::Csv | Self::Env | Self::Properties => "line",
             Self::Json | Self::Etcd | Self::Consul => "pair",
         }
     }
 
     /// Reads all of `input`.
-    pub(super) fn read(self, input: impl BufRead, allowed: Allowed, sink: Sink<'_>) -> Result<End, String> {
+    pub(super) fn read(self, input: impl BufRead, options: &Options, sink: Sink<'_>) -> Result<End, String> {
         let lines = match self {
-            Self::Jsonl => return read_lines(input, allowed, sink),
-            Self::Csv => csv::read(input, sink).map_err(|why| format!("as CSV: {why}"))?,
-            Self::Env => env::read(input, sink).map_err(|why| format!("as KEY=VALUE lines: {why}"))?,
-            Self::Json | Self::Etcd | Self::Consul => json::read(self, input, allowed, sink)?,
-        };
-        Ok(End { lines, index: 0 })
-    }
-
-    /// Detects the format from the file's name and first bytes, defaulting to JSON lines. Also returns the input from its start.
-    pub(super) fn guess<R: BufRead>(name: &Path, mut input: R) -> io::Result<(Self, impl BufRead + use<R>)> {
-        let mut head = Vec::new();
-        // Stop after the first line of JSON lines, so that a slow pipe does not block detection.
-        while (head.len() as u64) < HEAD_BYTES && !pairs::begins(&head) {
-            if input.by_ref().take(HEAD_BYTES).read_until(b'\n', &mut head)? == 0 {
-                break;
+            Self::Jsonl => return read_lines(input, options, sink),
+            Self::Csv => {
+                return csv::read(input, &options.layout, sink).map_err(|why| format!("as CSV: {why}"));
             }
-        }
-        Ok((Self::of(name, &head), io::Cursor::new(head).chain(input)))
+            Self::Properties => {
+                properties::read(input, sink).map_err(|why| format!("as Java properties: {why}"))?
+            }
+            Self::Env => env::read(input, sink).map_err(|why| format!("as KEY=VALUE lines: {why}"))?,
+            Self::Json | Self::Etcd | Self::Consul => json::read(self, input, options, sink)?,
+        };
+        Ok(End { lines, ..End::default() })
     }
 
-    fn of(name: &Path, head: &[u8]) -> Self {
+    /// The format of a file that starts with `head`: `given`, or else detected, with JSON lines as the default.
+    pub(super) fn of(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, &'static str> {
+        match (unsupported::by_content(head), given) {
+            (Some(why), _) => Err(why),
+            (None, Some(format)) => Ok(format),
+            (None, None) => Self::detect(name, head),
+        }
+    }
+
+    fn detect(name: &Path, head: &[u8]) -> Result<Self, &'static str> {
         let name = name.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        let ends =
-            |endings: &[&str]| endings.iter().any(|ending| name.trim_end_matches(".gz").ends_with(ending));
+        let name = name.trim_end_matches(".gz");
+        let ends = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
         let text = String::from_utf8_lossy(head);
         let text = text.trim_start_matches('\u{feff}').trim_start();
         let packed: String = text.chars().filter(|char| !char.is_whitespace()).take(100).collect();
@@ -98,31 +119,56 @@ impl Format {
             || ["cluster_id", "member_id", "revision"]
                 .iter()
                 .any(|field| members.starts_with(&format!("\"header\":{{\"{field}\"")));
-        match text.chars().next() {
+        let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+        let first = first.unwrap_or_default();
+        let other = unsupported::by_first_line(first);
+        Ok(match (text.chars().next(), unsupported::by_name(name)) {
             _ if ends(&[".csv", ".tsv"]) => Self::Csv,
             _ if ends(&[".jsonl", ".ndjson"]) || pairs::begins(head) => Self::Jsonl,
-            Some('{') if is_etcd => Self::Etcd,
-            Some('{') => Self::Json,
-            Some('[') => Self::Consul,
+            (Some('{'), _) if is_etcd => Self::Etcd,
+            (Some('{'), _) => Self::Json,
+            (Some('['), _) if other.is_none() => Self::Consul,
+            (_, Some(why)) => return Err(why),
+            _ if ends(&[".properties"]) => Self::Properties,
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
+            _ if env::begins(first) && !csv::is_announced(text) => Self::Env,
             _ if csv::has_header(text) => Self::Csv,
-            _ if env::begins(text) => Self::Env,
-            _ => Self::Jsonl,
-        }
+            _ if other.is_none() && csv::begins(first) => Self::Csv,
+            _ => other.map_or(Ok(Self::Jsonl), Err)?,
+        })
     }
 }
 
-fn read_lines(input: impl BufRead, allowed: Allowed, sink: Sink<'_>) -> Result<End, String> {
-    let mut pairs = Pairs::new(input).partial(allowed.partial).lossy(allowed.lossy);
+/// Reads the first bytes of `input`, for [`Format::of`].
+pub(super) fn head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    // Stop after the first line of JSON lines, so that a slow pipe does not block detection.
+    while (head.len() as u64) < HEAD_BYTES && !pairs::begins(&head) {
+        if input.by_ref().take(HEAD_BYTES).read_until(b'\n', &mut head)? == 0 {
+            break;
+        }
+    }
+    Ok(head)
+}
+
+/// Whether JSON lines that start with `head` may be a list of etcd's keys. Only their end can tell.
+pub(super) fn may_have_only_keys(head: &[u8]) -> bool {
+    let mut pairs = Pairs::new(head).lossy(true);
+    !matches!(pairs.next(), Some(Ok(_))) || pairs.has_only_keys()
+}
+
+fn read_lines(input: impl BufRead, options: &Options, sink: Sink<'_>) -> Result<End, String> {
+    let mut pairs = Pairs::new(input).partial(options.partial).lossy(options.lossy);
     for pair in &mut pairs {
         sink(pair.map_err(|error| error.to_string())?)?;
     }
-    if !pairs.is_whole() && !allowed.partial {
+    options.check_values(pairs.has_only_keys())?;
+    if !pairs.is_whole() && !options.partial {
         return Err(
             "has no last line that says how many pairs there are, so some may be missing; --partial takes it as it is".into()
         );
     }
-    Ok(End { lines: pairs.lines(), index: pairs.index() })
+    Ok(End { lines: pairs.lines(), index: pairs.index(), notes: Vec::new() })
 }
 
 /// Fails once more than [`RECORD_BYTES_MAX`] bytes were read since `read` was reset to 0: the parser would buffer them all.
@@ -142,5 +188,7 @@ impl<R: Read> Read for Bounded<'_, R> {
     }
 }
 
+#[cfg(test)]
+mod round_trips;
 #[cfg(test)]
 mod tests;

@@ -2,18 +2,19 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 
-use raftmap::lines::pairs::{Foreign, Pair};
+use raftmap::lines::pairs::{Foreign, ForeignExport, Pair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::formats::{Allowed, Bounded, Format, Sink};
+use super::formats::{Bounded, Format, Options, Sink};
 
 /// Reads the document, or a list of pairs in it.
 struct Reader<'a, 'b> {
     format: Format,
-    allowed: Allowed,
+    options: &'a Options,
+    export: ForeignExport,
     sink: Sink<'b>,
     /// See [`Bounded`].
     read: &'a Cell<usize>,
@@ -26,24 +27,37 @@ struct Reader<'a, 'b> {
 pub(super) fn read(
     format: Format,
     mut input: impl BufRead,
-    allowed: Allowed,
+    options: &Options,
     sink: Sink<'_>,
 ) -> Result<usize, String> {
-    if input.fill_buf().is_ok_and(|head| head.starts_with("\u{feff}".as_bytes())) {
-        input.consume("\u{feff}".len());
-    }
+    let mut head = Vec::new();
+    let mark = "\u{feff}".as_bytes();
+    input
+        .by_ref()
+        .take(mark.len() as u64)
+        .read_to_end(&mut head)
+        .map_err(|error| format!("cannot be read: {error}"))?;
+    let input = head.strip_prefix(mark).unwrap_or(&head).chain(input);
     let read = Cell::new(0);
     let mut document = serde_json::Deserializer::from_reader(BufReader::new(Bounded { input, read: &read }));
-    let mut reader = Reader { format, allowed, sink, read: &read, pairs: 0, stopped: None };
+    let mut reader = Reader {
+        format,
+        options,
+        export: ForeignExport::default(),
+        sink,
+        read: &read,
+        pairs: 0,
+        stopped: None,
+    };
     let (name, ended) = match format {
         Format::Consul => ("Consul's export", document.deserialize_seq(&mut reader)),
         Format::Etcd => ("etcd's export", document.deserialize_map(&mut reader)),
-        Format::Json | Format::Jsonl | Format::Csv | Format::Env => {
+        Format::Json | Format::Jsonl | Format::Csv | Format::Env | Format::Properties => {
             ("a JSON object", document.deserialize_map(&mut reader))
         }
     };
     match ended.and_then(|()| document.end()) {
-        Ok(()) => Ok(reader.pairs),
+        Ok(()) => options.check_values(reader.export.has_only_keys()).map(|()| reader.pairs),
         Err(error) => Err(reader.stopped.unwrap_or_else(|| format!("as {name}: {error}"))),
     }
 }
@@ -58,22 +72,25 @@ impl Reader<'_, '_> {
     }
 
     fn members_of_etcd<'de, A: MapAccess<'de>>(&mut self, mut members: A) -> Result<(), A::Error> {
-        let mut count = None;
+        let mut count = None::<u64>;
         while let Some(name) = members.next_key::<String>()? {
             match name.as_str() {
                 "kvs" => members.next_value_seed(&mut *self)?,
-                "more" if members.next_value::<bool>()? && !self.allowed.partial => {
+                "more" if members.next_value::<bool>()? && !self.options.partial => {
                     return Err(de::Error::custom(
                         "it says `more`, so --limit has left keys out; --partial takes it as it is",
                     ));
                 }
                 "more" => {}
-                "count" => count = members.next_value::<serde_json::Value>()?.as_u64(),
+                // etcd's HTTP gateway writes numbers as strings.
+                "count" => {
+                    count = members.next_value::<Box<RawValue>>()?.get().trim_matches('"').parse().ok()
+                }
                 "header" => _ = members.next_value::<IgnoredAny>()?,
                 other => return Err(de::Error::unknown_field(other, &["header", "kvs", "more", "count"])),
             }
         }
-        match count.filter(|count| *count != self.pairs as u64 && !self.allowed.partial) {
+        match count.filter(|count| *count != self.pairs as u64 && !self.options.partial) {
             Some(count) => Err(de::Error::custom(format!(
                 "it counts {count} pairs, and has {}; --partial takes it as it is",
                 self.pairs
@@ -120,7 +137,8 @@ impl<'de> Visitor<'de> for &mut Reader<'_, '_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         while let Some(entry) = list.next_element::<Foreign>()? {
-            self.put(entry.pair(self.allowed.lossy))?;
+            let pair = self.export.pair(entry, self.options.lossy);
+            self.put(pair)?;
         }
         Ok(())
     }

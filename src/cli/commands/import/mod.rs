@@ -1,14 +1,19 @@
 //! `raftmap import`: puts the pairs of a file into a running cluster, in concurrent batches.
 
 mod csv;
+mod duplicates;
 mod env;
 mod formats;
 mod json;
+mod properties;
+mod rows;
+mod text;
+mod unsupported;
 mod versions;
 
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::{self, BufRead, BufReader, Seek};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use raftmap::lines::pairs::Pair;
@@ -17,7 +22,8 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use self::formats::{Allowed, End, Format};
+use self::duplicates::Duplicates;
+use self::formats::{End, Format, Options};
 use self::versions::{Versions, inserted_at};
 use super::calls::Cluster;
 use crate::cli::args::files::{self, Text};
@@ -34,7 +40,8 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 const HELP: &str = "\
 FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. Existing \
 keys are overwritten, and get new versions. The whole file is validated before the first put, so a file with an error, or with a \
-pair above the cluster's limits, changes nothing. Only JSON lines from a pipe are imported as they arrive.
+pair above the cluster's limits, changes nothing. A pipe goes through a temporary file for that; only with --partial are piped \
+JSON lines imported as they arrive.
 
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
 exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, it refuses keys created by \
@@ -46,7 +53,8 @@ Exit codes: 0 all pairs were imported, 2 the file is invalid or lacks its last l
 
 Examples:
   raftmap import map.jsonl
-  raftmap import settings.csv
+  raftmap import .env
+  raftmap import users.csv --key-column email --value-column role
   etcdctl get --prefix '' -w json | raftmap import -
   raftmap scan user/ --json-lines | raftmap import - --partial --servers 10.0.0.8:7001";
 
@@ -58,9 +66,14 @@ pub(crate) struct Args {
     /// The file's format. Default: detected from its name and first bytes
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// Accept keys with an etcd lease or Consul flags, dropping the lease or flags
+    #[command(flatten)]
+    layout: csv::Layout,
+    /// Accept keys with an etcd lease, with Consul flags or from several Consul namespaces, dropping those
     #[arg(long)]
     lossy: bool,
+    /// Accept an etcd export in which all values are empty; one made with --keys-only looks the same
+    #[arg(long)]
+    empty_values: bool,
     /// Do not overwrite existing keys
     #[arg(long)]
     if_absent: bool,
@@ -79,6 +92,14 @@ pub(crate) struct Args {
 
 type Batch = BTreeMap<Vec<u8>, Pair>;
 
+/// The input, ready to be put.
+struct Source {
+    format: Format,
+    input: Text,
+    /// See [`Duplicates::replaced`].
+    replaced: BTreeSet<usize>,
+}
+
 #[derive(Default)]
 struct Done {
     put: u64,
@@ -90,8 +111,9 @@ struct Done {
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let clerk = args.cluster.connect()?;
     let mut versions = Versions::new(&clerk, args.max_advance);
-    let (format, input) = args.checked(&clerk, &mut versions).await?;
-    let (mut batches, end) = args.read_in_batches(format, input);
+    let source = args.checked(&clerk, &mut versions).await?;
+    let format = source.format;
+    let (mut batches, end) = args.read_in_batches(source);
     let mut done = Done::default();
     let mut progress = Progress::new(Live::new());
     let mut first = 1;
@@ -157,27 +179,60 @@ fn not_put(error: raftmap::Error) -> Failure {
 }
 
 impl Args {
-    fn allowed(&self) -> Allowed {
-        Allowed { partial: self.partial, lossy: self.lossy }
+    fn options(&self) -> Options {
+        let Self { partial, lossy, empty_values, .. } = *self;
+        Options { partial, lossy, empty_values, layout: self.layout.clone() }
     }
 
-    fn open(&self) -> io::Result<(Format, Text)> {
-        let input = files::open(&self.file)?;
-        let Some(format) = self.format else {
-            return Format::guess(&self.file, input).map(|(format, input)| (format, Box::new(input) as Text));
-        };
-        Ok((format, input))
-    }
-
-    /// Validates the whole input, then reopens it. JSON lines from a pipe are not validated first: they may be as large as a map.
-    async fn checked(&self, clerk: &Clerk, versions: &mut Versions<'_>) -> Result<(Format, Text), Failure> {
-        let unreadable = |error: io::Error| self.refused(format!("cannot be opened: {error}"));
-        let (format, mut input) = self.open().map_err(unreadable)?;
-        let is_pipe = !self.file.is_file() || self.file == Path::new("-");
-        if is_pipe && format == Format::Jsonl {
-            return Ok((format, input));
+    fn given_format(&self) -> Result<Option<Format>, Failure> {
+        match self.format {
+            format if !self.layout.is_given() => Ok(format),
+            None | Some(Format::Csv) => Ok(Some(Format::Csv)),
+            Some(_) => Err(Failure::usage(
+                "--key-column, --value-column, --no-header and --delimiter need --format csv",
+            )),
         }
-        let copy = is_pipe.then(|| spool(&mut input)).transpose().map_err(unreadable)?;
+    }
+
+    /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
+    fn spool(&self, format: Format, head: &[u8], rest: &mut Text) -> Result<Option<File>, Failure> {
+        let can_stream = format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head));
+        if can_stream && self.partial {
+            return Ok(None);
+        }
+        let failed = |error: io::Error| {
+            let other = if can_stream { "; --partial imports the lines as they arrive" } else { "" };
+            self.refused(format!(
+                "cannot be read into a temporary file in {}: {error}{other}",
+                std::env::temp_dir().display()
+            ))
+        };
+        match tempfile::tempfile() {
+            Ok(mut file) => io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)).map_err(failed),
+            // A container may have no writable directory.
+            Err(error) if can_stream => {
+                self.note(&format!(
+                    "is imported as it arrives, because no temporary file can be made: {error}"
+                ));
+                Ok(None)
+            }
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// Validates the whole input, then reopens it.
+    async fn checked(&self, clerk: &Clerk, versions: &mut Versions<'_>) -> Result<Source, Failure> {
+        let given = self.given_format()?;
+        let unreadable = |error: io::Error| self.refused(format!("cannot be opened: {error}"));
+        let mut input = files::open(&self.file).map_err(unreadable)?;
+        let head = formats::head(&mut input).map_err(unreadable)?;
+        let format = Format::of(given, &self.file, &head).map_err(|why| self.refused(why))?;
+        let is_pipe = !self.file.is_file() || self.file == Path::new("-");
+        let copy = if is_pipe { self.spool(format, &head, &mut input)? } else { None };
+        if is_pipe && copy.is_none() {
+            let input = Box::new(io::Cursor::new(head).chain(input));
+            return Ok(Source { format, input, replaced: BTreeSet::new() });
+        }
         let again = || match &copy {
             Some(file) => file
                 .try_clone()
@@ -189,31 +244,31 @@ impl Args {
             Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
             limits => limits,
         };
-        let inserted =
-            self.check(format, again().map_err(unreadable)?, limits.as_ref().unwrap_or(&Limits::WIDEST));
-        let inserted = inserted.map_err(|why| self.refused(why))?;
+        let (input, mut duplicates) = (again().map_err(unreadable)?, Duplicates::default());
+        let checked = self.check(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
+        let (end, inserted) = checked.map_err(|why| self.refused(why))?;
         limits?;
         versions.check_reach(inserted).await?;
-        Ok((format, again().map_err(unreadable)?))
+        end.notes.iter().chain(&duplicates.note()).for_each(|note| self.note(note));
+        Ok(Source { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
-    /// Reads the whole file. Returns the highest version in a key that was made by `insert`.
-    fn check(&self, format: Format, input: impl BufRead, limits: &Limits) -> Result<Option<u64>, String> {
+    /// Reads the whole file. Also returns the highest version in a key that was made by `insert`.
+    fn check(
+        &self,
+        format: Format,
+        input: impl BufRead,
+        limits: &Limits,
+        duplicates: &mut Duplicates,
+    ) -> Result<(End, Option<u64>), String> {
         let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(Live::new()), None);
-        let mut seen = Duplicates::default();
-        let end = format.read(input, self.allowed(), &mut |pair| {
+        let end = format.read(input, &self.options(), &mut |pair| {
             let Pair { line, ref key, ref value, .. } = pair;
             progress.tell(|| format!("checking {unit} {line}"));
             if line < self.from_line {
                 return Ok(());
             }
-            // JSON lines are a sequence of puts: files of them may be joined.
-            if let Some(first) = (format != Format::Jsonl).then(|| seen.conflict(&pair)).flatten() {
-                let key = output::escape(key);
-                return Err(format!(
-                    "{unit} {line}: `{key}` has another value in {unit} {first}: remove one of the two"
-                ));
-            }
+            duplicates.check(format, &pair)?;
             inserted = inserted.max(inserted_at(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
@@ -221,34 +276,37 @@ impl Args {
         if self.from_line > end.lines + 1 {
             Err(format!("has no {unit} {}", self.from_line))
         } else {
-            Ok(inserted)
+            Ok((end, inserted))
         }
     }
 
+    fn name(&self) -> String {
+        if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
+    }
+
     fn refused(&self, what: impl std::fmt::Display) -> Failure {
-        let name = if self.file == Path::new("-") {
-            "standard input".into()
-        } else {
-            self.file.display().to_string()
-        };
-        Failure::usage(format!("{name}: {what}"))
+        Failure::usage(format!("{}: {what}", self.name()))
+    }
+
+    fn note(&self, what: &str) {
+        output::note(&format!("raftmap: {}: {what}", self.name()));
     }
 
     /// Reads on a separate thread, one batch ahead. Pairs between the last full batch and an error are dropped. If a batch has a
     /// key twice, it keeps only the pair that sequential puts would leave in the map.
     fn read_in_batches(
         &self,
-        format: Format,
-        input: Text,
+        Source { format, input, replaced }: Source,
     ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<End, String>>) {
         let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
-        let (allowed, from_line, if_absent) = (self.allowed(), self.from_line, self.if_absent);
+        let (options, from_line, if_absent) = (self.options(), self.from_line, self.if_absent);
         // Detached: the thread may still be blocked on a pipe when the command ends.
         std::thread::spawn(move || {
             let (mut batch, mut bytes) = (Batch::new(), 0);
             let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
-            let end = format.read(input, allowed, &mut |pair| {
-                if pair.line >= from_line && !(if_absent && batch.contains_key(&pair.key)) {
+            let end = format.read(input, &options, &mut |pair| {
+                let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);
+                if is_wanted && !(if_absent && batch.contains_key(&pair.key)) {
                     bytes += pair.key.len() + pair.value.len();
                     batch.insert(pair.key.clone(), pair);
                 }
@@ -262,31 +320,6 @@ impl Args {
         });
         (batches, end)
     }
-}
-
-/// The hashes of a file's first keys, each with the hash of its value and its line.
-#[derive(Default)]
-struct Duplicates(BTreeMap<u64, (u64, usize)>);
-
-impl Duplicates {
-    /// Bounds the memory used. Later keys are not checked against each other: the last pair wins.
-    const KEYS_MAX: usize = 250_000;
-
-    /// The earlier line that gives this key another value.
-    fn conflict(&mut self, pair: &Pair) -> Option<usize> {
-        let hasher = BuildHasherDefault::<DefaultHasher>::default();
-        let (key, value) = (hasher.hash_one(&pair.key), hasher.hash_one((&pair.value, pair.ttl)));
-        if self.0.len() < Self::KEYS_MAX {
-            self.0.entry(key).or_insert((value, pair.line));
-        }
-        self.0.get(&key).filter(|(first, _)| *first != value).map(|(_, line)| *line)
-    }
-}
-
-/// Copies a pipe to a temporary file.
-fn spool(input: &mut impl BufRead) -> io::Result<std::fs::File> {
-    let mut file = tempfile::tempfile()?;
-    io::copy(input, &mut file).map(|_| file)
 }
 
 /// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.

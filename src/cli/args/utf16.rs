@@ -1,0 +1,73 @@
+//! Converts UTF-16 to UTF-8 without repairing it.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead, Read};
+
+/// Stands for half a character. UTF-8 never has this byte, so the parser refuses its line; U+FFFD would pass for text.
+const INVALID: u8 = 0xff;
+
+/// Reads UTF-8 from UTF-16.
+pub(super) struct Utf16<R> {
+    input: R,
+    unit: fn([u8; 2]) -> u16,
+    /// The start of a character whose end has not arrived.
+    undecoded: Vec<u8>,
+    decoded: VecDeque<u8>,
+}
+
+impl<R: BufRead> Utf16<R> {
+    /// `input` starts after the byte order mark, and `unit` has its order.
+    pub(super) fn new(input: R, unit: fn([u8; 2]) -> u16) -> Self {
+        Self { input, unit, undecoded: Vec::new(), decoded: VecDeque::new() }
+    }
+
+    /// Decodes what has arrived. `false` at the end of the input.
+    fn decode(&mut self) -> io::Result<bool> {
+        let arrived = self.input.fill_buf()?;
+        let length = arrived.len();
+        self.undecoded.extend_from_slice(arrived);
+        self.input.consume(length);
+        if length == 0 {
+            self.decoded.extend(self.undecoded.drain(..).next().map(|_| INVALID));
+            return Ok(false);
+        }
+        let mut units: Vec<u16> = self.undecoded.as_chunks().0.iter().copied().map(self.unit).collect();
+        units.pop_if(|unit| (0xd800..0xdc00).contains(unit));
+        self.undecoded.drain(..2 * units.len());
+        for char in char::decode_utf16(units) {
+            match char {
+                Ok(char) => self.decoded.extend(char.encode_utf8(&mut [0; 4]).as_bytes()),
+                Err(_) => self.decoded.push_back(INVALID),
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl<R: BufRead> Read for Utf16<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.decoded.is_empty() && self.decode()? {}
+        self.decoded.read(buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn half_a_character_is_not_repaired() {
+        let check = |bytes: &[u8], expected: &[u8]| {
+            for piece in 1..=5 {
+                let mut found = Vec::new();
+                let input = io::BufReader::with_capacity(piece, bytes);
+                Utf16::new(input, u16::from_be_bytes).read_to_end(&mut found).unwrap();
+                assert_eq!(found, expected, "in pieces of {piece}");
+            }
+        };
+        check(b"\0a\xd8\x3d\xde\x00\0b", "a\u{1f600}b".as_bytes());
+        check(b"\0a\xd8\x3d\0b", b"a\xffb");
+        check(b"\0a\xd8\x3d", b"a\xff");
+        check(b"\0a\0", b"a\xff");
+    }
+}

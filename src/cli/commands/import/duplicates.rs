@@ -1,0 +1,68 @@
+//! Finds the keys that a file sets more than once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raftmap::lines::pairs::Pair;
+
+use super::formats::Format;
+use crate::cli::terminal::output;
+
+/// Bounds the memory used. Later keys are not checked against each other: the last pair wins.
+const KEYS_MAX: usize = 250_000;
+
+type Hash = [u8; 16];
+
+#[derive(Default)]
+pub(super) struct Duplicates {
+    /// For each key, its latest value and line.
+    seen: BTreeMap<Hash, (Hash, usize)>,
+    /// The lines that a later one replaces. They are not put, so `--if-absent` too stores a key's last value.
+    pub(super) replaced: BTreeSet<usize>,
+    /// About the first of those lines.
+    first: Option<String>,
+}
+
+impl Duplicates {
+    /// Fails if `pair` gives a key a second value, and `format` does not say which of them counts.
+    pub(super) fn check(&mut self, format: Format, pair: &Pair) -> Result<(), String> {
+        let last_wins = match format {
+            // JSON lines are a sequence of puts: files of them may be joined.
+            Format::Jsonl => return Ok(()),
+            Format::Env | Format::Properties => true,
+            Format::Csv | Format::Json | Format::Etcd | Format::Consul => false,
+        };
+        let ttl = pair.ttl.unwrap_or_default().as_millis().to_le_bytes();
+        let (key, latest) = (hash(&[&pair.key]), (hash(&[&ttl, &pair.value]), pair.line));
+        if self.seen.len() >= KEYS_MAX && !self.seen.contains_key(&key) {
+            return Ok(());
+        }
+        let Some((value, earlier)) = self.seen.insert(key, latest) else { return Ok(()) };
+        let (unit, line, key) = (format.unit(), pair.line, output::escape(&pair.key));
+        if last_wins && self.replaced.len() < KEYS_MAX {
+            self.replaced.insert(earlier);
+            self.first.get_or_insert_with(|| {
+                format!("line {line} sets `{key}` again, and replaces line {earlier}")
+            });
+        }
+        if last_wins || value == latest.0 {
+            return Ok(());
+        }
+        Err(format!("{unit} {line}: `{key}` has another value in {unit} {earlier}: remove one of the two"))
+    }
+
+    pub(super) fn note(&self) -> Option<String> {
+        self.first.as_ref().map(|first| match self.replaced.len() {
+            1 => first.clone(),
+            lines => format!("{first}; {lines} lines in all are replaced"),
+        })
+    }
+}
+
+fn hash(parts: &[&[u8]]) -> Hash {
+    let (mut hasher, mut hash) = (blake3::Hasher::new(), Hash::default());
+    for part in parts {
+        hasher.update(part);
+    }
+    hasher.finalize_xof().fill(&mut hash);
+    hash
+}

@@ -1,0 +1,211 @@
+//! Random maps, written in each format and each style of saving it, come back as they were.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use super::tests::pairs_of;
+use super::*;
+
+const SEEDS: u64 = 300;
+/// Whatever has a meaning in some format, and some text.
+const PIECES: &[&str] = &[
+    "a", "B", "n", "t", "0", "ö", "€", "😀", " ", "  ", "\t", "\n", "\r", "\r\n", "\"", "'", "`", "\\", "#",
+    " #", "$", "${", "}", "{", "[", "=", ":", ",", ";", "|", "/", "-", "export ", "key", "\u{a0}",
+    "\u{2028}",
+];
+
+type Map = BTreeMap<String, String>;
+
+/// A linear congruential generator; its low bits are poor and are not used.
+struct Dice(u64);
+
+impl Dice {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.0 >> 33) as usize % bound
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
+    fn text(&mut self) -> String {
+        (0..self.below(7)).map(|_| self.pick(PIECES)).collect()
+    }
+
+    /// Some value is not empty, as etcd's format needs.
+    fn map(&mut self) -> Map {
+        let mut map: Map =
+            (0..self.below(8)).map(|at| (format!("{}{at}", self.text()), self.text())).collect();
+        map.insert("z".into(), "last".into());
+        map
+    }
+}
+
+/// A file, and the map that it is meant to hold.
+struct Written {
+    name: &'static str,
+    text: String,
+    options: Options,
+    map: Map,
+}
+
+fn written(name: &'static str, text: String, map: Map) -> Written {
+    Written { name, text, options: Options::default(), map }
+}
+
+fn json_lines(dice: &mut Dice) -> Written {
+    let map = dice.map();
+    let lines = map.iter().map(|(key, value)| pairs::pair(key.as_bytes(), value.as_bytes(), 7, None));
+    let lines: Vec<String> =
+        lines.chain([pairs::end(map.len() as u64, 9)]).map(|line| line.to_string()).collect();
+    written("-", lines.join(dice.pick(&["\n", "\r\n", "\n\n"])), map)
+}
+
+fn document(dice: &mut Dice, document: Value, map: Map) -> Written {
+    written("-", if dice.below(2) == 0 { format!("{document}") } else { format!("{document:#}\n") }, map)
+}
+
+fn object(dice: &mut Dice) -> Written {
+    let map = dice.map();
+    document(dice, json!(map), map)
+}
+
+fn etcd(dice: &mut Dice) -> Written {
+    let map = dice.map();
+    let pair = |(key, value): (&String, &String)| match value.as_str() {
+        "" => json!({ "key": STANDARD.encode(key), "mod_revision": 2 }),
+        value => json!({ "key": STANDARD.encode(key), "mod_revision": 2, "value": STANDARD.encode(value) }),
+    };
+    let pairs: Vec<Value> = map.iter().map(pair).collect();
+    document(dice, json!({ "header": { "revision": 2 }, "kvs": pairs, "count": map.len() }), map)
+}
+
+fn consul(dice: &mut Dice) -> Written {
+    let (map, namespace) = (dice.map(), dice.pick(&[None, Some("team")]));
+    let pair = |(key, value)| json!({ "key": key, "flags": 0, "value": STANDARD.encode(value), "namespace": namespace });
+    document(dice, map.iter().map(pair).collect(), map)
+}
+
+fn table(dice: &mut Dice) -> Written {
+    let (map, delimiter) = (dice.map(), dice.pick(&[",", ";", "\t", "|"]));
+    let (line_end, quotes_all) = (dice.pick(&["\n", "\r\n", "\r"]), dice.below(3) == 0);
+    let cell = |text: &str| {
+        let needs_quotes = text.contains(delimiter) || text.contains(['"', '\r', '\n']);
+        if quotes_all || needs_quotes {
+            format!("\"{}\"", text.replace('"', "\"\""))
+        } else {
+            text.to_owned()
+        }
+    };
+    // Indexes into: key, value, a row's number, a comment.
+    let order: &[usize] = dice.pick(&[&[0, 1][..], &[1, 0], &[2, 0, 1], &[0, 1, 3], &[3, 1, 2, 0]]);
+    let row = |cells: [&str; 4]| order.iter().map(|at| cell(cells[*at])).collect::<Vec<_>>().join(delimiter);
+    let number = |wanted| order.iter().position(|at| *at == wanted).map(|at| (at + 1).to_string());
+    let (mut rows, mut layout) = (Vec::new(), csv::Layout::default());
+    if dice.below(4) == 0 {
+        rows.push(format!("sep={delimiter}"));
+    }
+    match dice.below(3) {
+        0 => rows.push(row(["Key", "VALUE", "", "comment"])),
+        1 => {
+            rows.push(row(["name", "größe", "id", "key"]));
+            (layout.key_column, layout.value_column) = (Some("Name".into()), Some("größe".into()));
+        }
+        _ => {
+            (layout.key_column, layout.value_column) = (number(0), number(1));
+            (layout.no_header, layout.delimiter) = (true, delimiter.bytes().next());
+        }
+    }
+    for (at, (key, value)) in map.iter().enumerate() {
+        rows.push(row([key, value, &at.to_string(), &dice.text()]));
+        rows.extend((dice.below(8) == 0).then(String::new));
+    }
+    let text = rows.join(line_end) + dice.pick(&["", line_end]);
+    Written { name: "a.csv", text, options: Options { layout, ..Options::default() }, map }
+}
+
+/// Leaves out a value that has no spelling on which the three readers agree.
+fn dot_env(dice: &mut Dice) -> Written {
+    let (mut map, mut text, line_end) = (Map::new(), String::new(), dice.pick(&["\n", "\r\n"]));
+    for at in 0..10 {
+        let (key, value) = (format!("{}{at}", dice.pick(&["K", "log-", "a.b_", "export"])), dice.text());
+        let has = |parts: &[&str]| parts.iter().any(|part| value.contains(part));
+        let is_bare = !has(&["#", "$", "\n", "\r", "\u{2028}"]) && !value.starts_with(['"', '\'', '`']);
+        let spellings = [
+            (is_bare && !value.is_empty() && value.trim() == value).then(|| value.clone()),
+            (!has(&["'", "\\\\", "${", "\r"]) && !value.ends_with('\\')).then(|| format!("'{value}'")),
+            (!has(&["\"", "\\", "$"])).then(|| {
+                format!("\"{}\"", value.replace('\r', "\\r").replace('\n', dice.pick(&["\n", "\\n"])))
+            }),
+        ];
+        let spellings: Vec<&String> = spellings.iter().flatten().collect();
+        if !spellings.is_empty() {
+            let (before, equals) =
+                (dice.pick(&["", "export ", "  ", "# it's\n", "\n"]), dice.pick(&["=", " = "]));
+            let (spelling, after) = (dice.pick(&spellings), dice.pick(&["", " ", " # don't", "  # \"$x"]));
+            text += &format!("{before}{key}{equals}{spelling}{after}{line_end}");
+            map.insert(key, value);
+        }
+    }
+    written(".env", text, map)
+}
+
+fn properties(dice: &mut Dice) -> Written {
+    let value = |dice: &mut Dice| dice.text().replace(['\\', '\r', '\n'], "").trim_start().to_owned();
+    let map: Map = (0..8).map(|at| (format!("db/url.{at}"), value(dice))).collect();
+    let line = |(key, value)| {
+        format!("{key}{}{value}{}", dice.pick(&["=", " = ", ": "]), dice.pick(&["\n", "\r\n! c\n"]))
+    };
+    written("a.properties", map.iter().map(line).collect(), map)
+}
+
+/// As an editor, PowerShell or `gzip` leaves it.
+fn saved(dice: &mut Dice, text: &str) -> Vec<u8> {
+    let marked = format!("\u{feff}{text}");
+    let bytes: Vec<u8> = match dice.below(6) {
+        0 => marked.into(),
+        1 => marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        2 => marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        _ => text.into(),
+    };
+    if dice.below(10) > 0 {
+        return bytes;
+    }
+    let mut packed = Vec::new();
+    flate2::read::GzEncoder::new(&bytes[..], flate2::Compression::fast()).read_to_end(&mut packed).unwrap();
+    packed
+}
+
+#[test]
+fn random_maps_come_back_from_each_format() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let seeds =
+        number("RAFTMAP_SEED").map_or(0..number("RAFTMAP_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    assert!(!seeds.is_empty(), "no seed, no test");
+    for seed in seeds {
+        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        for write in [json_lines, object, etcd, consul, table, dot_env, properties] {
+            let Written { name, text, options, map } = write(&mut dice);
+            let text_of = |bytes| String::from_utf8(bytes).unwrap();
+            let bytes = saved(&mut dice, &text);
+            let found = std::panic::catch_unwind(|| {
+                let (pairs, _) = pairs_of(name, &bytes, &options)?;
+                Ok::<Vec<_>, String>(
+                    pairs.into_iter().map(|pair| (text_of(pair.key), text_of(pair.value))).collect(),
+                )
+            });
+            let mut found = found.unwrap_or_else(|_| Err("a panic".into()));
+            found.iter_mut().for_each(|pairs| pairs.sort());
+            assert_eq!(
+                found,
+                Ok(map.into_iter().collect()),
+                "{text:?}\nseed {seed}: RAFTMAP_SEED={seed} cargo test --bin raftmap random_maps_come_back"
+            );
+        }
+    }
+}

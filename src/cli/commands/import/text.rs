@@ -1,0 +1,56 @@
+//! Numbered lines of UTF-8, of bounded length.
+
+use std::io::{BufRead, Read};
+
+use super::formats::RECORD_BYTES_MAX;
+
+/// Reads records of one line or more.
+pub(super) struct Lines<R> {
+    input: R,
+    count: usize,
+    /// The first line of the current record.
+    first: usize,
+}
+
+impl<R: BufRead> Lines<R> {
+    pub(super) fn new(input: R) -> Self {
+        Self { input, count: 0, first: 1 }
+    }
+
+    /// The number of lines read.
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Replaces `record` with the next line, and returns its number. `None` at the end of the input.
+    pub(super) fn start(&mut self, record: &mut String) -> Result<Option<usize>, String> {
+        record.clear();
+        self.first = self.count + 1;
+        Ok(self.append(record)?.then_some(self.first))
+    }
+
+    /// Appends the next line to `record`, with its line end. `false` at the end of the input.
+    pub(super) fn append(&mut self, record: &mut String) -> Result<bool, String> {
+        let (number, room) = (self.count + 1, RECORD_BYTES_MAX.saturating_sub(record.len()));
+        let mut line = Vec::new();
+        let read = self.input.by_ref().take(room as u64).read_until(b'\n', &mut line);
+        match read.map_err(|error| format!("line {number}: cannot be read: {error}"))? {
+            length if length == room => return Err(too_long(self.first)),
+            0 => return Ok(false),
+            _ => self.count = number,
+        }
+        let line = String::from_utf8(line).map_err(|_| not_utf8(number))?;
+        record.push_str(line.strip_prefix('\u{feff}').filter(|_| number == 1).unwrap_or(&line));
+        Ok(true)
+    }
+}
+
+pub(super) fn too_long(line: usize) -> String {
+    format!("line {line}: is longer than {RECORD_BYTES_MAX} bytes: is a quote not closed?")
+}
+
+pub(super) fn not_utf8(line: usize) -> String {
+    format!(
+        "line {line}: is not UTF-8: save the file with that encoding, or convert it, as with `iconv -f WINDOWS-1252 -t UTF-8`"
+    )
+}
