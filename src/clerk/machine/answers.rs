@@ -1,5 +1,6 @@
 //! Handling of responses, and how a call ends that gets none.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::calls::{Call, State, What};
@@ -188,6 +189,12 @@ impl Machine {
         self.finish(id, ending);
     }
 
+    fn why_unreached(&self, leader: SocketAddr) -> Option<String> {
+        let is_circle = self.servers.is_circle(self.now, leader);
+        let failure = self.servers.unreached_at(leader).map(|failure| failure.why.clone());
+        failure.or_else(|| is_circle.then(|| "the node that answers there does not lead".into()))
+    }
+
     fn why_not(&self, id: CallId) -> Ending {
         let call = self.calls.get(id);
         let blocked = call.is_some_and(Call::is_blocked);
@@ -197,10 +204,9 @@ impl Machine {
         let unopened = self.unopened.clone().filter(|_| blocked).map(Ending::NotDone);
         let setback = unopened.or_else(|| call.and_then(|call| call.setback.clone()));
         if let Some(Ending::NotDone(Refusal::NotLeader { leader: Some((leader, address)) })) = &setback
-            && let Some(failure) = self.servers.unreached_at(*address)
+            && let Some(why) = self.why_unreached(*address)
         {
-            let (leader, address, why) = (leader.0, *address, failure.why.clone());
-            return Ending::LeaderUnreached { leader, address, why };
+            return Ending::LeaderUnreached { leader: leader.0, address: *address, why };
         }
         setback.unwrap_or_else(|| match self.servers.unreached() {
             Some(failure) => Ending::Unreached(failure.why.clone()),

@@ -29,7 +29,7 @@ impl Machine {
     /// Follows the redirect in a refusal. Returns the pause before the retry; `None`: retry at once.
     pub(super) fn redirect(&mut self, server: ServerId, refusal: &Refusal) -> Option<Duration> {
         let leader = match refusal {
-            Refusal::NotLeader { leader } => leader.map(|(_, address)| address),
+            Refusal::NotLeader { leader } => *leader,
             Refusal::Busy
             | Refusal::NoSpace
             | Refusal::QuotaExceeded { .. }
@@ -44,7 +44,7 @@ impl Machine {
             | Refusal::NotAllowed => None,
         };
         // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.
-        let failure = leader.and_then(|leader| self.servers.unreached_at(leader));
+        let failure = leader.and_then(|(_, address)| self.servers.unreached_at(address));
         if failure.is_some_and(|failure| failure.cause == Cause::OtherCluster) {
             self.servers.doubt_cluster(server);
         }

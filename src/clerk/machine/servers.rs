@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftmap_storage::types::NodeId;
+
 use crate::wire::client::NodeCluster;
 use crate::wire::members::Address;
 
@@ -23,6 +25,11 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 const HANDSHAKE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 /// How long a failed connection attempt counts as evidence that a server is down. Longer than the longest handshake.
 const FAILURE_COUNTS: Duration = Duration::from_secs(5);
+/// How long redirects must keep leading to a server that does not lead, before they count as a circle. A leader that has just
+/// stepped down is named for a moment too.
+const CIRCLING: Duration = Duration::from_millis(1_000);
+/// How long redirects into a circle are ignored: enough to try every other server.
+const CIRCLE_AVOIDED: Duration = Duration::from_secs(5);
 /// The most servers in the list, including discovered ones. A redirect to a further server is not followed.
 pub(in crate::clerk) const SERVERS_MAX: usize = 64;
 
@@ -83,6 +90,30 @@ enum Link {
     Gone,
 }
 
+/// What has come of the redirects to a server.
+#[derive(Clone, Copy, Debug, Default)]
+struct Redirects {
+    /// The leader whom the latest redirect named, until the server refuses a request.
+    named: Option<NodeId>,
+    /// When the server first and last refused a request that was redirected to it, without a long pause between.
+    in_vain: Option<(Duration, Duration)>,
+    /// Until this time, redirects to the server are ignored. It still has its turn among the others.
+    ignored_until: Duration,
+}
+
+impl Redirects {
+    /// The server does not lead, and names `leader`. If that is whom it was taken for, the leader's address is wrong.
+    fn refused(&mut self, now: Duration, leader: Option<NodeId>) {
+        let Some(named) = self.named.take() else { return };
+        let first = self.in_vain.filter(|(_, last)| now < *last + CIRCLING).map_or(now, |(first, _)| first);
+        self.in_vain = Some((first, now));
+        if leader == Some(named) || first + CIRCLING <= now {
+            sometimes!("a clerk was sent in a circle");
+            (self.in_vain, self.ignored_until) = (None, now + CIRCLE_AVOIDED);
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Server {
     address: ServerAddress,
@@ -99,6 +130,7 @@ struct Server {
     busy_since: Option<Duration>,
     /// The server was silent. Until this time, redirects to it are ignored.
     suspect_until: Duration,
+    redirects: Redirects,
     /// The timeout of the next handshake.
     handshake: Duration,
     /// The time and reason of the latest connection attempt, if it failed.
@@ -127,6 +159,7 @@ impl Server {
             asked: None,
             busy_since: None,
             suspect_until: never,
+            redirects: Redirects::default(),
             handshake: HANDSHAKE.0,
             unreached: None,
             cluster: NodeCluster::Untold,
@@ -338,15 +371,20 @@ impl Servers {
         &mut self,
         now: Duration,
         from: ServerId,
-        leader: Option<SocketAddr>,
+        leader: Option<(NodeId, SocketAddr)>,
     ) -> Option<Duration> {
-        if let Some(at) = leader.and_then(|address| self.find_or_add(&address.into()))
+        if let Some(refusing) = self.list.get_mut(from.0) {
+            refusing.redirects.refused(now, leader.map(|(id, _)| id));
+        }
+        if let Some((id, address)) = leader
+            && let Some(at) = self.find_or_add(&address.into())
             && at != from.0
-            && let Some(found) = self.list.get(at)
+            && let Some(found) = self.list.get_mut(at)
             && !found.is_suspect(now)
             && !found.leads_nowhere(now)
+            && found.redirects.ignored_until <= now
         {
-            self.current = at;
+            (self.current, found.redirects.named) = (at, Some(id));
             return found.waits_to_retry().then_some(NO_LEADER_PAUSE);
         }
         self.leave(now, from);
@@ -470,6 +508,11 @@ impl Servers {
     pub fn unreached_at(&self, address: SocketAddr) -> Option<&Unreached> {
         let server = self.list.iter().find(|server| server.is_at(&address.into()))?;
         server.unreached.as_ref().map(|(_, failure)| failure)
+    }
+
+    /// Whether redirects to `address` are ignored, because they have led in a circle.
+    pub fn is_circle(&self, now: Duration, address: SocketAddr) -> bool {
+        self.list.iter().any(|server| server.is_at(&address.into()) && now < server.redirects.ignored_until)
     }
 
     /// Whether every server has been tried and has failed permanently.

@@ -340,3 +340,50 @@ fn the_end_of_an_older_connection_leaves_the_new_one_alone() {
     state.machine.tick(ms(104));
     assert_eq!(state.machine.outputs(), vec![Output::Connect(A)]);
 }
+
+/// Reads from the servers at addresses 1 to 3, of which `A` and `B` refuse as `redirect` says. Returns when the third was asked,
+/// or how the call has ended without that.
+fn read_among_followers(
+    listed: u16,
+    redirect: impl Fn(ServerId) -> Option<(NodeId, SocketAddr)>,
+) -> Result<Duration, Ending> {
+    let mut machine = Machine::new((1..=listed).map(remote).collect(), 4);
+    machine.read(ms(0), ms(3_000), Query::Len, Reads::Newest);
+    for at in 0..=3_000 {
+        machine.tick(ms(at));
+        for output in machine.outputs() {
+            match output {
+                Output::Connect(server) => machine.link_up(ms(at), server),
+                Output::Send(ServerId(2), _) => return Ok(ms(at)),
+                Output::Send(server, request) => {
+                    respond(
+                        &mut machine,
+                        at,
+                        server,
+                        request.id,
+                        Err(Refusal::NotLeader { leader: redirect(server) }),
+                    );
+                }
+                Output::Finish(_, ending) => return Err(ending),
+                Output::Disconnect(_) => {}
+            }
+        }
+    }
+    panic!("the call does not end");
+}
+
+#[test]
+fn a_client_that_is_sent_in_a_circle_tries_its_other_servers() {
+    let at = |port| Some((NodeId(3), address(port)));
+    assert!(read_among_followers(3, |_| at(1)).unwrap() < ms(100), "the leader advertises the address of A");
+    assert!(read_among_followers(3, |from| at(if from == A { 2 } else { 1 })).unwrap() < ms(100));
+    let knows_no_leader = |from| at(1).filter(|_| from == B);
+    assert!(read_among_followers(3, knows_no_leader).unwrap() < ms(1_200));
+}
+
+#[test]
+fn a_client_that_has_no_other_server_names_the_wrong_address() {
+    let (address, why) = (address(1), "the node that answers there does not lead".into());
+    let ending = read_among_followers(2, |_| Some((NodeId(3), address)));
+    assert_eq!(ending, Err(Ending::LeaderUnreached { leader: 3, address, why }));
+}
