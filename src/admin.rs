@@ -2,6 +2,8 @@
 
 mod init;
 #[doc(hidden)]
+pub mod init_addresses;
+#[doc(hidden)]
 pub mod init_plan;
 
 use std::net::SocketAddr;
@@ -18,7 +20,7 @@ use crate::clerk::{Clerk, ConnectOptions};
 #[doc(hidden)]
 pub use crate::compat::in_admin::*;
 use crate::wire::WireError;
-use crate::wire::client::{Answer, Ask, Metrics, NodeStatus, Request, Response};
+use crate::wire::client::{Answer, Ask, Metrics, NodeCluster, NodeStatus, Request, Response};
 use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Members, NodeInfo};
 use crate::wire::report::{NodeReport, Readiness};
@@ -119,6 +121,9 @@ async fn ask_parts(
         for ask in NodeReport::PARTS {
             report.add(conversation.ask(ask).await?);
         }
+        if let Some(ask) = report.last_part() {
+            report.add(conversation.ask(ask).await?);
+        }
         Ok(())
     })
     .await;
@@ -201,6 +206,11 @@ impl Conversation {
             }
         };
         Ok(Self { server, timeout, link, _connector: connector, answers, asked: 0 })
+    }
+
+    /// Whether the server can decode the requests that version 0.3.0 added.
+    pub(crate) fn is_since_0_3(&self) -> bool {
+        self.link.info().cluster != NodeCluster::Untold
     }
 
     pub(crate) async fn ask(&mut self, body: Ask) -> Result<Answer> {

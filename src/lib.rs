@@ -203,6 +203,7 @@ pub use crate::raft::membership::configuration::Address;
 pub mod cluster {
     pub use crate::node::{ClusterChanges, ClusterView, Fault, Monitor, StopReason, authority_for};
     pub use crate::raft::membership::configuration::ClusterUuid;
+    pub use crate::wire::addresses::{AddressFault, WrongAddress};
     pub use crate::wire::client::{Metrics, NodeStatus};
     pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
     pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};

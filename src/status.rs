@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use raftmap_net::Fingerprint;
 use serde_json::{Value, json};
 
+use crate::wire::addresses::WrongAddress;
 use crate::wire::client::NodeStatus;
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
@@ -28,6 +29,8 @@ pub struct Row {
     pub about: Option<NodeInfo>,
     /// None from a node of version 0.2.0 or earlier.
     pub info: Option<ClusterInfo>,
+    /// What the node reports; for a member that was not asked, why not.
+    pub wrong_addresses: Vec<WrongAddress>,
     /// The server reported a cluster id other than `--cluster-id`.
     pub is_refused: bool,
 }
@@ -43,8 +46,15 @@ impl Row {
             members,
             about,
             info,
+            wrong_addresses: Vec::new(),
             is_refused: false,
         }
+    }
+
+    /// The row of a member that is not at its address.
+    pub fn not_at(wrong: WrongAddress) -> Self {
+        let silent = Self::silent(wrong.address.clone(), format!("{}: {}", wrong.address, wrong.fault));
+        Self { wrong_addresses: vec![wrong], ..silent }
     }
 
     pub fn of(server: Address, address: Address, report: NodeReport) -> Self {
@@ -56,6 +66,7 @@ impl Row {
             members: report.members.unwrap_or_default(),
             about: report.node_info,
             info: report.cluster_info,
+            wrong_addresses: report.wrong_addresses,
             is_refused: false,
         }
     }
@@ -90,6 +101,9 @@ impl Row {
 
     /// The id of the member that the configuration lists at this address.
     pub fn expected(&self, members: &Members) -> Option<u64> {
+        if let (Err(_), [wrong]) = (&self.answer, &self.wrong_addresses[..]) {
+            return Some(wrong.node);
+        }
         let is_here = |address: &Address| *address == self.server || *address == self.address;
         members
             .members
@@ -162,6 +176,14 @@ pub fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
     Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
 }
 
+/// The addresses that any node has found wrong, once each.
+pub fn wrong_addresses(rows: &[Row]) -> Vec<&WrongAddress> {
+    let mut all: Vec<_> = rows.iter().flat_map(|row| &row.wrong_addresses).collect();
+    all.sort_by_key(|wrong| (wrong.node, &wrong.address, !wrong.is_advertised));
+    all.dedup_by_key(|wrong| (wrong.node, wrong.address.clone()));
+    all
+}
+
 /// The JSON name of a bootstrap state, and its description for the table.
 pub fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static str>) {
     match state {
@@ -205,7 +227,9 @@ pub fn object(rows: &[Row]) -> Value {
         })
         .collect();
     let ids: Vec<String> = clusters(rows).keys().map(ToString::to_string).collect();
+    let wrong = |wrong: &WrongAddress| json!({ "id": wrong.node, "address": wrong.address, "why": wrong.to_string() });
     json!({
+        "wrong_addresses": Vec::from_iter(wrong_addresses(rows).into_iter().map(wrong)),
         "cluster_id": ids.first().filter(|_| ids.len() == 1),
         "cluster_ids": ids,
         "leader": leader.map(|node| node.id.0),

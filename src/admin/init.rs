@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::init_addresses::{self, Reported};
 use super::init_plan::{self, Inspected, Step};
 use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
+use crate::wire::addresses::{Addresses, WRONG_ADDRESSES};
 use crate::wire::client::{Answer, Ask};
 use crate::wire::cluster::{ClusterUuid, Init};
 use crate::wire::members::Members;
@@ -58,8 +60,9 @@ pub enum InitError {
 /// Bootstraps a cluster with these initial members, and returns once it serves. Each member must run with
 /// [`NodeOptions::join`](crate::NodeOptions::join), so that it never bootstraps by itself. Needs a member or operator identity.
 ///
-/// A cluster is bootstrapped only if every listed node responds with its listed id, is empty, and has heard of no cluster. An
-/// existing cluster is left unchanged. The call is therefore idempotent: it may be repeated, run concurrently, or cancelled.
+/// A cluster is bootstrapped only if every listed node responds with its listed id, also at the address that it advertises, is
+/// empty, and has heard of no cluster. The list must have the lowest id of the nodes that wait at their join addresses. An existing
+/// cluster is left unchanged. The call may therefore be repeated, run concurrently, or cancelled.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -157,7 +160,10 @@ impl Run<'_> {
     /// Polls all nodes and takes the next step. Returns the cluster id once the cluster serves.
     async fn step(&mut self, members: &[(u64, Address)]) -> Result<Option<ClusterUuid>, InitError> {
         match init_plan::next(&inspect_all(members, self.options).await?)? {
-            Step::Bootstrap(init) => self.bootstrap(init).await?,
+            Step::Bootstrap(init) => match check_addresses(&init, self.options).await? {
+                Some(why) => self.waits_for = why,
+                None => self.bootstrap(init).await?,
+            },
             Step::AwaitRead(cluster_id, addresses) => {
                 (self.has_begun, self.waits_for) =
                     (true, format!("waiting for cluster {cluster_id} to have a quorum"));
@@ -211,12 +217,51 @@ async fn inspect_all(
             Err(InitError::Refused(format!("node {id} at {address} runs a version before 0.3.0: upgrade it")))
         }
         Some(Err(Error::Unreachable { why, .. })) => Ok((id, (address, Err(why)))),
-        // This error's own message asks about a quorum, which would mislead here.
         Some(Err(Error::NoAnswer { .. })) => Ok((id, (address, Err("is it up, and does UDP pass?".into())))),
         Some(Err(error)) => Ok((id, (address, Err(chain(&error))))),
         None => Ok((id, (address, Err("the name is not resolved".into())))),
     };
     asking.join_all().await.into_iter().map(inspected).collect()
+}
+
+/// Dials the addresses on the nodes' command lines. Returns what to wait for, if anything.
+async fn check_addresses(init: &Init, options: &ConnectOptions) -> Result<Option<String>, InitError> {
+    let mut reported = Reported::new();
+    for member in &init.members {
+        let id = member.incarnation.id.0;
+        let Some(addresses) = addresses_of(&member.address, options).await else {
+            return Ok(Some(format!("node {id} does not answer at {}", member.address)));
+        };
+        reported.extend(addresses.map(|addresses| (id, addresses)));
+    }
+    let mut asking = tokio::task::JoinSet::new();
+    for address in init_addresses::to_dial(init, &reported) {
+        let options = options.clone();
+        asking.spawn(async move {
+            let asked = tokio::time::timeout(
+                REQUEST_TIMEOUT,
+                ask(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo),
+            );
+            let Ok(Some(Ok(Answer::ClusterInfo(info)))) = asked.await else { return None };
+            Some((address, info))
+        });
+    }
+    init_addresses::check(init, &reported, &asking.join_all().await.into_iter().flatten().collect())
+}
+
+/// `None`: the node does not answer. `Some(None)`: it is too old to report its addresses.
+async fn addresses_of(node: &Address, options: &ConnectOptions) -> Option<Option<Addresses>> {
+    let Answer::Metrics(metrics) = ask(node, options, REQUEST_TIMEOUT, Ask::Metrics).await?.ok()? else {
+        return None;
+    };
+    if !metrics.counters.contains_key(WRONG_ADDRESSES) {
+        return Some(None);
+    }
+    let Answer::Addresses(addresses) = ask(node, options, REQUEST_TIMEOUT, Ask::Addresses).await?.ok()?
+    else {
+        return None;
+    };
+    Some(Some(*addresses))
 }
 
 /// Sends a request to the node at `address`. `None`: the name does not resolve, which may change while `init` runs.

@@ -188,6 +188,14 @@ pub enum Error {
     /// A pair of [`Clerk::put_many`](crate::Clerk::put_many) waited for another put, which failed.
     #[error("not sent, because another put of the same call failed: put this pair again")]
     NotSent,
+    /// Only from [`Node::wait_ready`](crate::Node::wait_ready): the node does not take part in a cluster yet. Wait again, or do
+    /// what the message says.
+    #[error("{why}")]
+    #[non_exhaustive]
+    NotReady {
+        /// What the node waits for.
+        why: String,
+    },
     /// Only from `?`: a membership change or a bootstrap has begun, or may have, and goes on. Repeat the call to keep waiting.
     #[error(transparent)]
     Unfinished(Box<dyn std::error::Error + Send + Sync>),

@@ -410,6 +410,7 @@ impl World {
             | Ask::NodeInfo
             | Ask::ClusterInfo
             | Ask::Quota
+            | Ask::Addresses
             | Ask::WriteBatch(_)
             | Ask::Init(_)
             | Ask::Image { .. }

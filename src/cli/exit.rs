@@ -65,7 +65,7 @@ pub(crate) struct Failure {
 /// What the command adds to a message of the library, which knows neither its flags nor that there is a cluster. Each hint is
 /// found by a phrase, because an error may arrive inside another.
 const HINTS: [(&str, &str); 4] = [
-    ("no answer within ", "is a majority of the nodes up and reachable?"),
+    ("no answer within ", "`raftmap status` shows which nodes answer, and what they wait for"),
     ("no space left for the log", "the full disk is the leader's"),
     ("beyond its quota", "the command for that is `raftmap quota`"),
     ("certificate does not allow", "so does `raftmap cert show`"),

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::absences::Absences;
 use super::history::{self, History, Sample};
 use super::lock;
+use crate::cluster::{AddressFault, WrongAddress};
 use crate::status::{self, Row};
 use crate::{Address, Error, Monitor, NodeReport, Result, admin, chain, printable};
 
@@ -187,20 +188,26 @@ async fn own_row(monitor: &Monitor) -> Result<Row> {
 /// This node's id, and a row for it and for each other member that it knows, ordered by id.
 async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
     let (own, mut others) = (own_row(monitor).await?, JoinSet::new());
-    let node = own.members.node;
+    let (node, mut rows) = (own.members.node, Vec::new());
     for member in own.members.members.iter().filter(|member| member.id != node) {
         let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
+            let wrong = own.wrong_addresses.iter().find(|wrong| wrong.node == member.id);
+            rows.extend(wrong.map(|wrong| (member.id, Row::not_at(wrong.clone()))));
             continue;
         };
         others.spawn(async move {
             let report = timeout(2 * MEMBER_TIMEOUT, report_of(&monitor, &address)).await;
             match report.unwrap_or_else(|_| Err(format!("{address} does not respond"))) {
+                Ok(report) if report.status.id.0 != id => {
+                    let fault = AddressFault::OtherNode(report.status.id.0);
+                    (id, Row::not_at(WrongAddress { node: id, address, is_advertised: false, fault }))
+                }
                 Ok(report) => (id, Row::of(address.clone(), address, report)),
                 Err(why) => (id, Row::silent(address, why)),
             }
         });
     }
-    let mut rows = others.join_all().await;
+    rows.extend(others.join_all().await);
     rows.push((node, own));
     rows.sort_by_key(|(id, _)| *id);
     Ok((node, rows.into_iter().map(|(_, row)| row).collect()))

@@ -148,6 +148,7 @@ fn passes(error: &crate::Error) -> bool {
         crate::Error::NoAnswer { .. }
         | crate::Error::NotConnected { .. }
         | crate::Error::NoLeader
+        | crate::Error::NotReady { .. }
         | crate::Error::LeaderUnreached { .. }
         | crate::Error::Busy(_)
         | crate::Error::NoSpace

@@ -1,6 +1,5 @@
 //! A replica's inputs, and the [`Host`] interface for its side effects.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +9,13 @@ use raftmap_storage::{Counters, Reclaim, Reclaimed, SealedSegment};
 
 use super::log::evicted::ReadJob;
 use super::membership::files::{NotStored, StateFile};
-use super::membership::{Admission, LeaderAnswer, PeerEvent, Question};
+use super::membership::{Admission, LeaderAnswer, PeerEvent, Question, Responder};
 use super::monitor::ClusterView;
 use super::replica::Anchor;
 use super::stop::StopReason;
 use crate::clerk::machine::Lent;
 use crate::kv::{Image, Owner, StateMachine};
-use crate::raft::membership::configuration::Configuration;
+use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
 use crate::wire::client::{Request, Response};
 use crate::wire::handshake::Note;
@@ -51,6 +50,8 @@ pub enum Input {
     Link(PeerEvent),
     /// The leader's response to [`Host::ask_leader`].
     Answered(LeaderAnswer),
+    /// Who answers at an address: the result of [`Host::probe`], or of the probe that precedes a join request.
+    Probed(Address, Responder),
     /// A client request.
     Client {
         /// The connection for the response.
@@ -270,6 +271,8 @@ pub trait Host {
     fn reconnect(&mut self) {}
     /// Sends a request to the current leader. The response, if any, arrives as [`Input::Answered`].
     fn ask_leader(&mut self, _question: Question) {}
+    /// Dials an address, to find out who answers there. The result arrives as [`Input::Probed`].
+    fn probe(&mut self, _address: Address) {}
     /// Writes one of the files beside the log.
     ///
     /// # Errors
@@ -302,10 +305,6 @@ pub trait Host {
     }
     /// Bytes of memory that this node may use now, if there is a limit. Polled every few seconds.
     fn memory(&self) -> Option<u64> {
-        None
-    }
-    /// The remote address of the current connection to a member.
-    fn address_of(&self, _member: NodeId) -> Option<SocketAddr> {
         None
     }
     /// The host's monotonic clock, for metrics only.

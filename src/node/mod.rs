@@ -138,7 +138,6 @@ impl Node {
             // With port 0, advertise the port that was actually bound.
             options.config.listen.set_port(listen.port());
         }
-        preflight::warn_of_own_entry(&options);
         let mut forgot = None;
         let opened =
             match open_off_the_runtime(&fs, &options, preflight::cluster_name(&options, &identity)).await {
@@ -179,7 +178,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The deadline passed first: a quorum may not be up. Or, at once, the node is stopping, or [`Error::Busy`].
+    /// The deadline passed first: [`Error::NotReady`] if this node is not a member yet, as before [`init`](crate::admin::init) or
+    /// while it joins; otherwise a quorum may not be up. Or, at once, the node is stopping, or [`Error::Busy`].
     pub async fn wait_ready(&self, deadline: Duration) -> Result<()> {
         self.check_usable()?;
         let ready = async {
@@ -189,7 +189,12 @@ impl Node {
             }
             Ok(())
         };
-        tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline }))
+        match tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline })) {
+            Err(late @ (Error::NoAnswer { .. } | Error::NoLeader)) if !self.clerk.is_private() => {
+                Err(self.monitor.why_not_ready().await.unwrap_or(late))
+            }
+            ended => ended,
+        }
     }
 
     /// This node's status: role, log positions, sizes and fsync latencies.

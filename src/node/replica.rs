@@ -240,6 +240,11 @@ impl Replica {
             }
             Input::Link(event) => self.on_link(event, host),
             Input::Answered(answer) => self.membership.answered(answer, &self.raft, host),
+            Input::Probed(address, responder) => {
+                self.membership.probed(address, responder, host);
+                self.leader_at = self.soft.leader.and_then(|id| self.socket_of(id));
+                host.view(self.view());
+            }
             Input::Client { client, owner, request } => self.ask(now, client, owner, request, host),
             Input::Durable(durable) => {
                 host.timed(Timed::Sync, durable.took);
@@ -388,7 +393,7 @@ impl Replica {
             host.configuration(configuration);
             host.view(self.view());
             // A leader may have moved since it was elected.
-            self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
+            self.leader_at = self.soft.leader.and_then(|id| self.socket_of(id));
         }
         self.apply(now, ready.committed, host)?;
         self.waiting.reads_failed(&ready.reads_failed, &self.not_leader(), host);
@@ -418,9 +423,11 @@ impl Replica {
     }
 
     fn on_link(&mut self, event: PeerEvent, host: &mut impl Host) {
+        let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
         self.membership.on_event(event, &mut self.raft, &mut self.evicted, host);
+        connected.into_iter().for_each(|peer| self.membership.probe_again(peer, host));
         self.evicted.new_read().into_iter().for_each(|read_job| host.start(Job::ReadEvicted(read_job)));
-        self.leader_at = self.soft.leader.and_then(|id| self.address_of(id, host));
+        self.leader_at = self.soft.leader.and_then(|id| self.socket_of(id));
     }
 
     fn on_durable(&mut self, now: Duration, durable: Durable) {
@@ -491,17 +498,6 @@ impl Replica {
         Refusal::NotLeader { leader: leader.and_then(|id| Some((id, self.leader_at?))) }
     }
 
-    /// A member's address, from the first of: its connected process, the configuration, the command line, the connection itself.
-    fn address_of(&self, id: NodeId, host: &impl Host) -> Option<SocketAddr> {
-        let agreed =
-            self.raft.configuration().member(id).and_then(|member| self.address_of_member(id, member));
-        let listed = match agreed {
-            Some(address) => address.socket(),
-            None => self.config.addresses.get(&id).copied(),
-        };
-        listed.or_else(|| host.address_of(id))
-    }
-
     fn role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl Host) {
         let was_leader = self.soft.role == RoleKind::Leader;
         let is_new = (state.term, state.leader) != (self.soft.term, self.soft.leader);
@@ -509,7 +505,7 @@ impl Replica {
         self.soft = state;
         self.stages.break_off();
         self.accounting.release(Index(u64::MAX));
-        self.leader_at = state.leader.and_then(|id| self.address_of(id, host));
+        self.leader_at = state.leader.and_then(|id| self.socket_of(id));
         if state.role == RoleKind::Leader {
             self.expiry.lead_from(now, self.map.log_time());
         } else if was_leader {

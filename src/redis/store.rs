@@ -238,6 +238,7 @@ impl From<Error> for Refusal {
             Error::NoAnswer { .. }
             | Error::NotConnected { .. }
             | Error::NoLeader
+            | Error::NotReady { .. }
             | Error::LeaderUnreached { .. }
             | Error::Unreachable { .. }
             | Error::Busy(_)

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position, Term};
 
 use super::WireError;
+use super::addresses::Addresses;
 use super::cluster::{ClusterInfo, Init};
 use super::members::{Members, NodeInfo};
 use super::quota::Quota;
@@ -67,6 +68,7 @@ impl Request {
             | Ask::NodeInfo
             | Ask::ClusterInfo
             | Ask::Quota
+            | Ask::Addresses
             | Ask::Init(_)
             | Ask::Image { .. }
             | Ask::Part { .. }
@@ -133,6 +135,8 @@ pub enum Ask {
     Quota,
     /// The same as one [`Ask::Write`] for each write of the batch, with consecutive ids from this request's id on.
     WriteBatch(WriteBatch),
+    /// This node's [`Addresses`]. Only for a node whose metrics have [`WRONG_ADDRESSES`](super::addresses::WRONG_ADDRESSES).
+    Addresses,
 }
 
 impl Ask {
@@ -146,6 +150,7 @@ impl Ask {
             Self::ClusterInfo
                 | Self::Init(_)
                 | Self::Quota
+                | Self::Addresses
                 | Self::WriteBatch(_)
                 | Self::AdminRequest(AdminRequest::Quota(_))
         )
@@ -361,6 +366,8 @@ pub enum Answer {
         /// What was done or found.
         response: SnapshotResponse,
     },
+    /// The node's [`Addresses`].
+    Addresses(Box<Addresses>),
 }
 
 impl Answer {
@@ -387,6 +394,7 @@ impl Answer {
             | Self::NodeInfo(_)
             | Self::ClusterInfo(_)
             | Self::Quota(_)
+            | Self::Addresses(_)
             | Self::Granted => None,
         }
     }

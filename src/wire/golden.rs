@@ -242,6 +242,25 @@ fn write_batches() {
 }
 
 #[test]
+fn addresses() {
+    use super::addresses::{AddressFault, Addresses, WrongAddress};
+
+    check_request(Ask::Addresses, "0513");
+    let at = || "a:1".parse().expect("an address");
+    for (fault, golden) in [
+        (AddressFault::OtherNode(7), "0007"),
+        (AddressFault::SameId, "01"),
+        (AddressFault::NoAnswer, "02"),
+        (AddressFault::Loopback, "03"),
+    ] {
+        let wrong = vec![WrongAddress { node: 2, address: at(), is_advertised: true, fault }];
+        let addresses = Addresses { advertised: at(), is_confirmed: false, join: vec![at()], wrong };
+        let golden = format!("05001503613a31000103613a31010203613a3101{golden}");
+        check_response(Ok(Answer::Addresses(Box::new(addresses))), &golden);
+    }
+}
+
+#[test]
 fn quotas() {
     check_request(Ask::Quota, "0511");
     check_request(Ask::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");

@@ -3,6 +3,7 @@
 //!
 //! Golden bytes in `golden.rs` pin every format, so that a change to a type cannot change the encoding unnoticed.
 
+pub mod addresses;
 pub mod client;
 pub mod cluster;
 pub mod handshake;

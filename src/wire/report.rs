@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::addresses::{WRONG_ADDRESSES, WrongAddress};
 use super::client::{Answer, Ask, Metrics, NodeStatus};
 use super::cluster::{BootstrapState, ClusterInfo};
 use super::members::{MemberRole, Members, NodeInfo};
@@ -20,6 +21,8 @@ pub struct NodeReport {
     pub node_info: Option<NodeInfo>,
     /// See [`admin::members`](crate::admin::members).
     pub members: Option<Members>,
+    /// The addresses at which the node has not found their members, and which it gives to no client.
+    pub wrong_addresses: Vec<WrongAddress>,
 }
 
 /// Whether a node can be relied on now: for requests, and to stand in while another member restarts.
@@ -72,7 +75,19 @@ impl NodeReport {
     pub(crate) const PARTS: [Ask; 4] = [Ask::Metrics, Ask::Members, Ask::NodeInfo, Ask::ClusterInfo];
 
     pub(crate) fn new(status: NodeStatus) -> Self {
-        Self { status, cluster_info: None, metrics: None, node_info: None, members: None }
+        Self {
+            status,
+            cluster_info: None,
+            metrics: None,
+            node_info: None,
+            members: None,
+            wrong_addresses: Vec::new(),
+        }
+    }
+
+    /// The request that follows [`Self::PARTS`], if they show that there is more to ask.
+    pub(crate) fn last_part(&self) -> Option<Ask> {
+        (*self.metrics.as_ref()?.counters.get(WRONG_ADDRESSES)? > 0).then_some(Ask::Addresses)
     }
 
     /// Stores the response to one of [`Self::PARTS`].
@@ -82,6 +97,7 @@ impl NodeReport {
             Answer::Members(members) => self.members = Some(*members),
             Answer::NodeInfo(info) => self.node_info = Some(*info),
             Answer::ClusterInfo(info) => self.cluster_info = Some(info),
+            Answer::Addresses(addresses) => self.wrong_addresses = addresses.wrong,
             _ => {}
         }
     }

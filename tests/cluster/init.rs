@@ -71,6 +71,36 @@ async fn a_cancelled_init_is_finished_by_the_nodes() {
     assert!(!init(&members, DEADLINE).await.unwrap().created);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_refuses_a_copied_address_and_the_nodes_say_that_they_wait_for_it() {
+    let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+    let one = start(dir.path(), 1, &members).await;
+    let config = node_config(2, dir.path().join("2"), members[1].1.socket().unwrap());
+    let options = NodeOptions::of(config).join(members.iter().map(|(_, address)| address.clone()));
+    let _two = Member::start(options.advertise(members[0].1.clone())).await;
+    let refusal = init(&members, DEADLINE).await.unwrap_err().to_string();
+    let words = format!("refused: node 2 advertises {}, but node 1 answers there", members[0].1);
+    assert!(refusal.contains(&words), "{refusal}");
+
+    let why_not_ready = async || match one.node.wait_ready(Duration::from_millis(50)).await {
+        Err(raftmap::Error::NotReady { why, .. }) => Ok(why),
+        other => Err(other),
+    };
+    assert!(eventually("the reason", why_not_ready).await.contains("init"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn init_refuses_a_list_that_could_race_another() {
+    // On a machine that stalls, node 1 may answer too late to be missed.
+    let refusal = async || {
+        let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
+        let _nodes = [start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await];
+        init(&members[1..], DEADLINE).await.err().map(|error| error.to_string())
+    };
+    let refusal = eventually("a refusal", refusal).await;
+    assert!(refusal.contains("waits for init too"), "{refusal}");
+}
+
 #[tokio::test]
 async fn a_list_that_is_wrong_in_itself_is_refused_at_once() {
     let check = async |members: &[(u64, Address)], words: &str| match init(members, DEADLINE).await {

@@ -1,9 +1,9 @@
-//! Members whose addresses change: all at once, or one of which the others are not told.
+//! Members whose addresses change: all at once, or one of which the others are not told. And addresses that are wrong.
 
 use std::collections::BTreeMap;
 
 use raftmap::Address;
-use support::{ALL, Nodes, eventually, free_address};
+use support::{ALL, Cluster, Nodes, TIMEOUT, eventually, free_address};
 
 /// Gives a node that is down a new address.
 fn relocate(nodes: &mut Nodes, id: u64) {
@@ -94,4 +94,28 @@ async fn members_that_know_one_address_find_each_other_elsewhere() {
         all_read(&nodes, "time", time).await;
         [2, 3].into_iter().for_each(|id| nodes.crash(id));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copied_address_is_named_and_its_member_is_found_as_the_leader() {
+    let mut cluster = Cluster::by_init().await;
+    let (own, copied) = (cluster.addresses[&3], format!("localhost:{}", cluster.addresses[&1].port()));
+    cluster.terminate(3).await;
+    cluster.spawn_with(3, &["--advertise", &copied]);
+    let words = format!("node 3 advertises {copied}, but node 1 answers there");
+    for asked in ALL {
+        let is_named = async || cluster.call_at(&[asked], TIMEOUT, &["status"]).text().contains(&words);
+        eventually("the address in `status`", is_named).await;
+    }
+    cluster.wait_whole(3).await;
+    let leads = async || cluster.operate(&["member", "lead", "3"]).code == Some(0);
+    eventually("node 3 to lead", leads).await;
+    cluster.put(&[2], "through a follower");
+    let members = cluster.clerk().members().await.unwrap();
+    assert_eq!(members.get(3).unwrap().address, Some(own.into()));
+
+    cluster.terminate(3).await;
+    cluster.spawn(3);
+    let wrong = || cluster.call_at(&ALL, TIMEOUT, &["status", "--json"]).json()["wrong_addresses"].take();
+    eventually("no wrong address", async || wrong() == serde_json::json!([])).await;
 }

@@ -232,6 +232,7 @@ const PURE: &[&str] = &[
     "src/kv",
     "src/wire",
     "src/codec.rs",
+    "src/admin/init_addresses.rs",
     "src/admin/init_plan.rs",
     "src/clerk/machine.rs",
     "src/clerk/machine",

@@ -107,6 +107,22 @@ tests:
               summary: "The leader of cluster a has no connection to node 3"
               description: "If the member is running, check UDP between the two, and its certificate."
 
+  - name: one member's address stays wrong, and another's only for a while
+    interval: 1m
+    input_series:
+      - { series: 'raftmap_wrong_address{job="raftmap", cluster="a", instance="n1", member="2"}', values: "0 1x15" }
+      - { series: 'raftmap_wrong_address{job="raftmap", cluster="a", instance="n2", member="2"}', values: "0x16" }
+      - { series: 'raftmap_wrong_address{job="raftmap", cluster="a", instance="n1", member="3"}', values: "1x5 0x10" }
+    alert_rule_test:
+      - { alertname: RaftmapWrongAddress, eval_time: 10m, exp_alerts: [] }
+      - alertname: RaftmapWrongAddress
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: a, member: "2" }
+            exp_annotations:
+              summary: "Node 2 of cluster a does not answer at its address"
+              description: "`raftmap status` says who does. Correct the member's --advertise."
+
   - name: one map nears its quota, and another has none
     interval: 1m
     input_series:

@@ -147,6 +147,16 @@ groups:
           summary: "The leader of cluster {{ $labels.cluster }} has no connection to node {{ $labels.peer }}"
           description: "If the member is running, check UDP between the two, and its certificate."
 
+      # A name may lead to another machine for a while after a member has moved.
+      - alert: RaftmapWrongAddress
+        expr: max by (cluster, member) (raftmap_wrong_address) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.member }} of cluster {{ $labels.cluster }} does not answer at its address"
+          description: "`raftmap status` says who does. Correct the member's --advertise."
+
       - alert: RaftmapMapNearQuota
         expr: max by (cluster) (raftmap_map_bytes / raftmap_map_quota_bytes) > 0.8
         for: 5m

@@ -225,6 +225,7 @@ impl Clerk {
             | Error::NoAnswer { .. }
             | Error::NotConnected { .. }
             | Error::NoLeader
+            | Error::NotReady { .. }
             | Error::LeaderUnreached { .. }
             | Error::Unreachable { .. }
             | Error::Busy(_)

@@ -396,7 +396,8 @@ async fn while_gaining<T: PartialEq>(
     loop {
         let before = gains().await;
         match ready().await {
-            Err(raftmap::Error::NoAnswer { .. }) if gains().await != before => {}
+            Err(raftmap::Error::NoAnswer { .. } | raftmap::Error::NotReady { .. })
+                if gains().await != before => {}
             ended => return ended,
         }
     }
@@ -411,7 +412,10 @@ async fn gains(node: &Node) -> Option<impl PartialEq + use<>> {
 /// Reports once that the node is ready, and never returns.
 async fn tell_when_ready(id: u64, ready: impl AsyncFn() -> raftmap::Result<()>) -> std::convert::Infallible {
     while let Err(error) = ready().await {
-        tracing::warn!(node = id, %error, "not ready yet");
+        match error {
+            raftmap::Error::NotReady { .. } => tracing::info!(node = id, "not ready yet: {error}"),
+            _ => tracing::warn!(node = id, %error, "not ready yet"),
+        }
         tokio::time::sleep(READY_PAUSE).await;
     }
     output::note(&format!("raftmap: node {id} is ready"));

@@ -82,6 +82,7 @@ function findings(report) {
   const lacksRoom = (node) => !node.no_space && isNumber(node.disk_free_bytes) && node.disk_free_bytes < report.used_bytes;
   found.push(...report.nodes.filter(lacksRoom).map((node) => `${nameOf(node.id)} may lack disk space for its next snapshot.`));
   if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
+  for (const { why } of report.wrong_addresses ?? []) found.push(`Wrong address: ${why}.`);
   if (report.waits_for) found.push(`A membership change is waiting for ${report.waits_for}.`);
   if (!report.ready) found.push(`Not ready: ${report.not_ready ?? "no reason given"}.`);
   return found;

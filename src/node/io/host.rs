@@ -1,7 +1,6 @@
 //! The host of a running node: the real network, log and threads.
 
 use std::cell::Cell;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::free_space::FreeSpace;
 use super::peers::PeerOutput;
+use super::reachability::Reachability;
 use super::state_files::StateFiles;
 use crate::clerk::machine::Lent;
 use crate::node::log::threads::WriterHandle;
@@ -25,7 +25,7 @@ use crate::node::shared::{Shared, lock};
 use crate::node::snapshot::jobs::JobSender;
 use crate::node::snapshot::receive::{Gauge, Progress};
 use crate::node::stop::StopReason;
-use crate::raft::membership::configuration::Configuration;
+use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
 use crate::wire::handshake::Note;
@@ -45,6 +45,8 @@ pub(in crate::node) struct LiveHost<F: Fs> {
     pub(in crate::node) free_space: Option<FreeSpace>,
     /// Requests to the leader: see [`leader_client`](super::leader_client).
     pub(in crate::node) questions: mpsc::Sender<Question>,
+    /// `None` for a private map.
+    pub(in crate::node) reachability: Option<Arc<Reachability>>,
     pub(in crate::node) started: Instant,
     /// The hello of this process.
     pub(in crate::node) hello: Hello,
@@ -96,6 +98,10 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn ask_leader(&mut self, question: Question) {
         let _asked_again_in_a_second = self.questions.try_send(question);
+    }
+
+    fn probe(&mut self, address: Address) {
+        self.reachability.as_ref().inspect(|reachability| reachability.probe(address, || {}));
     }
 
     fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
@@ -188,10 +194,6 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn memory(&self) -> Option<u64> {
         self.memory_at_start.take().or_else(|| crate::node::start::memory::usable(self.memory))
-    }
-
-    fn address_of(&self, member: NodeId) -> Option<SocketAddr> {
-        self.network()?.address(member.0)
     }
 
     fn time(&self) -> Duration {

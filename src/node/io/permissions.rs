@@ -64,6 +64,7 @@ impl Permissions {
             | Ask::NodeInfo
             | Ask::ClusterInfo
             | Ask::Quota
+            | Ask::Addresses
             | Ask::Members => Ok(()),
         }
     }

@@ -176,6 +176,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::NodeInfo(_)
             | Answer::ClusterInfo(_)
             | Answer::Quota(_)
+            | Answer::Addresses(_)
             | Answer::Granted,
         )
         | Err(_) => false,
@@ -195,16 +196,13 @@ struct Connection {
 }
 
 impl Connection {
-    /// Submits a join request once the node has responded at its advertised address.
+    /// Submits a join request after a probe of its address, by which the replica judges it.
     fn join(&self, id: u64, joiner: Joiner, length: usize) {
         let (shared, replies, client, owner) =
             (self.shared.clone(), self.replies.clone(), self.client, self.owner);
-        self.reachability.check(joiner.incarnation.id, joiner.address.clone(), move |reached| {
+        self.reachability.probe(joiner.address.clone(), move || {
             let request = Request { id, body: Ask::AdminRequest(AdminRequest::Join(joiner)) };
-            let submitted = reached.map_err(Refusal::AdminRequest);
-            if let Err(refusal) =
-                submitted.and_then(|()| submit(&shared.inbox, client, owner, request, length))
-            {
+            if let Err(refusal) = submit(&shared.inbox, client, owner, request, length) {
                 replies.reply(Response { id, body: Err(refusal) });
             }
         });

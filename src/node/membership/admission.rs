@@ -359,19 +359,6 @@ impl Admission {
         &self.own.join
     }
 
-    /// The address that a member's process advertises, or else `listed`, the one in the configuration. A node that has moved
-    /// does not pass `listed` on: it may be a copy, whose clients must not find the originals.
-    pub fn address_for_clients<'a>(
-        &'a self,
-        member: Incarnation,
-        listed: &'a Address,
-    ) -> Option<&'a Address> {
-        if !self.has_moved() {
-            return self.advertised(member).or(Some(listed));
-        }
-        if member == self.incarnation() { Some(&self.own.process.address) } else { self.advertised(member) }
-    }
-
     /// The address that a connected peer advertises, if that can be dialled.
     pub(super) fn advertised(&self, peer: Incarnation) -> Option<&Address> {
         let contact = self

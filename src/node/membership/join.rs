@@ -161,7 +161,9 @@ impl Membership {
             || standing == Standing::Learner)
             && self.join.looks.is_multiple_of(SELDOM);
         // A node in its startup check may yet turn out to be a copy.
-        let has_moved = self.admission.has_moved() && !raft.is_in_startup_check();
+        let has_moved = self.admission.has_moved()
+            && !raft.is_in_startup_check()
+            && self.may_move(raft.soft_state().role == RoleKind::Leader);
         if standing == Standing::Outside || is_leaderless || has_moved || is_due {
             self.ask_leader(Some(self.joiner(raft)), host);
         } else if standing == Standing::Voter && self.join.is_joining {
@@ -358,6 +360,7 @@ impl Membership {
                     waits_for: format!("its other process, at {first}, to stop"),
                 });
             }
+            self.check_joiner_address(joiner)?;
             self.record_own_address(raft)?;
         }
         raft.admin_request(admin_request)
@@ -368,7 +371,17 @@ impl Membership {
     pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
         let is_recorded = !self.admission.has_moved() || own.is_none_or(|own| own.role != Role::Voter);
-        if is_recorded { Ok(()) } else { raft.admin_request(&AdminRequest::Join(self.joiner(raft))) }
+        if is_recorded {
+            return Ok(());
+        }
+        let listed_by_init = self.init().and_then(|init| init.members.first());
+        let address = match (self.check_own_address(), listed_by_init) {
+            (Ok(()), _) => self.admission.own.process.address.clone(),
+            (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
+            (Err(AdminError::Refused(_)), None) if self.is_listed_at_socket() => return Ok(()),
+            (Err(error), _) => return Err(error),
+        };
+        raft.admin_request(&AdminRequest::Join(Joiner { address, ..self.joiner(raft) }))
     }
 }
 

@@ -6,6 +6,7 @@
 //! or a second process of one member. So a node that knows of a log never bootstraps, and in doubt a node stops and keeps its
 //! files.
 
+mod addresses;
 mod admission;
 mod bootstrap;
 mod commit_mark;
@@ -21,10 +22,13 @@ pub(super) mod revocation;
 #[cfg(test)]
 pub(super) mod tests;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raftmap_storage::types::{Entry, NodeId};
 
+use self::addresses::AddressBook;
+pub use self::addresses::Responder;
 use self::admission::LogView;
 pub use self::admission::{Admission, Cause, Own, Refusal};
 use self::commit_mark::CommitMarks;
@@ -55,6 +59,8 @@ const MEMORY_EVERY: u64 = 300;
 pub struct Settings {
     /// The node's own hello, process and addresses.
     pub own: Own,
+    /// The address of its socket. `None`: it has no network.
+    pub listen: Option<SocketAddr>,
     /// The data directory's path, for messages.
     pub dir: String,
     /// The role that it asks for.
@@ -127,6 +133,7 @@ pub struct Membership {
     has_writes: bool,
     has_advised_join: bool,
     join: Join,
+    addresses: AddressBook,
     marks: CommitMarks,
     fault: Option<StopReason>,
 }
@@ -134,7 +141,7 @@ pub struct Membership {
 impl Membership {
     /// The membership of a node that starts with this log and this map.
     pub fn new(settings: Settings, found: Found, raft: &mut Raft, map: &StateMachine) -> Self {
-        let Settings { own, dir, wanted_role, bootstrap, wait_unit_ticks, drawn_id } = settings;
+        let Settings { own, listen, dir, wanted_role, bootstrap, wait_unit_ticks, drawn_id } = settings;
         let Found { record, commit_mark, last_starts, quarantine, has_writes, bootstrapped_alone } = found;
         let (is_empty, joins) = (!raft.has_begun(), !own.join.is_empty());
         let may_bootstrap = is_empty && !joins && record.is_none() && quarantine.is_none();
@@ -168,6 +175,7 @@ impl Membership {
             has_writes: has_writes || id_entry::has_writes(map),
             has_advised_join: false,
             join: Join::new(wanted_role, is_empty && joins),
+            addresses: AddressBook::new(listen),
             marks: CommitMarks::new(commit_mark),
             fault: None,
             admission: Arc::new(admission),
@@ -293,6 +301,7 @@ impl Membership {
         }
         self.bootstrap_or_join(raft, host);
         self.look_at_raft(raft, host);
+        self.tend_addresses(host);
         self.add_initial_members(raft, host);
         self.tend_join(raft, host);
         self.write_commit_mark(raft, host);
@@ -433,12 +442,8 @@ impl Membership {
     fn advises_join(&self) -> bool {
         let own = &self.admission.own;
         let host = |address: &Address| address.as_str().rsplit_once(':').map(|(host, _)| host.to_owned());
-        let is_elsewhere = |address: &&Address| {
-            let is_local = address.socket().is_some_and(|socket| socket.ip().is_loopback());
-            !is_local
-                && host(address) != host(&own.process.address)
-                && host(address).as_deref() != Some("localhost")
-        };
+        let is_elsewhere =
+            |address: &&Address| !address.is_loopback() && host(address) != host(&own.process.address);
         let others =
             || self.admission.addresses_to_dial().into_iter().filter(|(id, _)| *id != own.hello.node);
         let could_join =

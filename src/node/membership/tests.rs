@@ -23,6 +23,7 @@ use crate::wire::client::Response;
 use crate::wire::handshake::{Handshake, Note, Process};
 use crate::wire::hello::{DiskMark, Hello};
 
+mod addresses;
 mod admission;
 mod bootstrap;
 mod commit_mark;
@@ -72,6 +73,8 @@ pub(in crate::node) struct Plan {
     boot: u64,
     process: u64,
     address: Address,
+    /// `None`: it probes nothing.
+    listen: Option<SocketAddr>,
     max_protocol: Version,
     peers: BTreeMap<NodeId, Address>,
     joins: bool,
@@ -97,6 +100,7 @@ impl Plan {
             boot: 1,
             process: id,
             address: address(id),
+            listen: None,
             max_protocol: Version::V2,
             peers: BTreeMap::new(),
             joins: false,
@@ -187,6 +191,7 @@ impl Plan {
         let join = (1..=3).filter(|_| self.joins).map(address).collect();
         let settings = Settings {
             own: Own { hello, process, peers: self.peers.clone(), join },
+            listen: self.listen,
             dir: "/data".into(),
             wanted_role: WantedRole::Vote { replacing: None },
             bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
@@ -265,6 +270,7 @@ struct Recorder {
     notes: Vec<(NodeId, Note)>,
     disconnected: Vec<NodeId>,
     has_deleted_quarantine: bool,
+    probes: Vec<Address>,
 }
 
 impl Host for Recorder {
@@ -286,6 +292,10 @@ impl Host for Recorder {
         self.fails.clone().map_or(Ok(()), Err)?;
         self.files.push(file);
         Ok(())
+    }
+
+    fn probe(&mut self, address: Address) {
+        self.probes.push(address);
     }
 
     fn delete_quarantine(&mut self) {

@@ -22,6 +22,8 @@ use crate::wire::report::{NodeReport, Readiness};
 
 /// The time for a quorum to confirm the leader and for this node to catch up, in one readiness check.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long this node may take to say why it is not ready, once a deadline has passed.
+const REASON_TIMEOUT: Duration = Duration::from_millis(200);
 /// Between two tries at a full queue.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -61,6 +63,9 @@ impl Monitor {
     pub async fn report(&self) -> Result<NodeReport> {
         let mut report = NodeReport::new(self.status().await?);
         for ask in NodeReport::PARTS {
+            report.add(self.ask(ask).await?);
+        }
+        if let Some(ask) = report.last_part() {
             report.add(self.ask(ask).await?);
         }
         Ok(report)
@@ -115,6 +120,15 @@ impl Monitor {
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
         self.shared.fault()
+    }
+
+    /// Why this node serves no read, if it can tell.
+    pub(super) async fn why_not_ready(&self) -> Option<Error> {
+        let report = tokio::time::timeout(REASON_TIMEOUT, self.report()).await.ok()?.ok()?;
+        match report.readiness(None) {
+            verdict @ Readiness::NotAMember { .. } => Some(Error::NotReady { why: verdict.to_string() }),
+            _ => report.status.leader.is_none().then_some(Error::NoLeader),
+        }
     }
 
     pub(crate) async fn status(&self) -> Result<NodeStatus> {

@@ -1,5 +1,7 @@
 //! A node's metrics in the Prometheus text format. docs/operations/monitoring.md lists them.
 
+use std::collections::BTreeMap;
+
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
@@ -56,6 +58,9 @@ pub(super) fn encode(
     all.plain("commit_index", "The highest log index known to be committed.", status.committed.0);
     all.plain("applied_index", "The highest log index applied to the map.", status.applied.0);
     peers(&mut all, &members, status.last.0, shared);
+    let right = members.members.iter().map(|member| (member.id, 0));
+    let wrong = BTreeMap::from_iter(right.chain(report.wrong_addresses.iter().map(|wrong| (wrong.node, 1))));
+    all.labelled("wrong_address", "1 if this node does not find the member at its address.", "member", wrong);
 
     all.plain("map_pairs", "Pairs in the map.", status.pairs);
     all.plain("map_bytes", "The map's size, as its quota counts it.", count("map_used_bytes_now"));

@@ -5,6 +5,7 @@
 //! heartbeats do not grow with the number of clients.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId};
 
@@ -130,16 +131,21 @@ impl Replica {
         }
     }
 
-    /// Where clients are sent for this member.
-    pub(super) fn address_of_member<'a>(&'a self, id: NodeId, member: &'a Member) -> Option<&'a Address> {
-        // At cluster version 1 the configuration has no addresses, and they come from the command line.
-        self.membership
-            .admission()
-            .address_for_clients(Incarnation { id, disk: member.disk }, member.address.as_ref()?)
+    /// Where clients are sent for this node, whether or not it is a member.
+    fn address_of(&self, id: NodeId, member: Option<&Member>) -> Option<Address> {
+        let incarnation = Incarnation { id, disk: member.map_or(ANY_DISK, |member| member.disk) };
+        let told = self.config.addresses.get(&id).copied().map(Address::from);
+        let listed = member.and_then(|member| member.address.as_ref());
+        self.membership.address_for_clients(incarnation, listed, told.as_ref())
+    }
+
+    /// The same for a redirect, which cannot hold a name.
+    pub(super) fn socket_of(&self, id: NodeId) -> Option<SocketAddr> {
+        let address = self.address_of(id, self.raft.configuration().member(id));
+        address.and_then(|address| address.socket()).or_else(|| self.membership.socket_of(id))
     }
 
     fn member(&self, status: &Status, id: NodeId, member: &Member) -> MemberStatus {
-        let told = || self.config.addresses.get(&id).copied().map(Address::from);
         let (heard_ms, matched) = match status.peers.iter().find(|peer| peer.id == id) {
             Some(peer) => (peer.heard_ms, peer.matched),
             None if id == status.id && status.role == RoleKind::Leader => (Some(0), status.durable),
@@ -149,7 +155,7 @@ impl Replica {
             id: id.0,
             disk: Some(member.disk).filter(|disk| *disk != ANY_DISK),
             role: role(member.role),
-            address: self.address_of_member(id, member).cloned().or_else(told),
+            address: self.address_of(id, Some(member)),
             heard_ms,
             matched: matched.0,
         }

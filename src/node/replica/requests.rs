@@ -94,6 +94,10 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
             Ask::Quota => return host.reply(client, Response { id, body: Ok(Answer::Quota(self.quota())) }),
+            Ask::Addresses => {
+                let body = Ok(Answer::Addresses(Box::new(self.membership.addresses())));
+                return host.reply(client, Response { id, body });
+            }
             Ask::Init(init) => {
                 let begun = self.membership.request_init(init, &mut self.raft, host);
                 let body = begun

@@ -2,6 +2,7 @@
 
 use super::{Host, Replica};
 use crate::raft::RoleKind;
+use crate::wire::addresses::WRONG_ADDRESSES;
 use crate::wire::client::{Ask, Metrics, NodeStatus, Query};
 use crate::wire::members::NodeInfo;
 
@@ -105,6 +106,7 @@ impl Replica {
             ("node_asked_read", self.counts.reads + host.lent_reads()),
             ("node_asked_watch", self.counts.watches),
             ("node_asked_other", self.counts.others),
+            (WRONG_ADDRESSES, self.membership.wrong_addresses().len() as u64),
             ("raft_regressions", self.regressions.0),
             ("map_followers_now", self.watches.len() as u64),
             ("map_lives_now", self.map.ttls_len() as u64),

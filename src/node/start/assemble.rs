@@ -87,11 +87,12 @@ fn assemble<F: Fs>(
     let progress = arrivals.progress();
     let runtime = OwnRuntime::start(options.private.is_none()).map_err(no_thread)?;
     let (soft_sender, soft) = watch::channel(replica.soft_state());
-    let (mut peers, mut renewal) = (None, None);
+    let (mut peers, mut renewal, mut prober) = (None, None, None);
     if let Some((Network { port, identity }, endpoint)) = network.zip(endpoint.clone()) {
         let input =
             PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
-        let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current()));
+        let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current(), shared.clone()));
+        prober = Some(reachability.clone());
         let service =
             Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
         let shown = tokio::sync::Mutex::new(identity.clone());
@@ -128,6 +129,7 @@ fn assemble<F: Fs>(
         free_space: options.private.is_none().then(|| FreeSpace::new(files.free_bytes())),
         files,
         questions,
+        reachability: prober,
         started: Instant::now(),
         hello,
         progress,

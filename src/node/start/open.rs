@@ -251,6 +251,7 @@ pub fn open_sized<F: Fs>(
     let process = Process { id: process, address: options.address() };
     let settings = Settings {
         own: Own { hello: hello.clone(), process, peers: options.members(), join: options.join.clone() },
+        listen: options.private.is_none().then_some(config.listen),
         dir: config.dir.display().to_string(),
         wanted_role: options.wanted_role,
         bootstrap: asked,

@@ -107,18 +107,3 @@ pub(in crate::node) fn check_reach(options: &NodeOptions) -> Result<(), StartErr
         None => Ok(()),
     }
 }
-
-/// Warns if the node's own entry differs from its listen address, because no leader checks the addresses of initial members. With
-/// NAT or a proxy the two rightly differ, and `--advertise` confirms that.
-pub(in crate::node) fn warn_of_own_entry(options: &NodeOptions) {
-    let (id, listen) = (options.config.id, options.config.listen);
-    let is_elsewhere = |own: &SocketAddr| *own != listen && !listen.ip().is_unspecified();
-    if let Some(own) =
-        options.address().socket().filter(|own| options.advertise.is_none() && is_elsewhere(own))
-    {
-        tracing::warn!(
-            "node {id} listens at {listen}, and its entry in `NodeConfig::peers` tells others {own}: correct that entry, or confirm \
-             it with `NodeOptions::advertise` {own}"
-        );
-    }
-}

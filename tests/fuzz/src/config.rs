@@ -232,6 +232,7 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
     let process = Process { id: 1, address: "a:1".parse().unwrap() };
     let settings = Settings {
+        listen: None,
         own: Own { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
         dir: String::new(),
         wanted_role: WantedRole::Copy,

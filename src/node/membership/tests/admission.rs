@@ -121,7 +121,7 @@ fn a_copy_that_advertises_the_address_of_its_original_stands_back() {
 fn a_copy_never_sends_its_clients_to_the_originals() {
     let listed = |node: &Node, id: u8| {
         let incarnation = voter(id.into()).admission().incarnation();
-        node.admission().address_for_clients(incarnation, &address(id.into())).cloned()
+        node.membership.address_for_clients(incarnation, Some(&address(id.into())), None)
     };
     let copy = connected_to(voter(1).copied(), &voter(2).copied());
     assert_eq!([1, 2, 3].map(|id| listed(&copy, id)), [Some(elsewhere(1)), Some(elsewhere(2)), None]);

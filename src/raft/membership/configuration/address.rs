@@ -47,6 +47,12 @@ impl Address {
     pub fn socket(&self) -> Option<SocketAddr> {
         self.0.parse().ok()
     }
+
+    /// Whether the address leads each machine to itself.
+    pub(crate) fn is_loopback(&self) -> bool {
+        let is_localhost = || self.0.rsplit_once(':').is_some_and(|(host, _)| host == "localhost");
+        self.socket().map_or_else(is_localhost, |socket| socket.ip().to_canonical().is_loopback())
+    }
 }
 
 /// Port 0 and unspecified addresses are accepted unchanged, although they cannot be dialed.

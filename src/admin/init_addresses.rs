@@ -1,0 +1,166 @@
+//! The last check of `init` before it bootstraps: who answers at the addresses on the nodes' command lines. No I/O, so the
+//! simulator runs it too.
+//!
+//! Each node must answer where it advertises. And two calls with different lists must not both bootstrap: the request goes to the
+//! lowest listed id, which accepts only one, so a list must have the lowest id of all nodes that wait at the `--join` addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::InitError;
+use crate::wire::addresses::{AddressFault, Addresses, WrongAddress};
+use crate::wire::cluster::{BootstrapState, ClusterInfo, Init, InitialMember};
+use crate::wire::members::Address;
+
+/// The addresses of the listed nodes, by id. Nodes of version 0.3.0 do not report them.
+pub type Reported = BTreeMap<u64, Addresses>;
+
+/// The addresses that `init` has not dialled yet.
+pub fn to_dial(init: &Init, reported: &Reported) -> BTreeSet<Address> {
+    let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
+    all.filter(|address| listed_at(init, address).is_none()).cloned().collect()
+}
+
+/// What `init` must wait for, if anything. `found` has the nodes that answered at the addresses of [`to_dial`].
+///
+/// # Errors
+/// A node advertises a wrong address, or the list lacks a node.
+pub fn check(
+    init: &Init,
+    reported: &Reported,
+    found: &BTreeMap<Address, ClusterInfo>,
+) -> Result<Option<String>, InitError> {
+    let mut waits_for = None;
+    for member in &init.members {
+        let Some(addresses) = reported.get(&member.incarnation.id.0) else { continue };
+        waits_for = waits_for.or(check_advertised(init, member, addresses, found)?);
+        for (address, other) in addresses.join.iter().filter_map(|at| Some((at, found.get(at)?))) {
+            waits_for = waits_for.or(check_unlisted(init, address, other)?);
+        }
+    }
+    Ok(waits_for)
+}
+
+fn check_advertised(
+    init: &Init,
+    member: &InitialMember,
+    Addresses { advertised, is_confirmed, .. }: &Addresses,
+    found: &BTreeMap<Address, ClusterInfo>,
+) -> Result<Option<String>, InitError> {
+    let node = member.incarnation.id.0;
+    let wrong =
+        |fault| WrongAddress { node, address: advertised.clone(), is_advertised: true, fault }.to_string();
+    let listed = listed_at(init, advertised).map(|there| (there.incarnation.id.0, there.incarnation.disk));
+    let is_remote = |other: &InitialMember| other.address.socket().is_some() && !other.address.is_loopback();
+    let fault = match listed.or(found.get(advertised).map(|info| (info.node, info.disk))) {
+        _ if advertised.is_loopback() && init.members.len() > 1 && init.members.iter().any(is_remote) => {
+            AddressFault::Loopback
+        }
+        Some((id, _)) if id != node => AddressFault::OtherNode(id),
+        Some((_, disk)) if disk != member.incarnation.disk => AddressFault::SameId,
+        Some(_) => return Ok(None),
+        // The members' names may not resolve where `init` runs.
+        None if *is_confirmed && !advertised.is_loopback() => return Ok(None),
+        None => return Ok(Some(wrong(AddressFault::NoAnswer))),
+    };
+    Err(InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault))))
+}
+
+fn check_unlisted(init: &Init, address: &Address, other: &ClusterInfo) -> Result<Option<String>, InitError> {
+    let (id, is_listed) =
+        (other.node, init.members.iter().any(|member| member.incarnation.disk == other.disk));
+    let is_lowest = init.members.iter().all(|member| id < member.incarnation.id.0);
+    match other.state {
+        _ if is_listed => Ok(None),
+        BootstrapState::AwaitsInit if is_lowest && !other.is_learner => Err(InitError::Refused(format!(
+            "node {id} at {address} waits for init too, and is not listed, so another init could make a second cluster of it: \
+             list it, or stop it"
+        ))),
+        BootstrapState::AwaitsInit | BootstrapState::AwaitsPeers => Ok(None),
+        BootstrapState::AwaitsLeader | BootstrapState::Initializing | BootstrapState::HasLog => {
+            Ok(Some(format!(
+                "node {id} at {address}, a `NodeOptions::join` address of the listed nodes, knows of a cluster: they join that one"
+            )))
+        }
+    }
+}
+
+fn listed_at<'a>(init: &'a Init, address: &Address) -> Option<&'a InitialMember> {
+    init.members.iter().find(|member| member.address == *address)
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::{DiskId, NodeId};
+
+    use super::*;
+    use crate::wire::cluster::BootstrapState::{AwaitsInit, HasLog, Initializing};
+    use crate::wire::members::Incarnation;
+
+    /// Nodes 2 and 3 are listed, and have node 1 or 4 at `other:1` among their join addresses. Node 3 advertises `advertised`.
+    fn plan(advertised: &str, is_confirmed: bool, at_other: Option<(u64, u8, BootstrapState)>) -> String {
+        let address = |words: &str| words.parse::<Address>().unwrap();
+        let member = |id: u8| InitialMember {
+            incarnation: Incarnation { id: NodeId(id.into()), disk: DiskId([id; 16]) },
+            address: address(&format!("10.0.0.{id}:1")),
+        };
+        let init = Init { members: vec![member(2), member(3)] };
+        let node = |advertised| Addresses {
+            advertised: address(advertised),
+            is_confirmed,
+            join: vec![address("10.0.0.2:1"), address("other:1")],
+            wrong: Vec::new(),
+        };
+        let reported = Reported::from([(2, node("10.0.0.2:1")), (3, node(advertised))]);
+        assert!(to_dial(&init, &reported).iter().all(|at| !at.as_str().starts_with("10.")));
+        let info = |(node, disk, state)| {
+            let disk = DiskId([disk; 16]);
+            (
+                address("other:1"),
+                ClusterInfo { node, disk, cluster_id: None, state, advises_join: false, is_learner: false },
+            )
+        };
+        match check(&init, &reported, &at_other.map(info).into_iter().collect()) {
+            Ok(None) => "bootstraps".into(),
+            Ok(Some(why)) => format!("waits: {why}"),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[track_caller]
+    fn expect(plan: String, words: &str) {
+        assert!(plan.contains(words), "{plan}");
+    }
+
+    #[test]
+    fn each_node_must_answer_where_it_advertises() {
+        expect(plan("10.0.0.3:1", false, None), "bootstraps");
+        expect(plan("other:1", false, Some((3, 3, AwaitsInit))), "bootstraps");
+        expect(
+            plan("10.0.0.2:1", true, None),
+            "refused: node 3 advertises 10.0.0.2:1, but node 2 answers there",
+        );
+        expect(
+            plan("other:1", true, Some((2, 2, AwaitsInit))),
+            "refused: node 3 advertises other:1, but node 2",
+        );
+        expect(
+            plan("other:1", true, Some((3, 9, HasLog))),
+            "refused: node 3 advertises other:1, but another node",
+        );
+        expect(
+            plan("localhost:1", true, None),
+            "refused: node 3 advertises localhost:1, but that is a loopback",
+        );
+        expect(plan("other:1", false, None), "waits: node 3 advertises other:1, but nobody answers");
+        expect(plan("other:1", true, None), "bootstraps");
+    }
+
+    #[test]
+    fn of_two_different_lists_only_one_bootstraps() {
+        let beside = |node: u8, state| plan("10.0.0.3:1", true, Some((node.into(), node, state)));
+        expect(beside(1, AwaitsInit), "refused: node 1 at other:1 waits for init too");
+        expect(beside(4, AwaitsInit), "bootstraps");
+        expect(beside(1, Initializing), "waits: node 1 at other:1");
+        expect(beside(4, HasLog), "waits: node 4 at other:1");
+    }
+}
