@@ -89,6 +89,12 @@ fn operator_worlds() {
     }
 }
 
+/// `--advertise` is copied, swapped or mistyped: before `init`, for a member that joins, and at a restart.
+#[test]
+fn address_worlds() {
+    seeds("address_worlds", OPERATORS / 2, |seed| Setup::draw(64 * seed + 30)).print();
+}
+
 /// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version
 /// 0.2.0; a copy's branch sends a snapshot of an earlier term; an empty node has met a member's earlier directory; an initial
 /// member bootstraps again at level 1.

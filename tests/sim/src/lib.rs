@@ -36,6 +36,7 @@ pub mod nemesis;
 pub mod net;
 pub mod node;
 pub mod operator;
+pub mod probes;
 pub mod process;
 pub mod promises;
 pub mod questions;

@@ -17,7 +17,7 @@ use raftmap::node::membership::files::{NotStored, StateFile};
 use raftmap::node::replica::{ClientId, Host, Job, Replica};
 use raftmap::node::snapshot::receive::Arrivals;
 use raftmap::node::start::open::{self, Opened, Sizes};
-use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
+use raftmap::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{BatchNumber, Incarnation, Outbound, SoftState};
 use raftmap::storage::model::ModelFs;
@@ -85,6 +85,8 @@ pub struct Node {
     pub wanted_role: WantedRole,
     /// Where it asks to be let in, if it never founds a cluster.
     pub join: Vec<SocketAddr>,
+    /// Its `--advertise`.
+    pub advertise: Option<SocketAddr>,
     /// Members that have confirmed a repair: its next run joins them.
     pub repaired_by: Vec<SocketAddr>,
     /// It says the hello of version 0.2.0, without the extension.
@@ -162,6 +164,8 @@ pub struct Life {
     pub named: u64,
     pub named_of: BTreeMap<(Term, NodeId), u64>,
     pub meetings: Meetings,
+    /// Its probes that are under way, and when each ends.
+    pub probes: Vec<(Duration, Address)>,
     /// The small files beside its log.
     pub files: Arc<StateFiles<ModelFs>>,
     /// Its `--peers` and its `--join`.
@@ -206,6 +210,7 @@ pub enum Effect {
     Disconnect(NodeId),
     Reconnect,
     AskLeader(Question),
+    Probe(Address),
     DeleteQuarantine,
     Reclaim(raftmap::storage::Reclaim),
     Forgot(String),
@@ -290,6 +295,10 @@ impl Host for Tray {
         self.others.push(Effect::AskLeader(question));
     }
 
+    fn probe(&mut self, address: Address) {
+        self.others.push(Effect::Probe(address));
+    }
+
     fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
         self.files.as_ref().map_or(Ok(()), |files| files.store(&file))
     }
@@ -326,6 +335,7 @@ impl Node {
             third_from: u64::MAX,
             wanted_role: WantedRole::Vote { replacing: None },
             join: Vec::new(),
+            advertise: None,
             repaired_by: Vec::new(),
             says_short_hello: false,
             volume: Volume::default(),
@@ -417,6 +427,7 @@ impl Node {
             WantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
             WantedRole::Vote { replacing: None } => options,
         };
+        let options = self.advertise.into_iter().fold(options, |options, at| options.advertise(at.into()));
         let options = if self.no_lead { options.no_lead() } else { options };
         if self.log_follows_map { options.let_log_follow_map() } else { options }
     }
@@ -463,6 +474,7 @@ impl Node {
             rounds: BTreeMap::new(),
             led: Term(0),
             meetings: Meetings::default(),
+            probes: Vec::new(),
             files: Arc::new(opened.files),
             line: (self.config.peers.clone(), self.join.clone()),
             is_dismissed: false,

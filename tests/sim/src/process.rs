@@ -148,7 +148,8 @@ impl World {
 
     fn moved(&mut self, at: usize) {
         if self.has_operator() {
-            return self.note_turn(at);
+            self.note_turn(at);
+            return self.check_recorded_addresses(at);
         }
         if !self.setup.watched {
             return;
@@ -221,6 +222,7 @@ impl World {
             self.submit(at, number, batch);
         }
         self.moved(at);
+        self.end_probes(at);
         for effect in tray.others.drain(..) {
             match effect {
                 Effect::Send(outbound) => self.send(at, &outbound),
@@ -241,6 +243,7 @@ impl World {
                 }
                 Effect::Reconnect => self.hang_up_on_all(at),
                 Effect::AskLeader(question) => self.ask_leader(at, question),
+                Effect::Probe(address) => self.probe(at, address),
                 Effect::DeleteQuarantine => {
                     self.note_deleted_quarantine(at);
                     self.files(at, StateFiles::delete_quarantine);
@@ -432,6 +435,7 @@ impl World {
         if self.heard_about_members(client, &response) {
             return;
         }
+        let response = self.check_given_addresses(at, response);
         for single in response.clone().singles() {
             if self.setup.watched {
                 let checked = self.answered(at, client, &single);

@@ -59,6 +59,9 @@ impl World {
             // The read with which a clerk looks for the leader.
             None => Ask::Read(raftmap::wire::client::Query::Len),
         };
+        if let Some(joiner) = question.joiner.as_ref().filter(|_| to != at) {
+            self.probe_joiner(to, at, joiner.address.clone());
+        }
         self.nodes[at].leader = Some(to);
         self.ask(By::Node { at, life: self.nodes[at].lives, question, hops }, to, body);
     }

@@ -234,10 +234,13 @@ impl Sabotage {
 }
 
 impl Setup {
-    /// Everything by the seed. One seed of four has an operator, and one of eight has packs.
+    /// Everything by the seed. One seed of four has an operator, one of eight has packs, and one of 64 wrong addresses.
     pub fn draw(seed: u64) -> Self {
         if seed.is_multiple_of(4) {
             return Self::with_operator(seed);
+        }
+        if seed % 64 == 30 {
+            return Self::with_wrong_addresses(seed);
         }
         let mut setup = Self::fixed(seed).with_drawn_files();
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);

@@ -132,6 +132,7 @@ impl World {
             (self.nodes[*at].config.id, (address(*at).into(), info.ok_or_else(|| "no answer".to_owned())))
         };
         match init_plan::next(&places.iter().map(inspected).collect()) {
+            Ok(Plan::Bootstrap(request)) if !self.passes_address_check(&places, &request) => {}
             Ok(Plan::Bootstrap(request)) => {
                 let late = self.aftermath.time(Duration::from_millis(1), Duration::from_secs(3));
                 self.later(late, Command::Request(Init { places: places.clone(), begun: self.now }, request));

@@ -73,7 +73,10 @@ impl World {
                 Some("clients are not served by a new cluster".into())
             }
             (None, Some(_)) => return self.over = true,
-            (None, None) => None,
+            (None, None) => {
+                let cluster = self.homes().iter().find_map(|at| self.nodes[*at].volume.cluster);
+                self.unserved_client(cluster.is_some_and(|id| self.sound_quorum(id).is_some()))
+            }
         };
         match waits_for {
             Some(what) => assert!(self.now < since + TIMEOUT, "{what}"),

@@ -97,6 +97,7 @@ pub struct Ledger {
     /// The cluster of the response that a client is reading.
     reading: Option<ClusterUuid>,
     pub(super) ending: Ending,
+    pub(super) addresses: super::addresses::Addresses,
 }
 
 impl World {

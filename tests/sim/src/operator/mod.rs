@@ -7,10 +7,12 @@
 //! |------------|------------------------------------------------------------------|
 //! | `slips`    | what the operator does to machines and volumes                   |
 //! | `commands` | `init`, `restore`, and the script that replaces disks in turn    |
+//! | `addresses` | wrong addresses, and where clients may be sent                  |
 //! | `ledger`   | what each cluster has committed and acknowledged: safety         |
 //! | `stops`    | which node must stop, and which must not                         |
 //! | `ending`   | who must serve once the operator has gone home: liveness         |
 
+mod addresses;
 mod commands;
 mod ending;
 mod ledger;

@@ -56,6 +56,8 @@ pub enum Slip {
     WipeAll,
     /// One node runs alone, and then all get `--peers`.
     GrowByPeers,
+    /// A member is restarted with a wrong `--advertise`. It has worlds of its own, and is not among [`Slip::ALL`].
+    Advertise,
 }
 
 impl Slip {
@@ -115,6 +117,7 @@ impl World {
             let skew = if number >= late_from && self.calm.is_none() { skew } else { Duration::ZERO };
             self.start_in(at, skew);
         }
+        self.draw_first_addresses();
         if layout == Layout::Init {
             (0..self.aftermath.between(1, 2)).for_each(|_| self.run_init(self.homes(), None));
         }
@@ -149,6 +152,7 @@ impl World {
             Slip::Damage => self.restart(&[one], Self::damage),
             Slip::WipeAll => self.wipe_all(),
             Slip::GrowByPeers => self.grow_by_peers(),
+            Slip::Advertise => self.edit_advertise(one),
         }
     }
 

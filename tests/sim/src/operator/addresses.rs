@@ -1,0 +1,243 @@
+//! Worlds in which the operator gets addresses wrong: `--advertise` is copied, swapped or mistyped, before the first start, for a
+//! member that joins, and at a restart; and `--peers` has two members at each other's address.
+//!
+//! | what must hold                                                              | checked                        |
+//! |-----------------------------------------------------------------------------|--------------------------------|
+//! | no client is given an address at which another node runs                    | in each response               |
+//! | no wrong `--advertise` enters a configuration of several members            | after each turn of a leader    |
+//! | `init` bootstraps no cluster while a node advertises another node's address | at its request                 |
+//! | a client that lists all machines is served, whatever the members tell it    | once the operator has gone home |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use raftmap::Address;
+use raftmap::admin::init_addresses;
+use raftmap::storage::types::NodeId;
+use raftmap::wire::client::{Answer, Refusal, Response};
+use raftmap::wire::cluster::Init;
+
+use super::slips::Line;
+use super::{Layout, Slip};
+use crate::dice::Dice;
+use crate::setup::{Setup, address, place};
+use crate::world::World;
+
+/// A replica has heard of a connection by then.
+const HEARS_WITHIN: Duration = Duration::from_millis(200);
+
+/// What the world knows of addresses.
+#[derive(Debug, Default)]
+pub(super) struct Addresses {
+    /// Bits of the places whose nodes redirect as version 0.3.0 does: to whatever the leader advertises.
+    trusting: u64,
+    /// `init` is of version 0.3.0, and does not look at `--advertise`.
+    is_init_trusting: bool,
+    /// Some `--peers` has wrong addresses, which the first configuration may take.
+    has_wrong_peers: bool,
+    /// Wrong addresses that a sole member has recorded while nobody answered there.
+    recorded_alone: BTreeSet<(NodeId, SocketAddr)>,
+    /// When each connection between members was first seen, by its number.
+    connections: BTreeMap<u64, Duration>,
+    /// When the clients were restarted, after the last mistake.
+    restarted: Option<Duration>,
+}
+
+impl Setup {
+    /// The world of a seed whose operator gets addresses wrong, and nothing else.
+    pub fn with_wrong_addresses(seed: u64) -> Self {
+        let mut setup = Self::with_operator(seed);
+        setup.operator.iter_mut().for_each(|operator| operator.slips = vec![Slip::Advertise]);
+        setup.safety /= 2;
+        setup
+    }
+}
+
+impl World {
+    pub fn has_wrong_addresses(&self) -> bool {
+        self.setup.operator.as_ref().is_some_and(|operator| operator.slips.contains(&Slip::Advertise))
+    }
+
+    /// The command lines of a new cluster have been written, and no node has started yet.
+    pub(super) fn draw_first_addresses(&mut self) {
+        if !self.has_wrong_addresses() {
+            return;
+        }
+        self.ledger.addresses = Addresses::default();
+        self.nodes.iter_mut().for_each(|node| node.advertise = None);
+        if self.calm.is_some() {
+            return;
+        }
+        let (mut dice, homes) = (Dice::new(self.setup.seed, "addresses"), self.homes());
+        self.ledger.addresses.trusting = dice.pick(&[0, u64::MAX]);
+        self.ledger.addresses.is_init_trusting = dice.below(3) == 0;
+        let order = dice.shuffled(homes.len());
+        match dice.below(4) {
+            0 => return,
+            1 if self.operator().layout == Layout::Peers && homes.len() > 2 => {
+                let [at, one, other] = [0, 1, 2].map(|rank| homes[order[rank]]);
+                let ids = [one, other].map(|at| self.nodes[at].config.id);
+                self.nodes[at].config.peers.extend([(ids[0], address(other)), (ids[1], address(one))]);
+                self.ledger.addresses.has_wrong_peers = true;
+            }
+            1 => self.nodes[homes[order[0]]].advertise = Some(address(homes[order[1]])),
+            _ => homes.iter().for_each(|at| self.nodes[*at].advertise = Some(address(homes[order[0]]))),
+        }
+        self.ledger.ending.is_untouched = false;
+    }
+
+    /// A member is restarted with another `--advertise`, and sometimes with a new volume.
+    pub(super) fn edit_advertise(&mut self, at: usize) {
+        let others: Vec<usize> = self.homes().into_iter().filter(|other| *other != at).collect();
+        let other = self.nemesis.pick(&others);
+        let mut edits = match self.nemesis.below(8) {
+            0 => vec![(at, Some(other)), (other, Some(at))],
+            1 => self.homes().into_iter().map(|at| (at, None)).collect(),
+            2 => vec![(at, self.machine_outside(at, false))],
+            3 => vec![(at, self.machine_outside(at, true))],
+            _ => vec![(at, Some(other))],
+        };
+        edits.sort_unstable();
+        let joins = edits.len() == 1 && others.len() > 1 && self.nemesis.below(6) == 0;
+        let changed: Vec<usize> = edits.iter().map(|(at, _)| *at).collect();
+        self.restart(&changed, |world, at| {
+            let edit = edits.iter().find(|(edited, _)| *edited == at);
+            world.nodes[at].advertise = edit.and_then(|(_, there)| there.map(address));
+            if joins {
+                world.mount_empty(at);
+                world.set_line(at, Line::Join);
+            }
+        });
+    }
+
+    /// A machine that no member lists. If it runs, it has a cluster of its own under the id of the node at `like`.
+    fn machine_outside(&mut self, like: usize, runs: bool) -> Option<usize> {
+        let at = self.new_machine(like)?;
+        self.set_line(at, Line::Alone);
+        self.nodes[at].is_out = !runs;
+        self.start(at);
+        Some(at)
+    }
+
+    fn home_of(&self, id: NodeId) -> Option<usize> {
+        self.homes().into_iter().find(|home| self.nodes[*home].id() == id)
+    }
+
+    /// The wrong address that the member with this id advertises, if it does.
+    fn wrong_advertise(&self, id: NodeId) -> Option<SocketAddr> {
+        let home = self.home_of(id)?;
+        self.nodes[home].advertise.filter(|advertised| *advertised != address(home))
+    }
+
+    /// Whether `init` sends its request. If it refuses, the operator corrects the command lines.
+    pub(super) fn passes_address_check(&mut self, places: &[usize], request: &Init) -> bool {
+        if !self.has_wrong_addresses() || self.ledger.addresses.is_init_trusting {
+            return true;
+        }
+        let replica = |at: usize| Some(&self.nodes[at].life.as_ref().filter(|_| self.answers(at))?.replica);
+        let reported = |at: &usize| Some((self.nodes[*at].config.id, replica(*at)?.membership().addresses()));
+        let reported = places.iter().filter_map(reported).collect();
+        let found = init_addresses::to_dial(request, &reported).into_iter().filter_map(|address| {
+            let there = replica(place(address.socket()?))?;
+            Some((address, there.membership().info(there.raft())))
+        });
+        match init_addresses::check(request, &reported, &found.collect()) {
+            Ok(None) => {}
+            Ok(Some(_)) => return false,
+            Err(_) => {
+                self.trace.sometimes("init refused an advertised address");
+                self.restart(places, |world, at| world.nodes[at].advertise = None);
+                return false;
+            }
+        }
+        for id in places.iter().map(|at| self.nodes[*at].id()) {
+            let wrong = self.wrong_advertise(id);
+            assert!(wrong.is_none(), "init bootstraps a cluster, while node {id} advertises {wrong:?}");
+        }
+        true
+    }
+
+    /// The replica at `at` has taken its turn.
+    pub fn check_recorded_addresses(&mut self, at: usize) {
+        if !self.has_wrong_addresses() || !self.leads(at) || !self.homes().contains(&at) {
+            return;
+        }
+        let Some(configuration) = self.nodes[at].configuration.clone() else { return };
+        for (id, member) in &configuration.members {
+            let recorded = member.address.as_ref().and_then(Address::socket);
+            let Some(wrong) = recorded.filter(|recorded| Some(*recorded) == self.wrong_advertise(*id)) else {
+                continue;
+            };
+            let addresses = &mut self.ledger.addresses;
+            if configuration.members.len() == 1 {
+                addresses.recorded_alone.insert((*id, wrong));
+            }
+            assert!(
+                addresses.has_wrong_peers || addresses.recorded_alone.contains(&(*id, wrong)),
+                "the configuration has node {id} at {wrong}, where it has never run"
+            );
+        }
+    }
+
+    /// Checks the addresses in a response of the node at `at`, and returns the response that its client gets.
+    pub fn check_given_addresses(&mut self, at: usize, mut response: Response) -> Response {
+        if !self.has_wrong_addresses() || !self.homes().contains(&at) {
+            return response;
+        }
+        match &mut response.body {
+            Err(Refusal::NotLeader { leader: Some((id, given)) }) => {
+                self.check_given(at, *id, *given);
+                if self.ledger.addresses.trusting >> at & 1 == 1
+                    && let Some(wrong) = self.wrong_advertise(*id)
+                {
+                    self.trace.sometimes("a client was redirected to a wrong address");
+                    *given = wrong;
+                }
+            }
+            Ok(Answer::Members(members)) => {
+                for member in &members.members {
+                    let given = member.address.as_ref().and_then(Address::socket);
+                    given.into_iter().for_each(|given| self.check_given(at, NodeId(member.id), given));
+                }
+            }
+            _ => {}
+        }
+        response
+    }
+
+    /// An address from the log or from `--peers` may be wrong until the node has met its owner. Any other must be right.
+    fn check_given(&mut self, at: usize, id: NodeId, given: SocketAddr) {
+        let (node, owner) = (&self.nodes[at], place(given));
+        if Some(owner) == self.home_of(id) {
+            return;
+        }
+        let Some(life) = &node.life else { return };
+        let configuration = life.replica.raft().configuration();
+        let recorded = configuration.member(id).and_then(|member| member.address.as_ref()?.socket());
+        let is_listed = [recorded, life.line.0.get(&id.0).copied()].contains(&Some(given));
+        let (now, is_alone) = (self.now, configuration.members.len() == 1);
+        let owner_id = self.nodes[owner].id();
+        let connection = self.connection_number(at, owner_id).filter(|_| self.homes().contains(&owner));
+        let met = connection.map(|number| *self.ledger.addresses.connections.entry(number).or_insert(now));
+        let has_met_owner = owner == at || met.is_some_and(|met| met + HEARS_WITHIN < now);
+        assert!(
+            (is_listed || is_alone) && !has_met_owner,
+            "node {} tells a client that node {id} is at {given}, where it has never run",
+            self.nodes[at].id()
+        );
+    }
+
+    /// Restarts the clients once, and says whether one of them still waits for its first answer.
+    pub(super) fn unserved_client(&mut self, must_serve: bool) -> Option<String> {
+        if !self.has_wrong_addresses() || !must_serve {
+            return None;
+        }
+        if self.ledger.addresses.restarted.is_none() {
+            (0..self.clients.len()).for_each(|client| self.restart_client_at(client));
+        }
+        let restarted = *self.ledger.addresses.restarted.get_or_insert(self.now);
+        let client = self.last_done.iter().position(|invoked| *invoked < restarted)?;
+        Some(format!("client {client} lists all members, and is not served although a quorum is up"))
+    }
+}
