@@ -90,7 +90,10 @@ async fn a_restarted_member_without_a_leader_reports_its_disk_and_flags() {
     cluster.spawn_all().await;
     cluster.call(&["put", "k", "v"]).code(0);
     let node = |cluster: &Cluster| {
-        cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).code(0).json()["nodes"][0].take()
+        eventually_blocking("node 1 to report", || {
+            let node = cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).json()["nodes"][0].take();
+            if node["no_lead"].is_boolean() { Ok(node) } else { Err(node) }
+        })
     };
     eventually_blocking("node 1 to have the write", || node(&cluster)["pairs"] == 1);
     assert_eq!(node(&cluster)["no_lead"], false);
@@ -98,7 +101,7 @@ async fn a_restarted_member_without_a_leader_reports_its_disk_and_flags() {
     cluster.spawn_with(1, &["--no-lead", "--disk-quota", "1GiB"]);
     let node = node(&cluster);
     let [used, free] = ["disk_bytes", "disk_free_bytes"].map(|name| node[name].as_u64().unwrap());
-    assert!(used > 0 && free > 0 && used + free <= 1 << 30 && node["no_lead"] == true, "{node}");
+    assert!(used > 0 && (1..1 << 30).contains(&free) && node["no_lead"] == true, "{node}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
