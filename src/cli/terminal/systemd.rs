@@ -23,8 +23,8 @@ pub(crate) async fn report(monitor: Monitor) -> Infallible {
         let status =
             monitor.readiness().await.map_or_else(|error| error.to_string(), |verdict| verdict.to_string());
         if status != told {
-            // A line break would begin another assignment.
-            notify(NotifyState::Status(&status.replace('\n', " ")));
+            // A line break would begin another assignment, and `systemctl status` prints the text.
+            notify(NotifyState::Status(&raftmap::printable::inline(&status)));
             told = status;
         }
         tokio::time::sleep(PAUSE).await;
