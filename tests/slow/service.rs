@@ -55,6 +55,33 @@ fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() 
     Ended::of(serve().env("RAFTMAP_NO_REPAIR", "perhaps").output().unwrap()).code(2);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_manager_at_an_abstract_socket_gets_every_notification() {
+    use std::os::linux::net::SocketAddrExt;
+    let (dir, listen) = (tempfile::tempdir().unwrap(), free_address().to_string());
+    let name = dir.path().display().to_string();
+    let manager = std::os::unix::net::SocketAddr::from_abstract_name(&name).unwrap();
+    let manager = UnixDatagram::bind_addr(&manager).unwrap();
+    manager.set_read_timeout(Some(DEADLINE)).unwrap();
+    let until = |wanted: &str| {
+        let is_wanted = |_| {
+            let mut message = [0; 1_024];
+            let length = manager.recv(&mut message).expect(wanted);
+            message[..length].trim_ascii() == wanted.as_bytes()
+        };
+        assert!((0..1_000).any(is_wanted), "{wanted}");
+    };
+    let mut serve = raftmap(&["serve", "--exit-with-stdin", "--id", "1", "--listen", &listen, "--dir"]);
+    serve.arg(dir.path()).env("NOTIFY_SOCKET", format!("@{name}")).env("WATCHDOG_USEC", "1000000");
+    let mut node =
+        serve.env_remove("WATCHDOG_PID").stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    ["READY=1", "WATCHDOG=1", "WATCHDOG=1"].into_iter().for_each(until);
+    drop(node.stdin.take());
+    until("STOPPING=1");
+    Ended::of(node.wait_with_output().unwrap()).code(0);
+}
+
 #[test]
 fn each_subcommand_has_a_man_page() {
     let dir = tempfile::tempdir().unwrap();

@@ -377,7 +377,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
     (&["humantime", "parse_size"], &["src/cli/args/duration.rs", "src/cli/args/size.rs"]),
     (&["indicatif"], &["src/cli/commands/mapreduce"]),
     (
-        &["clap", "clap_complete", "clap_mangen", "sd_notify", "tracing_subscriber"],
+        &["clap", "clap_complete", "clap_mangen", "tracing_subscriber"],
         &["src/cli", "src/main.rs", "tests", "examples", "benches"],
     ),
 ];

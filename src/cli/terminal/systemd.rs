@@ -1,15 +1,19 @@
 //! Notifications for a service manager (`sd_notify`). Without its socket nothing is sent, and nothing is checked.
 
 use std::convert::Infallible;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
 use raftmap::Monitor;
-use sd_notify::NotifyState;
 
 /// The variable that names the manager's socket.
 pub(crate) const SOCKET: &str = "NOTIFY_SOCKET";
 /// Between two readiness checks.
 const PAUSE: Duration = Duration::from_secs(3);
+/// How long a notification waits for room in the manager's queue.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that the node has started, then its readiness whenever that changes. The start does not wait for a quorum: the other
 /// members may be started only after this one.
@@ -17,26 +21,65 @@ pub(crate) async fn report(monitor: Monitor) -> Infallible {
     if std::env::var_os(SOCKET).is_none() {
         return std::future::pending().await;
     }
-    notify(NotifyState::Ready);
+    notify("READY=1");
+    tokio::select! {
+        never = report_readiness(&monitor) => never,
+        never = feed_watchdog(&monitor) => never,
+    }
+}
+
+async fn report_readiness(monitor: &Monitor) -> Infallible {
     let mut told = String::new();
     loop {
         let status =
             monitor.readiness().await.map_or_else(|error| error.to_string(), |verdict| verdict.to_string());
         if status != told {
             // A line break would begin another assignment, and `systemctl status` prints the text.
-            notify(NotifyState::Status(&raftmap::printable::inline(&status)));
+            notify(&format!("STATUS={}", raftmap::printable::inline(&status)));
             told = status;
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-pub(crate) fn stopping() {
-    notify(NotifyState::Stopping);
+/// If the manager expects signs of life (`WatchdogSec=`), sends them while the replica responds, with or without a quorum.
+async fn feed_watchdog(monitor: &Monitor) -> Infallible {
+    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    let is_ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
+    let Some(timeout) = number("WATCHDOG_USEC").filter(|timeout| is_ours && *timeout > 0) else {
+        return std::future::pending().await;
+    };
+    loop {
+        if monitor.report().await.is_ok() {
+            notify("WATCHDOG=1");
+        }
+        tokio::time::sleep(Duration::from_micros(timeout / 4)).await;
+    }
 }
 
-fn notify(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
+pub(crate) fn stopping() {
+    notify("STOPPING=1");
+}
+
+fn notify(assignment: &str) {
+    let Some(socket) = std::env::var_os(SOCKET) else { return };
+    if let Err(error) = send(&socket, assignment) {
         tracing::warn!(%error, "cannot notify the service manager at {SOCKET}");
     }
+}
+
+fn send(socket: &OsStr, assignment: &str) -> io::Result<()> {
+    let sender = UnixDatagram::unbound()?;
+    // A manager that does not read must not hold up this process.
+    sender.set_write_timeout(Some(SEND_TIMEOUT))?;
+    sender.send_to_addr(format!("{assignment}\n").as_bytes(), &address(socket)?).map(drop)
+}
+
+/// A path, or on Linux an abstract name after `@`.
+fn address(socket: &OsStr) -> io::Result<SocketAddr> {
+    #[cfg(target_os = "linux")]
+    if let Some(name) = socket.as_encoded_bytes().strip_prefix(b"@") {
+        return <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name);
+    }
+    SocketAddr::from_pathname(socket)
 }
