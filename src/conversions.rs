@@ -34,6 +34,7 @@ impl From<MemberError> for Error {
             MemberError::NoMajority(_)
             | MemberError::LastVoter
             | MemberError::Older { .. }
+            | MemberError::RefusedLate { .. }
             | MemberError::Refused(_) => Self::Other(error.into()),
         }
     }

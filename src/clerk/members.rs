@@ -3,6 +3,7 @@
 //! Each change is an idempotent admin request that names a desired state. The client repeats it to the current leader until that
 //! state is reached and final.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
@@ -18,6 +19,9 @@ use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Member
 
 /// Between two polls for whether a change is final.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// A voter counts as down if the leader has heard another one this many milliseconds more recently.
+const SILENT_MS: u64 = 1_000;
 
 /// Why a membership change or another admin request failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +54,16 @@ pub enum MemberError {
     /// The request is not possible as given.
     #[error("nothing was changed: {0}")]
     Refused(String),
-    /// The request to the cluster failed. [`Error::NotAllowed`]: it needs the identity of a member, or of a client named
+    /// The request was refused after a first step, which is not undone: a leadership transfer, or the raising of the cluster version.
+    #[error(
+        "the request was refused after it had begun, so the leader or the cluster version may have changed: {why}"
+    )]
+    #[non_exhaustive]
+    RefusedLate {
+        /// The reason for the refusal.
+        why: String,
+    },
+    /// The request to the cluster failed, and had no effect. [`Error::NotAllowed`]: it needs the identity of a member, or of a client named
     /// `operator` or `operator-…`.
     #[error(transparent)]
     Call(#[from] Error),
@@ -69,6 +82,17 @@ impl From<AdminError> for MemberError {
             | AdminError::Closed { .. }
             | AdminError::Foreign
             | AdminError::Refused(_) => Self::Refused(error.to_string()),
+        }
+    }
+}
+
+impl MemberError {
+    fn of(refusal: AdminError, has_begun: bool) -> Self {
+        match refusal {
+            AdminError::NoMajority { .. } | AdminError::Refused(_) if has_begun => {
+                Self::RefusedLate { why: refusal.to_string() }
+            }
+            refusal => refusal.into(),
         }
     }
 }
@@ -219,8 +243,8 @@ impl Clerk {
         self.members().await.map_err(unlisted)
     }
 
-    /// Transfers leadership to the member `to`, or with `None` to the most up-to-date other voter. Returns the new leader's id.
-    /// Calls wait during the transfer, usually for a few milliseconds.
+    /// Transfers leadership to the member `to`, or with `None` to the most up-to-date other voter that
+    /// [keeps it](crate::NodeOptions::no_lead). Returns the new leader's id. Calls wait during the transfer, usually for a few milliseconds.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -234,14 +258,21 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, MemberError> {
-        let to = match to {
-            Some(to) => to,
-            // The target is chosen once, so that a retry does not make the new leader transfer leadership too.
-            None => successor(&self.members().await?)
-                .ok_or_else(|| MemberError::Refused("no other voter answers".into()))?,
+        let end = Countdown::start(self.deadline);
+        // The client names each target, so that a retry does not make the new leader transfer leadership too.
+        let candidates = match to {
+            Some(to) => vec![to],
+            None => successors(&self.members().await?),
         };
-        self.admin_request(AdminRequest::Lead(Some(NodeId(to)))).await?;
-        Ok(to)
+        let (mut has_begun, mut refusal) = (false, AdminError::Refused("no other voter answers".into()));
+        for to in candidates {
+            let (left, request) = (self.with_deadline(end.left()), AdminRequest::Lead(Some(NodeId(to))));
+            match left.repeat_until_final(request, &mut has_begun).await? {
+                Some(error) => refusal = error,
+                None => return Ok(to),
+            }
+        }
+        Err(MemberError::of(refusal, has_begun))
     }
 
     /// Revokes a key, and returns once that is final: members refuse new connections with it, and close existing ones. `key` is
@@ -265,19 +296,34 @@ impl Clerk {
     /// Repeats an admin request until its result is final.
     #[doc(hidden)]
     pub async fn admin_request(&self, admin_request: AdminRequest) -> Result<(), MemberError> {
+        let mut has_begun = false;
+        let refusal = self.repeat_until_final(admin_request, &mut has_begun).await?;
+        refusal.map_or(Ok(()), |refusal| Err(MemberError::of(refusal, has_begun)))
+    }
+
+    /// Returns the refusal, if the request ends with one. Sets `has_begun` once the request may have had an effect.
+    async fn repeat_until_final(
+        &self,
+        admin_request: AdminRequest,
+        has_begun: &mut bool,
+    ) -> Result<Option<AdminError>, MemberError> {
         let end = Countdown::start(self.deadline);
-        let mut unfinished = None;
+        let mut unfinished = has_begun.then(|| AdminError::UnderWay { waits_for: "a leader".into() });
         loop {
             let left = self.with_deadline(end.left());
             match left.admin_request_once(admin_request.clone()).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(error @ AdminError::UnderWay { .. })) if PAUSE < end.left() => {
+                Ok(Some(error @ AdminError::UnderWay { .. })) => {
+                    *has_begun |= error.shows_step();
+                    if end.left() <= PAUSE {
+                        // The last attempt may have had no time for a response.
+                        return Err(unfinished.filter(|_| end.left().is_zero()).unwrap_or(error).into());
+                    }
                     unfinished = Some(error);
                     tokio::time::sleep(PAUSE).await;
                 }
                 // A member of 0.1.0 cannot even name the leader.
                 Ok(Some(AdminError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
-                Ok(Some(error)) => return Err(error.into()),
+                Ok(refusal) => return Ok(refusal),
                 // An earlier "in progress" response is more informative than the timeout.
                 Err(error) => return Err(unfinished.map_or_else(|| error.into(), MemberError::from)),
             }
@@ -315,9 +361,57 @@ impl Clerk {
     }
 }
 
-/// The best candidate for a leadership transfer: the most up-to-date other voter that responds.
-fn successor(members: &Members) -> Option<u64> {
+/// The candidates for a leadership transfer: the other voters that respond, the most up-to-date first.
+fn successors(members: &Members) -> Vec<u64> {
     let others = members.members.iter().filter(|member| Some(member.id) != members.leader);
-    let heard = others.filter(|member| member.role == MemberRole::Voter && member.heard_ms.is_some());
-    heard.max_by_key(|member| (member.matched, std::cmp::Reverse(member.heard_ms))).map(|member| member.id)
+    let voters = others.filter(|member| member.role == MemberRole::Voter);
+    let mut heard: Vec<_> =
+        voters.filter_map(|member| Some((Reverse(member.matched), member.heard_ms?, member.id))).collect();
+    let latest = heard.iter().map(|(_, heard_ms, _)| *heard_ms).min().unwrap_or(0);
+    heard.sort_unstable();
+    heard.into_iter().filter(|(_, heard_ms, _)| heard_ms - latest < SILENT_MS).map(|(.., id)| id).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successors_are_the_other_voters_that_respond() {
+        use MemberRole::{Joining, Learner, Leaving, Voter};
+        let others = [
+            (Voter, Some(0), 9),
+            (Voter, Some(30), 8),
+            (Voter, Some(50), 9),
+            (Voter, Some(4_000), 9),
+            (Voter, None, 0),
+            (Learner, Some(0), 9),
+            (Joining, Some(0), 9),
+            (Leaving, Some(0), 9),
+        ];
+        let member = |(id, (role, heard_ms, matched))| MemberStatus {
+            id,
+            role,
+            heard_ms,
+            matched,
+            ..MemberStatus::default()
+        };
+        let members = (1..).zip(others).map(member).collect();
+        assert_eq!(successors(&Members { leader: Some(1), members, ..Members::default() }), [3, 2]);
+    }
+
+    #[test]
+    fn a_refusal_after_a_step_does_not_say_that_nothing_was_changed() {
+        for (waits_for, is_unchanged) in [
+            ("the leadership transfer", false),
+            ("a quorum to commit entry 7", false),
+            ("a majority to answer", true),
+        ] {
+            let has_begun = AdminError::UnderWay { waits_for: waits_for.into() }.shows_step();
+            for refusal in [AdminError::NoMajority { heard: Vec::new() }, AdminError::Refused("no".into())] {
+                let said = MemberError::of(refusal, has_begun).to_string();
+                assert_eq!(said.contains("nothing was changed"), is_unchanged, "{said}");
+            }
+        }
+    }
 }

@@ -11,6 +11,7 @@
 mod authority;
 mod compact;
 mod error;
+mod format;
 pub mod host;
 pub mod io;
 pub mod log;

@@ -93,6 +93,8 @@ pub(super) struct Acquaintance {
     pub(super) since: u64,
     /// The address of its connection.
     pub(super) address: SocketAddr,
+    /// It transfers leadership whenever it is elected.
+    pub(super) no_lead: bool,
 }
 
 impl Core {
@@ -384,9 +386,13 @@ impl Core {
         if self.met.len() < MEMBERS_MAX || self.met.contains_key(&incarnation.id) {
             self.met.insert(
                 incarnation.id,
-                Acquaintance { disk: incarnation.disk, max_protocol, since, address },
+                Acquaintance { disk: incarnation.disk, max_protocol, since, address, no_lead: false },
             );
         }
+    }
+
+    pub(super) fn has_no_lead(&self, id: NodeId) -> bool {
+        self.met.get(&id).is_some_and(|met| met.no_lead)
     }
 
     /// Starts the log with the bootstrap entry, which every initial member writes locally.

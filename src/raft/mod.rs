@@ -280,12 +280,23 @@ impl Raft {
     }
 
     /// Starts a leadership transfer, if this node leads (see `role::transfer`). Proposals are refused meanwhile. Returns whether
-    /// there is another member to transfer to.
+    /// there is another voter to transfer to.
     pub fn transfer_leadership(&mut self) -> bool {
         match &mut self.role {
             Role::Leader(leader) => leader.transfer_leadership(&mut self.core, None),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => false,
         }
+    }
+
+    /// Records whether a peer that was just [met](Self::met) transfers leadership whenever it is elected. Such a voter is the
+    /// last choice of a leadership transfer.
+    pub fn set_no_lead(&mut self, id: NodeId, no_lead: bool) {
+        self.core.met.entry(id).and_modify(|met| met.no_lead = no_lead);
+    }
+
+    /// Whether a peer has announced that it does not keep leadership.
+    pub fn has_no_lead(&self, id: NodeId) -> bool {
+        self.core.has_no_lead(id)
     }
 
     /// Whether this node leads and is transferring leadership. A transfer lasts at most one election timeout.

@@ -19,6 +19,9 @@ const BEGUN: u64 = 1;
 const ORIGIN: u64 = 0x000F_FFFE;
 /// The bits in [`Hello::features`] that distinguish two runs with the same boot counter.
 const MARK: u64 = 0xFFF0_0000;
+/// The end of [`Hello::terms`] if the sender does not keep leadership. No bit of `features` is free, and releases up to 0.3.0
+/// refuse a longer handshake, but only print this text.
+const NO_LEAD: &str = "; keeps no leadership";
 /// Maximum size of a hello in bytes.
 pub(super) const HELLO_MAX: usize = 64 * 1024;
 
@@ -45,7 +48,8 @@ pub struct Hello {
     pub group: u64,
     /// BLAKE3 of the bootstrap entry: equal on all members, or their logs differ from the first byte.
     pub bootstrap: [u8; 32],
-    /// The bootstrap settings (members and limits) as text, to print both sides of a mismatch.
+    /// The bootstrap settings (members and limits) as text, to print both sides of a mismatch. See also
+    /// [`with_no_lead`](Self::with_no_lead).
     #[serde(with = "text")]
     pub terms: String,
 }
@@ -101,6 +105,16 @@ impl Hello {
             u64::from(mark) << MARK.trailing_zeros() & MARK
         };
         Self { features: self.features & !MARK | mark, ..self }
+    }
+
+    /// Announces whether the sender transfers leadership whenever it is elected.
+    pub fn with_no_lead(self, no_lead: bool) -> Self {
+        Self { terms: self.terms + if no_lead { NO_LEAD } else { "" }, ..self }
+    }
+
+    /// Whether the sender has announced that it does not keep leadership. Releases up to 0.3.0 never do.
+    pub fn has_no_lead(&self) -> bool {
+        self.terms.ends_with(NO_LEAD)
     }
 
     /// Whether both hellos come from the same process: same disk id, boot counter and mark.
@@ -195,6 +209,14 @@ mod tests {
         change(&mut theirs);
         let refusal = hello().check(&theirs, NodeId(2)).expect_err("it differs");
         assert!(words.iter().all(|word| refusal.contains(word)), "{refusal}");
+    }
+
+    #[test]
+    fn no_lead_is_announced_by_this_text() {
+        let plain = hello().with_no_lead(false);
+        let announced = Hello::decode(&plain.clone().with_no_lead(true).encode().unwrap()).unwrap();
+        assert_eq!(announced.terms, "nodes 1 2; keeps no leadership");
+        assert_eq!([plain.has_no_lead(), announced.has_no_lead()], [false, true]);
     }
 
     #[test]

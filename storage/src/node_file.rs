@@ -1,5 +1,5 @@
 //! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with a
-//! later [`Format`] once the directory holds data that earlier readers do not support, so that they refuse to open it.
+//! later [`Format`] once the directory may hold data that earlier readers do not support, so that they refuse to open it.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
@@ -33,7 +33,7 @@ pub(crate) enum Format {
     First = 1,
     /// The log holds `keep` entries (see `open_keeping`), or a snapshot holds a configuration.
     Configurations = 2,
-    /// The log holds entries that span several indexes.
+    /// The log holds entries that span several indexes, or may get them at any time.
     Spans = 3,
 }
 

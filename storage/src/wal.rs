@@ -41,6 +41,7 @@ use crate::options::{Options, PAYLOAD_MAX};
 use crate::record::Seed;
 use crate::sealed::{SealedSegment, Table};
 use crate::segment::{self, HEADER_LEN, Header, IoFailed};
+use crate::snapshot::SnapshotError;
 use crate::state::LogState;
 use crate::types::{Batch, DiskId, Entry, Index, Position};
 use growth::Growth;
@@ -65,6 +66,8 @@ pub struct Wal<F: Fs> {
     reclaiming: Option<Reclaiming>,
     /// The first payload byte of entries that require [`Format::Configurations`].
     keep: Option<u8>,
+    /// Which of those entries require [`Format::Spans`].
+    announces_spans: fn(&[u8]) -> bool,
     /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
     format: Format,
     disk: DiskId,
@@ -176,6 +179,15 @@ impl<F: Fs> DirGuard<F> {
         node_file::still_of(&self.fs, &self.dir, self.disk).map(|_| ())
     }
 
+    /// Upgrades the directory to format version 3 now, as [`Wal::expect_spans_after`] does before an entry.
+    ///
+    /// # Errors
+    /// The disk has failed, or the directory was replaced.
+    pub fn expect_spans(&self) -> Result<(), SnapshotError> {
+        node_file::raise(&self.fs, &self.dir, self.disk, Format::Spans)
+            .map_err(|IoFailed { op, path, source, .. }| SnapshotError::Io { op, path, source })
+    }
+
     /// As `recognize`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
     pub(crate) fn raise(&self) -> Result<(), IoFailed> {
         node_file::raise(&self.fs, &self.dir, self.disk, Format::Configurations)
@@ -229,6 +241,7 @@ impl<F: Fs> Wal<F> {
             growth: None,
             reclaiming: None,
             keep: from.keep,
+            announces_spans: |_| false,
             format: Format::First,
             disk: from.disk,
             latch: Latch::default(),
@@ -279,7 +292,7 @@ impl<F: Fs> Wal<F> {
         if (self.queue.span_of)(payload) > 1 {
             Format::Spans
         } else if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
-            Format::Configurations
+            if (self.announces_spans)(payload) { Format::Spans } else { Format::Configurations }
         } else {
             Format::First
         }
@@ -289,6 +302,12 @@ impl<F: Fs> Wal<F> {
     /// [`SPAN_MAX`](crate::types::SPAN_MAX). The first such entry upgrades the directory to format version 3.
     pub fn allow_spans(&mut self, span_of: fn(&[u8]) -> u64) {
         self.queue.span_of = span_of;
+    }
+
+    /// Upgrades the directory to format version 3 already before a kept entry (see [`open_keeping`](crate::open_keeping)) for which
+    /// `announces_spans` is true, so that no earlier reader runs on a log that is about to get spans.
+    pub fn expect_spans_after(&mut self, announces_spans: fn(&[u8]) -> bool) {
+        self.announces_spans = announces_spans;
     }
 
     /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.

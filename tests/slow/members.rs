@@ -71,11 +71,7 @@ async fn shown(cluster: &Cluster, address: SocketAddr) -> serde_json::Value {
 async fn remove(cluster: &Cluster, id: &str) -> Ended {
     eventually("a quorum that answers the leader", async || {
         let ended = cluster.operate(&["member", "remove", id]);
-        if ended.stderr.contains("nothing was changed: no quorum") {
-            Err(ended.code(1))
-        } else {
-            Ok(ended.code(0))
-        }
+        if ended.stderr.contains(": no quorum") { Err(ended.code(1)) } else { Ok(ended.code(0)) }
     })
     .await
 }

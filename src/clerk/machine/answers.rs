@@ -184,6 +184,11 @@ impl Machine {
             self.calls.set_state(id, State::Parked);
             return self.outputs.push(Output::Finish(id, Ending::Unknown));
         }
+        if call.is_operator_request() && (call.doubtful || call.is_sent()) {
+            let waits_for = "the response to the request, which may have taken effect".into();
+            return self
+                .finish(id, Ending::NotDone(Refusal::AdminRequest(AdminError::UnderWay { waits_for })));
+        }
         let ending = self.without_a_cluster(self.why_not(id));
         self.nobody_has_more(id, &ending);
         self.finish(id, ending);

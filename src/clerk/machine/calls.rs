@@ -13,6 +13,7 @@ use super::{CallId, Ending, NEVER, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Answer, Ask, Query};
+use crate::wire::members::AdminRequest;
 
 #[derive(Debug)]
 pub(super) enum What {
@@ -151,6 +152,11 @@ impl Call {
 
     pub(super) fn is_numbered_write(&self) -> bool {
         matches!(self.what, What::Write { number: Some(_), .. })
+    }
+
+    /// Whether this is an admin request whose caller must learn that it may have taken effect. A joiner just asks again.
+    pub(super) fn is_operator_request(&self) -> bool {
+        matches!(&self.what, What::NodeInfo(Ask::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
     }
 
     /// Whether servers of 0.1.0 cannot decode the request.

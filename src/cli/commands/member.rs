@@ -66,7 +66,7 @@ pub(crate) struct One {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Lead {
-    /// The id of the new leader. Default: the most up-to-date other member
+    /// The id of the new leader. Default: the most up-to-date other voter without --no-lead
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     #[command(flatten)]
@@ -130,19 +130,14 @@ async fn waits_for(clerk: &Clerk) -> String {
 
 /// A transfer that was requested may succeed unseen, for instance if this client cannot reach the new leader.
 async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, Failure> {
-    use raftmap::Error::{LeaderUnreached, NoAnswer, NoLeader, NotConnected};
-    let unknown = |why: String| {
-        let words = format!("the outcome is unknown: {why}; `raftmap status` shows which node leads");
-        Failure::new(Exit::Unknown, words)
-    };
     let transfer = async {
-        // No request has been sent yet, so a failure here is definite.
-        clerk.members().await?;
         clerk.transfer_leadership(to).await.map_err(|error| match error {
-            MemberError::Unfinished { waits_for } => unknown(format!("waiting for {waits_for}")),
-            MemberError::Call(
-                error @ (NoAnswer { .. } | NoLeader | NotConnected { .. } | LeaderUnreached { .. }),
-            ) => unknown(chain(&error)),
+            MemberError::Unfinished { waits_for } => Failure::new(
+                Exit::Unknown,
+                format!(
+                    "the outcome is unknown: waiting for {waits_for}; `raftmap status` shows which node leads"
+                ),
+            ),
             error => refused(error),
         })
     };

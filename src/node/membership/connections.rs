@@ -79,6 +79,7 @@ impl Membership {
             return;
         }
         raft.met(contact.incarnation(), max_protocol, contact.socket);
+        raft.set_no_lead(id, hello.has_no_lead());
         if contact.extension().is_some() {
             // The handshake that the network sent may be from before this node's latest change.
             self.renew_handshake(&contact, host);

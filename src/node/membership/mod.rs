@@ -354,6 +354,9 @@ impl Membership {
         let (before, view) = (&self.admission.log, self.view(raft));
         let has_other_log = (before.cluster_id, before.has_begun(), before.awaits_leader)
             != (view.cluster_id, view.has_begun(), view.awaits_leader);
+        // A member that has just started learns only now that it must not replicate to an older release.
+        let is_raised =
+            view.settled.cluster_version.has_spans() && !before.settled.cluster_version.has_spans();
         let has_lost_leader = before.has_leader && !view.has_leader;
         if !before.is_like(&view) {
             self.admission_mut().log = view;
@@ -369,7 +372,7 @@ impl Membership {
         if self.is_unpublished {
             self.stands_back = self.admission.stands_back();
         }
-        if has_other_log || self.stands_back && !stood_back {
+        if has_other_log || is_raised || self.stands_back && !stood_back {
             self.admit_again(host);
         }
         if has_other_log {

@@ -32,7 +32,8 @@ impl NoLead {
         now >= self.at + self.pause && now >= self.followed_at + HOLD
     }
 
-    /// The successor, in turn. The pause doubles while transfers fail, or leadership comes back from another such voter.
+    /// The successor, in turn. The pause doubles while transfers fail, or leadership comes back from such a voter
+    /// of release 0.3.0, which does not announce it.
     fn begin(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
         let to = *able.iter().find(|id| Some(**id) > self.to).or(able.first())?;
         let is_again = now < self.at + 2 * self.pause;
@@ -43,6 +44,14 @@ impl NoLead {
 }
 
 impl Replica {
+    /// Whether this node refuses a request to make `to` the leader. A leader knows that of its peers, before anything has changed.
+    pub(super) fn refuses_as_leader(&self, to: NodeId) -> bool {
+        match to == self.raft.status().id {
+            true => self.config.no_lead,
+            false => self.soft.role == RoleKind::Leader && self.raft.has_no_lead(to),
+        }
+    }
+
     pub(super) fn give_up_lead(&mut self, now: Duration) {
         if self.soft.role != RoleKind::Leader {
             self.no_lead.followed_at = now;
@@ -59,7 +68,8 @@ impl Replica {
         let (status, configuration) = (self.raft.status(), self.raft.configuration());
         let is_able = |peer: &&PeerStatus| {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
-            is_voter && peer.matched >= status.committed && peer.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX)
+            let is_heard = peer.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX);
+            is_voter && is_heard && peer.matched >= status.committed && !self.raft.has_no_lead(peer.id)
         };
         let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
         if let Some(to) = self.no_lead.begin(now, &able) {

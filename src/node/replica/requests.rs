@@ -121,11 +121,10 @@ impl Replica {
 
     fn admin_request(&mut self, admin_request: &AdminRequest, host: &impl Host) -> Result<Answer, Refusal> {
         if let AdminRequest::Lead(Some(to)) = admin_request
-            && self.config.no_lead
-            && *to == self.raft.status().id
+            && self.refuses_as_leader(*to)
         {
             let why = format!(
-                "node {to} runs with `NodeOptions::no_lead`, and transfers leadership again: name another node"
+                "node {to} runs with `NodeOptions::no_lead`, and would transfer leadership again: name another node"
             );
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
         }

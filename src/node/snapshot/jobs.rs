@@ -19,6 +19,7 @@ use super::backup::Images;
 use super::load::Building;
 use super::pace::{Pace, PauseRequest};
 use crate::kv::{Image, RestoreError, StateMachine};
+use crate::node::format;
 use crate::node::io::inbox::{Inbox, Lane};
 use crate::node::io::peers;
 use crate::node::io::state_files::StateFiles;
@@ -217,6 +218,7 @@ fn write_paced<F: Fs>(
         path: dir.join(file_name(position)),
         what: "a configuration that cannot be written",
     })?;
+    format::require(guard, configuration)?;
     let mut writer = Writer::with_roster(fs.clone(), dir, header, &bytes)?;
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());

@@ -10,6 +10,7 @@ use raftmap_storage::types::{ClusterId, NodeId, SnapshotId};
 
 use super::jobs::{self, LoadError};
 use super::load::Building;
+use crate::node::format;
 use crate::node::host::Arrived;
 use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
@@ -211,6 +212,7 @@ impl<F: Fs> Arriving<F> {
         if configuration.membership() != membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
         }
+        format::require(self.arrivals.guard.as_ref(), &configuration)?;
         Ok(Arrived { from: self.from, term, snapshot, configuration, map })
     }
 

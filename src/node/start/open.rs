@@ -18,6 +18,7 @@ use super::{directory, memory, repair};
 use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{Limits, ReadSnapshotLimits, StateMachine};
 use crate::node::StartError;
+use crate::node::format;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::{Found, Membership, Own, Settings};
 use crate::node::options::NodeOptions;
@@ -197,6 +198,7 @@ pub fn open_sized<F: Fs>(
         wal.grow_to(sizes.log)?;
     }
     wal.allow_spans(entry::span);
+    wal.expect_spans_after(format::announces_spans);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
     wal.recycle_segments(if options.log_growth == LogGrowth::Fixed { log_bytes_max } else { u64::MAX });
@@ -231,6 +233,9 @@ pub fn open_sized<F: Fs>(
     {
         configurations.insert(0, (snapshot.position.index, first_configuration));
     }
+    if let Some((_, newest)) = configurations.last() {
+        format::require(Some(&wal.guard()), newest).map_err(|error| io(io::Error::other(error)))?;
+    }
     // The handshake reports the log's bootstrap settings, even if the command line has changed since.
     let mut begun = asked.clone();
     if !waits {
@@ -243,7 +248,8 @@ pub fn open_sized<F: Fs>(
     let options = &at_level(options, &configurations, awaits_leader);
     let Drawn { seed, process, cluster_id } = Drawn::new(fs.entropy().map_err(io)?, config.id);
     let start = Start { count: boot, mark: seed as u16 }; // any part of it will do
-    let mut hello = hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark);
+    let mut hello =
+        hello(options, &wal, boot, &begun, map.limits())?.marked(start.mark).with_no_lead(options.no_lead);
     if waits && options.initial_members().is_none() {
         // Protocol 1 cannot add this node, and no initial member may count it as one of them.
         hello.protocol_min = Version::V2;
@@ -334,6 +340,13 @@ fn at_level(
     let least = if awaits_leader { Version::V2 } else { Version::V1 };
     let cluster_version =
         configurations.last().map_or(least, |(_, configuration)| configuration.cluster_version);
+    if options.max_protocol < cluster_version {
+        tracing::warn!(
+            "`NodeOptions::max_protocol` {} has no effect: this data directory needs protocol {cluster_version}, and the way back \
+             to an older release is an export into a new cluster",
+            options.max_protocol
+        );
+    }
     options.clone().max_protocol(options.max_protocol.max(cluster_version).0)
 }
 

@@ -6,7 +6,7 @@
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::configuration::{ANY_DISK, Address, BARRED_MAX, Configuration, GONE, MEMBERS_MAX, Member, Role};
-use super::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use super::request::{AdminError, AdminRequest, COMMIT, Joiner, TRANSFER, WantedRole};
 use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::Core;
@@ -284,11 +284,11 @@ impl Leader {
     pub(in crate::raft) fn waits_for(&self, core: &Core) -> Option<String> {
         let (index, configuration) = core.configurations.newest();
         if self.is_transferring_leadership() {
-            Some("the leadership transfer".into())
+            Some(TRANSFER.into())
         } else if core.committed < index {
-            Some(format!("a quorum to commit entry {index}"))
+            Some(format!("{COMMIT} {index}"))
         } else if core.committed < self.first {
-            Some(format!("a quorum to commit entry {}", self.first))
+            Some(format!("{COMMIT} {}", self.first))
         } else if configuration.is_joint() {
             Some("joint consensus to end".into())
         } else {

@@ -9,6 +9,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::configuration::{Address, Incarnation};
 use crate::raft::Version;
 
+/// What [`AdminError::UnderWay`] waits for during a leadership transfer. Clients recognize this text from every release.
+pub(super) const TRANSFER: &str = "the leadership transfer";
+/// As [`TRANSFER`], for the start of the text while an entry is not committed.
+pub(super) const COMMIT: &str = "a quorum to commit entry";
+
 /// A desired state of the cluster's membership or settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
@@ -123,6 +128,11 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    /// Whether the leader may have taken a step towards the request that a later refusal does not undo.
+    pub fn shows_step(&self) -> bool {
+        matches!(self, Self::UnderWay { waits_for } if waits_for == TRANSFER || waits_for.starts_with(COMMIT))
+    }
+
     /// Whether a joiner should stop retrying, because an operator has to act.
     pub fn is_final(&self) -> bool {
         match self {

@@ -251,6 +251,7 @@ impl Leader {
         if !stuck {
             self.transfer_leadership
                 .iter_mut()
+                .filter(|_| core.is_voter(from))
                 .for_each(|transfer_leadership| transfer_leadership.answered(from));
             self.ask_successor(core);
         }
@@ -263,9 +264,9 @@ impl Leader {
         round
     }
 
-    /// Starts a leadership transfer `to` one voter, or to any. Returns `false` if there is no other member.
+    /// Starts a leadership transfer `to` one voter, or to any. Returns `false` if there is no other voter.
     pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
-        if self.transfer_leadership.is_none() && !self.peers.is_empty() {
+        if self.transfer_leadership.is_none() && !core.other_voters().is_empty() {
             self.transfer_leadership = Some(LeadershipTransfer::new(core.now, to));
             self.send_heartbeats(core, |_| true);
         }
@@ -283,10 +284,17 @@ impl Leader {
         else {
             return;
         };
-        let holds_all = |member| {
-            core.is_voter(member) && self.peers.get(&member).is_some_and(|peer| peer.counted() == last)
+        let has_no_lead = |member| core.has_no_lead(member);
+        let awaits_better = self.peers.iter().any(|(id, peer)| {
+            let is_better = core.is_voter(*id) && !has_no_lead(*id) && peer.heard_lately();
+            is_better && transfer_leadership.awaits(*id, core.now, &core.config)
+        });
+        let is_able = |member| {
+            let holds_all = self.peers.get(&member).is_some_and(|peer| peer.counted() == last);
+            holds_all && !(awaits_better && has_no_lead(member))
         };
-        if let Some(next) = transfer_leadership.next(core.now, core.config.heartbeat_ticks, holds_all) {
+        let (now, timeout) = (core.now, core.config.heartbeat_ticks);
+        if let Some(next) = transfer_leadership.next(now, timeout, is_able, has_no_lead) {
             sometimes!("a leader asked a follower to take over");
             core.send(next, Body::TimeoutNow);
         }

@@ -3,6 +3,8 @@
 //! The leader refuses proposals, waits until all entries are committed, and then sends `TimeoutNow` to a responsive member that
 //! has the whole log. It keeps leading until another node is elected. A member that does not campaign within a heartbeat interval
 //! may run a version without `TimeoutNow`, so the leader tries another. When all have been tried, the leader gives up.
+//!
+//! A voter that does not keep leadership would only cause a second election, so it is asked last.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ pub(in crate::raft) struct LeadershipTransfer {
     began: u64,
     /// The target; `None`: any eligible member.
     to: Option<NodeId>,
-    /// Members that have responded since the transfer began. A member with a complete log may be down by now.
+    /// Voters that have responded since the transfer began. A member with a complete log may be down by now.
     alive: BTreeSet<NodeId>,
     /// Members that were asked to campaign.
     asked: BTreeSet<NodeId>,
@@ -46,17 +48,26 @@ impl LeadershipTransfer {
         }
     }
 
-    /// The next member to ask, among those with the whole log. `None` until the member asked last has had `timeout` ticks.
+    /// Whether this member still has precedence over voters that do not keep leadership. It has two heartbeat intervals to respond
+    /// and catch up.
+    pub(in crate::raft) fn awaits(&self, member: NodeId, now: u64, config: &Config) -> bool {
+        let is_early = now.saturating_sub(self.began) < 2 * u64::from(config.heartbeat_ticks);
+        is_early && self.to.is_none() && !self.asked.contains(&member)
+    }
+
+    /// The next member to ask, among those that are able to take over. `None` until the member asked last has had `timeout` ticks.
     pub(in crate::raft) fn next(
         &mut self,
         now: u64,
         timeout: u32,
-        holds_all: impl Fn(NodeId) -> bool,
+        is_able: impl Fn(NodeId) -> bool,
+        has_no_lead: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         if !self.asked.is_empty() && now.saturating_sub(self.asked_at) < u64::from(timeout) {
             return None;
         }
-        let next = self.alive.difference(&self.asked).copied().find(|member| holds_all(*member))?;
+        let able = self.alive.difference(&self.asked).copied().filter(|member| is_able(*member));
+        let next = able.min_by_key(|member| has_no_lead(*member))?;
         self.asked.insert(next);
         self.asked_at = now;
         Some(next)

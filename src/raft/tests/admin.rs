@@ -4,11 +4,11 @@ use raftmap_storage::types::NodeId;
 
 use super::members::ask_for;
 use super::steady::{
-    LEADER, UNHEARD, commit, configuration, dynamic_cluster, node, pass, request, request_twice, settle,
-    static_cluster,
+    LEADER, UNHEARD, commit, configuration, dynamic_cluster, incarnation, node, pass, request, request_twice,
+    settle, static_cluster,
 };
 use crate::raft::membership::configuration::BARRED_MAX;
-use crate::raft::membership::request::{AdminError, AdminRequest};
+use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::{ChangeError, Version};
 
 fn under_way(waits_for: &str) -> Result<(), AdminError> {
@@ -129,4 +129,37 @@ fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
     };
     assert_eq!(without(2), Err(ChangeError::NoMajority));
     assert!(without(3).is_ok());
+}
+
+#[test]
+fn a_voter_that_keeps_no_leadership_is_the_last_choice_of_a_transfer() {
+    for (no_lead, crashed, successor) in [(2, None, 3), (3, None, 2), (2, Some(3), 2)] {
+        let mut cluster = dynamic_cluster(3);
+        node(&mut cluster, 1).met(incarnation(no_lead), Version::V2, ([127, 0, 0, 1], 7000).into());
+        node(&mut cluster, 1).set_no_lead(NodeId(no_lead), true);
+        crashed.into_iter().for_each(|id| cluster.crash(NodeId(id), 0));
+        assert!(node(&mut cluster, 1).transfer_leadership());
+        settle(&mut cluster);
+        if crashed.is_some() {
+            assert_eq!(cluster.leader(), Some(LEADER), "the other voter has time to respond");
+            pass(&mut cluster, UNHEARD);
+        }
+        assert_eq!(cluster.leader(), Some(NodeId(successor)));
+    }
+}
+
+/// Proposals would be refused for an election timeout.
+#[test]
+fn no_transfer_begins_if_the_only_other_member_is_a_learner() {
+    let mut cluster = dynamic_cluster(1);
+    let leader = node(&mut cluster, 1);
+    let _under_way = leader.admin_request(&AdminRequest::Join(Joiner {
+        incarnation: incarnation(2),
+        max_protocol: Version::V2,
+        address: "a:2".parse().unwrap(),
+        wanted_role: WantedRole::Copy,
+        origin: None,
+    }));
+    assert_eq!(leader.configuration().members.len(), 2);
+    assert!(!leader.transfer_leadership());
 }

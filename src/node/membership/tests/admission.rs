@@ -187,3 +187,27 @@ fn every_join_address_is_dialled_while_no_leader_is_heard() {
     node.follow(1);
     assert!(!node.admission().seeks_peers());
 }
+
+#[test]
+fn a_peer_keeps_no_leadership_as_its_latest_hello_says() {
+    let mut node = voter(1).start();
+    for no_lead in [true, false] {
+        let mut handshake = voter(2).handshake();
+        handshake.hello = handshake.hello.with_no_lead(no_lead);
+        assert_eq!(node.judge(node.contact(handshake)), Ok(()));
+        assert_eq!(node.raft.has_no_lead(NodeId(2)), no_lead);
+    }
+}
+
+#[test]
+fn a_peer_of_protocol_2_is_disconnected_once_cluster_version_3_is_known_to_be_committed() {
+    let raised = Configuration { cluster_version: Version::V3, ..named(A, THREE) };
+    let mut node = Plan { uncommitted: Some(raised), ..voter(1).speaking(3) }.start();
+    assert_eq!(node.meet(&voter(2).speaking(2).start()), None);
+    node.greeted_by(3);
+    let status = node.raft.status();
+    let body = Body::Heartbeat { commit: status.last.index, round: 1 };
+    node.raft.step(incarnation(3), Message { term: status.term, body });
+    node.membership.look_at_raft(&node.raft, &mut node.host);
+    assert_eq!(node.host.disconnected, [NodeId(2)]);
+}

@@ -1,0 +1,105 @@
+//! Keeps older releases out of a data directory from the moment when it records a cluster version that they do not support.
+//!
+//! Storage does that for version 2 by itself, because the first configuration has that version. For version 3 the directory is
+//! upgraded before the configuration is durable: in an entry, or in a snapshot that the log is about to refer to. Every open
+//! catches up on it, because release 0.3.0 waited for the first span.
+
+use raftmap_storage::DirGuard;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::SnapshotError;
+
+use crate::raft::membership::configuration::Configuration;
+
+/// Whether this entry is a configuration of cluster version 3 or later.
+pub(super) fn announces_spans(payload: &[u8]) -> bool {
+    Configuration::decode(payload).is_ok_and(|configuration| configuration.cluster_version.has_spans())
+}
+
+/// Upgrades the directory to the format that `configuration` needs.
+pub(super) fn require<F: Fs>(
+    directory: Option<&DirGuard<F>>,
+    configuration: &Configuration,
+) -> Result<(), SnapshotError> {
+    directory.filter(|_| configuration.cluster_version.has_spans()).map_or(Ok(()), DirGuard::expect_spans)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use raftmap_storage::model::ModelFs;
+    use raftmap_storage::snapshot::Reader;
+    use raftmap_storage::types::{Batch, ClusterId, DiskId, Entry, NodeId, Position, Term};
+
+    use super::*;
+    use crate::config::NodeConfig;
+    use crate::kv::{Limits, StateMachine};
+    use crate::node::snapshot::jobs;
+    use crate::node::snapshot::receive::Arrivals;
+    use crate::node::start::open::{self, Opened};
+    use crate::raft::Version;
+    use crate::raft::membership::configuration::{Member, Role};
+    use crate::wire::peer::Announcement;
+
+    const CLUSTER: ClusterId = ClusterId([1; 16]);
+    const DIR: &str = "/ours";
+    const NODE: &str = "/ours/NODE";
+
+    fn open(fs: &ModelFs) -> Opened<ModelFs> {
+        let config = NodeConfig::new(1, DIR, ([127, 0, 0, 1], 7001).into());
+        let config = NodeConfig { max_raft_state: Some(1 << 20), ..config };
+        open::open(fs, &config.into(), CLUSTER).unwrap()
+    }
+
+    fn at(cluster_version: Version, disk: DiskId) -> Configuration {
+        let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
+        let first = Configuration::first(&[].into());
+        Configuration { cluster_version, members: [(NodeId(1), member)].into(), ..first }
+    }
+
+    fn format(fs: &ModelFs) -> u32 {
+        fs.peek(Path::new(NODE)).unwrap()[8].into()
+    }
+
+    #[test]
+    fn the_format_is_raised_before_the_entry_is_written_and_at_the_next_open() {
+        let fs = ModelFs::new(1);
+        let (mut wal, mut before) = (open(&fs).wal, Vec::new());
+        for version in [Version::V2, Version::V3] {
+            before = fs.peek(Path::new(NODE)).unwrap();
+            let payload = at(version, wal.disk_id()).encode().unwrap();
+            let entries = vec![Entry::new(Position::new(version.0.into(), 1), payload)];
+            wal.push(version.0.into(), Batch { entries, ..Batch::default() }).unwrap();
+            assert_eq!(format(&fs), version.0);
+            open::settle(&mut wal).unwrap();
+        }
+        drop(wal);
+        // As release 0.3.0 leaves it.
+        fs.put(Path::new(NODE), before);
+        drop(open(&fs));
+        assert_eq!(format(&fs), 3);
+    }
+
+    /// A restore writes its snapshot in the same way.
+    #[test]
+    fn a_snapshot_raises_the_format_of_its_writer_and_its_receiver() {
+        for version in [Version::V2, Version::V3] {
+            let (writer, receiver, dir) = (ModelFs::new(1), ModelFs::new(2), Path::new(DIR));
+            let (theirs, ours) = (open(&writer).wal, open(&receiver).wal);
+            let (mut map, configuration) =
+                (StateMachine::new(Limits::default()), at(version, ours.disk_id()));
+            map.skip(Position::new(1, 1));
+            let snapshot =
+                jobs::write(&writer, dir, CLUSTER, &map.image(), &configuration, Some(&theirs.guard()))
+                    .unwrap();
+            let announcement =
+                Announcement { term: Term(2), snapshot, membership: configuration.membership() };
+            let arrivals = Arrivals::new(receiver.clone(), dir.into(), CLUSTER).guarded(ours.guard());
+            let mut arriving =
+                arrivals.accept(NodeId(2), &announcement.encode().unwrap(), snapshot.length).unwrap();
+            arriving.chunk(&Reader::open(&writer, dir, &snapshot).unwrap().raw()).unwrap();
+            arriving.finish().unwrap();
+            assert_eq!([format(&writer), format(&receiver)], [version.0; 2]);
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! Leadership transfers beside a voter that does not keep leadership.
+
+use raftmap::MemberError;
+use support::{Nodes, eventually};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_without_a_target_passes_over_it() {
+    let mut nodes = Nodes::prepare(3);
+    // Of equal candidates, the lowest id is the first.
+    nodes.spawn_with(1, |options| options.no_lead()).await;
+    nodes.spawn(2).await;
+    nodes.spawn(3).await;
+    nodes.wait_all_applied().await;
+    let clerk = nodes.clerk();
+    for _ in 0..4 {
+        let all_answer = async || clerk.members().await.unwrap().tolerates == Some(1);
+        eventually("all voters to answer", all_answer).await;
+        match clerk.transfer_leadership(None).await {
+            Ok(leader) => assert_ne!(leader, 1),
+            // The third voter has stalled since.
+            Err(error) => assert!(matches!(error, MemberError::Refused(_)), "{error}"),
+        }
+    }
+    let refused = clerk.transfer_leadership(Some(1)).await;
+    assert!(matches!(&refused, Err(MemberError::Refused(why)) if why.contains("no_lead")), "{refused:?}");
+}
