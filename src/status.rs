@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, reason = "public only for the command")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use raftmap_net::Fingerprint;
@@ -241,9 +241,17 @@ pub fn object(rows: &[Row]) -> Value {
         "waits_for": members.waits_for,
         "change": change(members),
         "usage_from": freshest(rows).map(|node| node.id.0),
+        "revoked": revoked_anywhere(rows),
         "used_bytes": usage(rows).map(|(used, _)| used),
         "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
     })
+}
+
+/// The keys that any of the nodes refuses. `None`: no node has told.
+fn revoked_anywhere(rows: &[Row]) -> Option<BTreeSet<String>> {
+    let mut told = rows.iter().filter_map(|row| row.about.as_ref()).peekable();
+    told.peek()?;
+    Some(told.flat_map(|about| &about.revoked).map(|key| Fingerprint(*key).to_string()).collect())
 }
 
 /// The members that are joining or leaving.

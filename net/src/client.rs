@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{ClientConfig, ConnectionError, Endpoint, SendStream};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use crate::endpoint::{self, Bound};
 use crate::frame::{Frame, HELLO, REPLY, REQUEST};
@@ -19,6 +20,7 @@ use crate::server::HELLO_MAX;
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
 use crate::supervise::{Tasks, lock};
 use crate::tls::{self, AdmitError, Alpn, TlsError};
+use crate::trust::{DROPPED, REVOKED};
 
 /// Receives the replies of one connection. Runs on a transport task, so its methods must not block.
 pub trait ReplyHandler: Send + 'static {
@@ -75,13 +77,21 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether the error is an identity mismatch, which no retry can fix: the server is not a node of this identity's cluster, or
-    /// the identity may not be used with that address.
+    /// Whether the error is an identity mismatch, which no retry can fix: the server is not a node of this identity's cluster, one
+    /// side no longer trusts the other's certificate, or the identity may not be used with that address.
     pub fn is_about_identity(&self) -> bool {
         match self {
             Self::Stranger { .. } | Self::OutOfReach(_) => true,
-            Self::Timeout { .. } | Self::Refused { .. } | Self::Socket { .. } | Self::Dead => false,
+            Self::Refused { reason, .. } => {
+                [REVOKED, DROPPED, tls::FOREIGN].iter().any(|it| reason.contains(it))
+            }
+            Self::Timeout { .. } | Self::Socket { .. } | Self::Dead => false,
         }
+    }
+
+    /// Whether the node says that this identity's key is revoked, which holds for its whole cluster.
+    pub fn is_revoked(&self) -> bool {
+        matches!(self, Self::Refused { reason, .. } if reason.contains(REVOKED))
     }
 }
 
@@ -128,6 +138,8 @@ struct Inner {
     identity: Identity,
     limits: Limits,
     configs: Mutex<Configs>,
+    /// Each change closes the connections that were begun before it.
+    closing: watch::Sender<()>,
     tasks: Tasks,
     dead: Arc<AtomicBool>,
     /// One socket per address family, opened on first use.
@@ -167,6 +179,7 @@ impl ClientEndpoint {
         };
         Ok(ClientEndpoint(Arc::new(Inner {
             configs: Mutex::new(Configs::new(&identity, &limits)?),
+            closing: watch::Sender::new(()),
             identity,
             limits,
             tasks: Tasks::new(runtime.clone(), on_dead),
@@ -191,6 +204,12 @@ impl ClientEndpoint {
         Ok(())
     }
 
+    /// Closes all connections, also those still in their handshake, so that none keeps a certificate from before a
+    /// [renewal](Self::renew). The endpoint stays usable.
+    pub fn close_connections(&self) {
+        self.0.closing.send_replace(());
+    }
+
     /// Connects to the node at `addr`, sends `hello` (at most 16 KiB) and waits for the response, all within `timeout`. `handler`
     /// then receives the replies; it is never called if connecting fails. Can be awaited on any executor.
     ///
@@ -203,11 +222,11 @@ impl ClientEndpoint {
         handler: H,
         timeout: Duration,
     ) -> Result<ClientConnection, ConnectError> {
-        let this = self.clone();
+        let (this, closing) = (self.clone(), self.0.closing.subscribe());
         let connecting = async move {
             let greeted = tokio::time::timeout(timeout, this.greet(addr, hello)).await;
             let greeted = greeted.map_err(|_| ConnectError::Timeout { addr, timeout })??;
-            Ok(this.0.carry(greeted, Box::new(handler)))
+            Ok(this.0.carry(greeted, Box::new(handler), closing))
         };
         let tasks = &self.0.tasks;
         // A join error means that the task panicked or the runtime has shut down.
@@ -290,7 +309,12 @@ impl Inner {
         Ok(slot.insert(opened).clone())
     }
 
-    fn carry(&self, greeted: Greeted, handler: Box<dyn ReplyHandler>) -> ClientConnection {
+    fn carry(
+        &self,
+        greeted: Greeted,
+        handler: Box<dyn ReplyHandler>,
+        mut closing: watch::Receiver<()>,
+    ) -> ClientConnection {
         let Greeted { connection, mut send, mut frames, node, answer } = greeted;
         let queue = Arc::new(SendQueue::new(Bounds {
             queue: self.limits.request_queue,
@@ -311,6 +335,7 @@ impl Inner {
             tokio::select! {
                 error = read(&mut frames, handler.handler.as_mut()) => handler.end(&error),
                 _ = closed.closed() => {}
+                Ok(()) = closing.changed() => {}
             }
             writer.abort();
         });

@@ -363,7 +363,7 @@ impl ClientCertVerifier for Clockless {
 }
 
 /// Precedes the node's name in the unknown-issuer error of [`Naming`].
-const FOREIGN: &str = "not signed by this side's CA: ";
+pub(crate) const FOREIGN: &str = "not signed by this side's CA: ";
 
 /// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
 pub(crate) fn foreign(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {

@@ -13,6 +13,10 @@ use tokio::sync::watch;
 use crate::identity::{Certified, Fingerprint, Identity, Role};
 use crate::tls;
 
+/// Parts of the reasons with which a node of any release refuses a certificate. Clients recognize them, so they must stay.
+pub(crate) const REVOKED: &str = " is revoked";
+pub(crate) const DROPPED: &str = " was dropped";
+
 /// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Distrust {

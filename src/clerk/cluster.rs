@@ -48,6 +48,12 @@ impl Clerk {
         self.bound_to(self.cluster_changes())
     }
 
+    /// Whether every server has refused this client's identity or pinned cluster id, so that no retry helps.
+    #[doc(hidden)]
+    pub fn is_refused_by_all(&self) -> bool {
+        self.check_usable().is_ok() && self.shared.is_refused_by_all()
+    }
+
     /// The count of cluster changes that this handle's calls belong to.
     pub(super) fn cluster_changes(&self) -> u64 {
         self.bound.unwrap_or_else(|| self.shared.cluster_changes())

@@ -36,7 +36,7 @@ impl Store {
     }
 
     pub(super) async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<Read<T>>, Error> {
-        let found = again(|| self.clerk.get(key)).await?;
+        let found = again(&self.clerk, || self.clerk.get(key)).await?;
         found.map(|found| Ok(Read { version: found.version, value: parse(key, &found.value)? })).transpose()
     }
 
@@ -60,7 +60,7 @@ impl Store {
                 }
                 // The outcome is unknown, but reading the key reveals it: no other call writes this value.
                 Err(crate::Error::SessionExpired) => {
-                    let found = again(|| self.clerk.get(key)).await?;
+                    let found = again(&self.clerk, || self.clerk.get(key)).await?;
                     match found {
                         Some(found) if found.value == value => return Ok(Some(found.version)),
                         found if found.as_ref().map_or(0, |found| found.version) != version => {
@@ -69,7 +69,7 @@ impl Store {
                         _ => self.clerk.compare_and_put(key, version, &value).await,
                     }
                 }
-                Err(error) if passes(&error) && Instant::now() < end => {
+                Err(error) if passes(&self.clerk, &error) && Instant::now() < end => {
                     tokio::time::sleep(PAUSE).await;
                     self.clerk.compare_and_put(key, version, &value).await
                 }
@@ -93,7 +93,7 @@ impl Store {
             }
             let clerk = self.clerk.clone();
             // Deletes are idempotent, so retrying is safe.
-            deleting.spawn(async move { again(|| clerk.delete(&pair.key)).await });
+            deleting.spawn(async move { again(&clerk, || clerk.delete(&pair.key)).await });
         }
         while !deleting.is_empty() {
             ended(deleting.join_next().await)?;
@@ -105,7 +105,7 @@ impl Store {
     pub(super) async fn scan(&self, scan: Scan) -> Result<Vec<Pair>, Error> {
         let (mut pairs, mut next) = (Vec::new(), Some(scan));
         while let Some(scan) = next {
-            let mut page = again(|| self.clerk.scan(scan.clone())).await?;
+            let mut page = again(&self.clerk, || self.clerk.scan(scan.clone())).await?;
             next = scan.next(&page);
             pairs.append(&mut page.pairs);
         }
@@ -127,7 +127,7 @@ fn damaged(key: &str, error: &serde_json::Error) -> Error {
 }
 
 /// Retries an idempotent call: a read or a delete.
-async fn again<T, F>(mut call: impl FnMut() -> F) -> Result<T, Error>
+async fn again<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = crate::Result<T>>,
 {
@@ -136,17 +136,17 @@ where
         match call().await {
             Ok(value) => return Ok(value),
             Err(crate::Error::Unknown(_) | crate::Error::SessionExpired) if Instant::now() < end => {}
-            Err(error) if passes(&error) && Instant::now() < end => tokio::time::sleep(PAUSE).await,
+            Err(error) if passes(clerk, &error) && Instant::now() < end => tokio::time::sleep(PAUSE).await,
             Err(error) => return Err(error.into()),
         }
     }
 }
 
 /// Whether the error is transient. After each of these errors the call was not executed.
-fn passes(error: &crate::Error) -> bool {
+fn passes(clerk: &Clerk, error: &crate::Error) -> bool {
     match error {
+        crate::Error::NotConnected { .. } => !clerk.is_refused_by_all(),
         crate::Error::NoAnswer { .. }
-        | crate::Error::NotConnected { .. }
         | crate::Error::NoLeader
         | crate::Error::NotReady { .. }
         | crate::Error::LeaderUnreached { .. }

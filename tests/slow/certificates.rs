@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raftmap::{Clerk, ConnectOptions, NodeConfig, NodeOptions};
-use support::{DEADLINE, Ended, Member, TIMEOUT, eventually, free_addresses, node_config};
+use raftmap::{Clerk, ConnectOptions, Keys, NodeConfig, NodeOptions};
+use support::{DEADLINE, Ended, Member, TIMEOUT, eventually, finishes, free_addresses, node_config};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -258,8 +258,8 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
     let key = said.split(' ').nth(1).expect("key FINGERPRINT is revoked");
     assert!(fingerprint.contains(key), "{said}");
     revoke(key, 0)?;
-    let (status, listed) = (format!("status --json {options}"), format!(r#""revoked":["{key}"]"#));
-    eventually("the key in `status`", async || cluster.run(&status).text().contains(&listed)).await;
+    let status = format!("status --json {options}");
+    eventually("the key in `status`", async || cluster.run(&status).json()["revoked"][0] == key).await;
     is_refused("revoked", async |time| app.with_deadline(time).put("connected", "still").await).await;
     cluster.client("new-app")?.put("connected", "by another key").await?;
 
@@ -277,6 +277,61 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
     cluster.renew(3)?;
     assert!(member.node.reload_identity().await?);
     member.put("connected", "again").await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whatever_waits_ends_when_its_certificate_is_refused() -> Outcome {
+    for reason in ["is revoked", "was dropped"] {
+        let cluster = Cluster::new(1)?;
+        let (node, app) = (cluster.start(1).await, cluster.client("app")?);
+        let (mut watch, mut mirror) = (app.watch(Keys::all(), None).await?, app.mirror(Keys::all()).await?);
+        let hour = Duration::from_secs(3_600);
+        let (_held, lease) = (node.lease(hour).await?.lock("taken").await?, app.lease(hour).await?);
+        let waiting = tokio::spawn(async move { lease.lock("taken").await.map(drop) });
+        eventually("the waiter's key", async || node.len().await.is_ok_and(|keys| keys == 2)).await;
+        // Answered after the waiter's write, so that no write is in doubt.
+        app.put("last", "write").await?;
+        if reason == "is revoked" {
+            node.revoke_key(raftmap::net::identity::show(&cluster.secret("app"))?.fingerprint.0).await?;
+        } else {
+            cluster.raftmap("cert new-authority --cluster secrets/cluster", 0)?;
+            cluster.raftmap("cert drop-authority --cluster secrets/cluster", 0)?;
+            cluster.renew(1)?;
+            assert!(node.node.reload_identity().await?);
+        }
+        let watched = async {
+            loop {
+                watch.next().await?;
+            }
+        };
+        let mirrored = async {
+            loop {
+                mirror.changed().await?;
+            }
+        };
+        for ended in [finishes(watched).await, finishes(mirrored).await, finishes(waiting).await?] {
+            let error: raftmap::Error = ended.expect_err("nothing else ends it");
+            assert!(matches!(error, raftmap::Error::NotConnected { .. }), "{reason}: {error}");
+        }
+    }
+    Ok(())
+}
+
+/// Otherwise the others would report the old certificate at the end of a CA rotation.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewed_member_calls_the_leader_on_a_new_connection() -> Outcome {
+    let cluster = Cluster::new(2)?;
+    let (leader, follower) = (cluster.start(1).await, cluster.start_follower(2).await);
+    let connections = async || {
+        eventually("node 1 to lead", async || leader.node.leader() == Some(1)).await;
+        follower.put("connected", "yes").await.unwrap();
+        leader.node.metrics().await.unwrap().counters["net_client_connections"]
+    };
+    let before = connections().await;
+    cluster.renew(2)?;
+    assert!(follower.node.reload_identity().await?);
+    eventually("a new connection", async || connections().await > before).await;
     Ok(())
 }
 

@@ -91,6 +91,7 @@ impl Lines {
 impl From<ConnectError> for Unreached {
     fn from(error: ConnectError) -> Self {
         let cause = match error {
+            _ if error.is_revoked() => Cause::Revoked,
             _ if error.is_about_identity() => Cause::Stranger,
             ConnectError::Refused { .. } => Cause::Refusal,
             _ => Cause::Silence,

@@ -70,11 +70,15 @@ impl Machine {
         self.pump();
     }
 
-    /// No server accepts this client, and none will before the deadline: fails the unsent calls that are not doubtful.
+    /// No server accepts this client, and none will before the deadline: fails the unsent calls, except doubtful writes.
     fn give_up_hope(&mut self) {
         self.is_refused_by_all = true;
         for id in self.calls.unsent() {
-            if self.calls.get(id).is_some_and(|call| !call.doubtful) {
+            if let Some(call) =
+                self.calls.get_mut(id).filter(|call| !(call.doubtful && call.is_numbered_write()))
+            {
+                // An earlier refusal would hide the reason, and suggest a retry.
+                call.setback.take_if(|setback| matches!(setback, Ending::NotDone(_)));
                 self.give_up(id);
             }
         }

@@ -67,8 +67,10 @@ pub enum Cause {
     Refusal,
     /// The server belongs to another cluster than this client's current one.
     OtherCluster,
-    /// Retrying cannot help: the responder is not a server of this client's cluster.
+    /// Retrying cannot help: the responder is not a server of this client's cluster, or they share no CA any more.
     Stranger,
+    /// This client's key is revoked, so the members that are down will refuse it too.
+    Revoked,
 }
 
 impl From<&str> for Unreached {
@@ -515,13 +517,17 @@ impl Servers {
         self.list.iter().any(|server| server.is_at(&address.into()) && now < server.redirects.ignored_until)
     }
 
-    /// Whether every server has been tried and has failed permanently.
+    /// Whether every server has been tried and has failed permanently. Once one reports a revocation, silence counts as that.
     pub fn is_hopeless(&self) -> bool {
-        let is_hopeless = |server: &Server| match server.link {
-            Link::Up | Link::Connecting { .. } => false,
-            Link::Gone => true,
-            Link::Down { .. } => {
-                server.unreached.as_ref().is_some_and(|(_, failure)| failure.cause == Cause::Stranger)
+        let is_revoked = self.unreached().is_some_and(|failure| failure.cause == Cause::Revoked);
+        let is_hopeless = |server: &Server| {
+            let cause = server.unreached.as_ref().map(|(_, failure)| failure.cause);
+            match server.link {
+                Link::Up => false,
+                Link::Gone => true,
+                Link::Connecting { .. } | Link::Down { .. } if is_revoked => cause.is_some(),
+                Link::Connecting { .. } => false,
+                Link::Down { .. } => cause == Some(Cause::Stranger),
             }
         };
         self.list.iter().all(is_hopeless) && !self.all_gone()

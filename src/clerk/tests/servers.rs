@@ -258,6 +258,35 @@ fn who_is_a_stranger_to_all_servers_is_told_at_once() {
     }
 }
 
+#[test]
+fn a_revocation_ends_a_read_in_flight_although_a_server_is_down() {
+    let revoked = || Unreached { why: "revoked".into(), cause: Cause::Revoked };
+    let mut machine = connected();
+    let call = machine.read(ms(10), ms(60_000), Query::Len, Reads::Newest);
+    sent(&mut machine, A);
+    machine.link_down(ms(20), A);
+    machine.connect_failed(ms(30), B, revoked());
+    machine.connect_failed(ms(600), ServerId(2), "no answer".into());
+    assert!(!machine.is_refused_by_all(), "one server has not been tried again");
+    machine.connect_failed(ms(610), A, revoked());
+    assert_eq!(ended(&mut machine, call), Ending::Unreached("revoked".into()));
+    assert!(machine.is_refused_by_all());
+}
+
+#[test]
+fn an_admin_request_without_a_response_is_not_called_undone() {
+    let mut machine = connected();
+    let remove = Ask::AdminRequest(crate::wire::members::AdminRequest::Remove(NodeId(3)));
+    let call = machine.ask(ms(10), ms(100), remove);
+    sent(&mut machine, A);
+    machine.tick(ms(100));
+    let ending = ended(&mut machine, call);
+    assert!(
+        matches!(ending, Ending::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. }))),
+        "{ending:?}"
+    );
+}
+
 /// Members call each other by addresses that this clerk cannot reach. It knows them by others.
 #[test]
 fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use super::cursor::{Cursor, Event};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::fork::ProcessBound;
-use crate::clerk::{Clerk, Reads, unexpected};
+use crate::clerk::{Clerk, Reads, clock, unexpected};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Query};
 
@@ -171,14 +171,16 @@ impl Clerk {
         }
     }
 
-    /// Retries until there is a response or a permanent error.
+    /// Retries until there is a response or a permanent error. A long outage is logged once.
     pub(in crate::clerk) async fn keep_asking(&self, watch: &WatchRequest) -> Result<WatchResponse> {
         let patient = self.with_own_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
+        let mut warn_at = Some(clock::now() + POLL_TIMEOUT);
         loop {
             match patient.ask_follow(watch.clone()).await {
-                Err(error) if !self.is_final(&error) => {
-                    tracing::debug!(%error, "cannot poll for changes")
-                }
+                Err(error) if !self.is_final(&error) => match warn_at.take_if(|at| *at <= clock::now()) {
+                    Some(_) => tracing::warn!(%error, "a watch gets no response, and keeps trying"),
+                    None => tracing::debug!(%error, "cannot poll for changes"),
+                },
                 ended => return ended,
             }
             tokio::time::sleep(PAUSE).await;
@@ -242,8 +244,8 @@ impl Watch {
     /// Waits for the next event, without a time limit. Cancel-safe: dropping the future loses nothing.
     ///
     /// # Errors
-    /// No server can be asked any more: the map is closed, or the client's only node or its runtime has stopped. An
-    /// outage is not an error.
+    /// No server can be asked any more: the map is closed, the client's only node or its runtime has stopped, or the servers
+    /// refuse its certificate ([`Error::NotConnected`]). An outage is not an error.
     pub async fn next(&mut self) -> Result<Event> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
         next.await.unwrap_or_else(|| Err(self.answers.why_ended()))

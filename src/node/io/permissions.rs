@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raftmap_net::Role;
 use raftmap_net::identity::Rights;
+use raftmap_storage::types::NodeId;
 
 use crate::kv::{Condition, KEY_BYTES_MAX, Keys, Step, Wanted};
 use crate::raft::membership::request::AdminRequest;
@@ -22,11 +23,13 @@ impl Permissions {
     }
 
     /// Backups expose data that no other request does, such as session owners, and admin requests affect every client, so both
-    /// need an operator. A node may request a join only for itself.
-    pub(super) fn check(&self, ask: &Ask) -> Result<(), Refusal> {
+    /// need an operator. A node may request a join only for itself. A removed node is an ordinary client.
+    pub(super) fn check(&self, ask: &Ask, is_removed: impl Fn(NodeId) -> bool) -> Result<(), Refusal> {
         let only_if = |may| if may { Ok(()) } else { Err(Refusal::NotAllowed) };
         let limited = self.rights.as_ref().map(Limited);
         match ask {
+            // A member that removes itself repeats the request until that is final.
+            Ask::AdminRequest(AdminRequest::Remove(id)) if self.role == Role::Node(id.0) => Ok(()),
             Ask::Image { .. }
             | Ask::Part { .. }
             | Ask::Init(_)
@@ -36,7 +39,7 @@ impl Permissions {
                 | AdminRequest::Lead(_)
                 | AdminRequest::Revoke(_)
                 | AdminRequest::Quota(_),
-            ) => only_if(self.is_operator()),
+            ) => only_if(self.is_operator(is_removed)),
             Ask::AdminRequest(AdminRequest::Join(joiner)) => {
                 only_if(self.role == Role::Node(joiner.incarnation.id.0))
             }
@@ -69,9 +72,9 @@ impl Permissions {
         }
     }
 
-    fn is_operator(&self) -> bool {
+    fn is_operator(&self, is_removed: impl Fn(NodeId) -> bool) -> bool {
         match &self.role {
-            Role::Node(_) => true,
+            Role::Node(id) => !is_removed(NodeId(*id)),
             Role::Client(name) => {
                 self.rights.is_none() && (name == "operator" || name.starts_with("operator-"))
             }
@@ -159,12 +162,14 @@ fn denied(key: &[u8], is_range: bool, access: Access) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::{DiskId, Index, NodeId};
+    use raftmap_storage::types::{DiskId, Index};
 
     use super::*;
     use crate::raft::membership::request::Joiner;
     use crate::raft::{Incarnation, Version};
     use crate::wire::members::WantedRole;
+
+    const REMOVED: NodeId = NodeId(7);
 
     #[test]
     fn an_ordinary_client_may_change_neither_members_nor_keys_nor_the_quota() {
@@ -187,6 +192,19 @@ mod tests {
                 assert_eq!(may_ask(&Role::Client(name.into()), &ask), may, "{name}: {ask:?}");
             }
             assert!(may_ask(&Role::Node(1), &ask));
+            assert!(!may_ask(&Role::Node(REMOVED.0), &ask));
+        }
+    }
+
+    #[test]
+    fn a_removed_node_finishes_its_own_removal_and_is_otherwise_an_ordinary_client() {
+        for (ask, may) in [
+            (Ask::AdminRequest(AdminRequest::Remove(REMOVED)), true),
+            (Ask::AdminRequest(AdminRequest::Allow(REMOVED)), false),
+            (Ask::Image { at_least: Index(0) }, false),
+            (Ask::Read(Query::Get { key: "k".into() }), true),
+        ] {
+            assert_eq!(may_ask(&Role::Node(REMOVED.0), &ask), may, "{ask:?}");
         }
     }
 
@@ -221,7 +239,7 @@ mod tests {
     }
 
     fn may_ask(role: &Role, ask: &Ask) -> bool {
-        Permissions::of(role.clone()).check(ask).is_ok()
+        Permissions::of(role.clone()).check(ask, |id| id == REMOVED).is_ok()
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Certificate rotation while a node runs: peers reconnect and see the new certificate, and clients stay connected.
+//! Certificate rotation while a node runs: its own connections are made anew with the new certificate, and its clients stay
+//! connected.
 
 use std::io;
 use std::path::PathBuf;
@@ -34,6 +35,8 @@ impl Renewal {
             path: dir.clone(),
             source: io::Error::other(why),
         })?;
+        // Or the other members would later report the old certificate as this node's, when they stop trusting it.
+        self.endpoint.close_connections();
         *shown = identity;
         Ok(true)
     }

@@ -235,7 +235,8 @@ impl Connection {
     /// Queues or refuses a request that was `length` bytes long.
     fn serve(&self, request: Request, length: usize) {
         let ids = request.ids();
-        let served = match (self.permissions.check(&request.body), request.body) {
+        let is_removed = |id| self.shared.admission().is_some_and(|admission| admission.is_removed(id));
+        let served = match (self.permissions.check(&request.body, is_removed), request.body) {
             // Each write has its own outcome: the permitted ones go on.
             (Err(_), Ask::WriteBatch(batch)) => {
                 let singles =

@@ -131,6 +131,11 @@ pub struct Admission {
 
 /// Outgoing handshakes.
 impl Admission {
+    /// Whether an operator has removed this node, and has not allowed it since.
+    pub fn is_removed(&self, id: NodeId) -> bool {
+        self.log.newest.closed.contains(&id)
+    }
+
     /// The hello for `peer`.
     pub fn hello(&self, peer: NodeId) -> Hello {
         let mut hello = self.own.hello.clone().of_log(&self.log.newest, &self.log.settled);
