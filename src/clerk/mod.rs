@@ -9,6 +9,7 @@ mod close;
 mod cluster;
 pub(crate) mod connection;
 pub(crate) mod deadline;
+mod delete_all;
 pub(super) mod error;
 pub(crate) mod fork;
 pub mod lease;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::error::{Error, Result};
 use super::machine::{CallId, Machine};
-use super::{Clerk, Pending, Reads, unexpected};
+use super::{Clerk, Pending, unexpected};
 use crate::kv::{
-    AbortReason, Aborted, COUNTED_MAX, Keys, Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Scan, Select,
-    Selected, Transacted, Transaction, Versioned, Wanted, WantedKey, pushed_key,
+    Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
+    Wanted, WantedKey, pushed_key,
 };
 use crate::wire::client::{Answer, Query, REQUEST_MAX};
 
@@ -70,42 +70,6 @@ impl Clerk {
     pub async fn push(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Bytes> {
         let version = self.apply(Transaction::new().push(&prefix, value)).await?;
         Ok(pushed_key(prefix.as_ref(), version, 0))
-    }
-
-    /// Removes all of `keys`, however many, and returns their number. Not atomic: the keys are removed in ascending order, in
-    /// transactions of up to 1,024 that each have the client's deadline. Other clients may see a partial result, and a key that
-    /// is stored meanwhile may remain.
-    ///
-    /// ```
-    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
-    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
-    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
-    /// map.put("tmp/a", "1").await?;
-    /// assert_eq!(map.delete_all(raftmap::Keys::prefix("tmp/")).await?, 1);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`commit`](Self::commit), for the transaction that failed. Earlier ones are applied; a retry removes the rest.
-    pub async fn delete_all(&self, keys: Keys) -> Result<u64> {
-        let (clerk, mut removed) = (self.with_one_cluster().with_reads(Reads::Newest), 0);
-        let mut scan = Scan { keys, after: None, limit: COUNTED_MAX };
-        loop {
-            let page = clerk.scan(scan.clone()).await?;
-            let Some((first, last)) = page.pairs.first().zip(page.pairs.last()) else { return Ok(removed) };
-            let part =
-                Keys::Range { start: first.key.clone(), end: Some([&last.key[..], &[0]].concat().into()) };
-            match clerk.done(Transaction::new().clear(part)).await {
-                Ok((_, count)) => {
-                    (removed, scan.after) = (removed + count.unsigned_abs(), Some(last.key.clone()))
-                }
-                // Keys were inserted into the page's range since the scan.
-                Err(Error::Undone(Aborted { why: AbortReason::TooMany, .. })) if scan.limit > 1 => {
-                    scan.limit /= 2
-                }
-                Err(error) => return Err(error),
-            }
-        }
     }
 
     /// Commits the renewal of TTLs, ahead of this client's other writes. An unknown outcome is not resolved: the next renewal

@@ -127,7 +127,7 @@ impl Clerk {
         }))
     }
 
-    fn begin_write(&self, mut command: Command) -> Result<(CallId, oneshot::Receiver<Ending>)> {
+    pub(super) fn begin_write(&self, mut command: Command) -> Result<(CallId, oneshot::Receiver<Ending>)> {
         // An empty key is refused also where the prefix would hide that.
         if !command.key().is_empty() {
             command.put_behind(&self.prefix);

@@ -6,12 +6,10 @@ use super::cursors::Cursors;
 use super::glob::Glob;
 use super::resp::{OK, Outcome, Reply, number, refusal, syntax, upper};
 use super::store::halfway;
-use crate::{Clerk, Keys, Page, Scan, Transaction};
+use crate::{Clerk, Keys, Page, Scan};
 
 /// The most keys that `KEYS` returns.
 const KEYS_MAX: usize = 10_000;
-/// Keys that one transaction removes.
-const FLUSHED_AT_ONCE: u32 = 512;
 
 /// The number of keys, without that of published messages.
 pub(super) async fn size(clerk: &Clerk) -> crate::Result<u64> {
@@ -67,14 +65,6 @@ pub(super) async fn flush(clerk: &Clerk, command: &Command) -> Outcome {
     if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper(option).as_str())) {
         return Err(syntax());
     }
-    let clerk = clerk.with_one_cluster();
-    let mut next = Some(Scan { limit: FLUSHED_AT_ONCE, ..Scan::prefix("") });
-    while let Some(scan) = next {
-        let page = clerk.scan(scan.clone()).await.map_err(halfway)?;
-        let Some((first, last)) = page.pairs.first().zip(page.pairs.last()) else { break };
-        let keys = Keys::Range { start: first.key.clone(), end: Some([&last.key[..], &[0]].concat().into()) };
-        let _done = clerk.commit(Transaction::new().clear(keys)).await.map_err(halfway)?;
-        next = scan.next(&page);
-    }
+    clerk.delete_all(Keys::all()).await.map_err(halfway)?;
     Ok(OK)
 }

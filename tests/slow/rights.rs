@@ -1,4 +1,4 @@
-//! Every call against every kind of identity.
+//! Every call and every command against every kind of identity.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -129,12 +129,17 @@ fn calls_beyond_app<'a>(
     }
 }
 
-async fn cluster() -> Cluster {
-    let mut cluster = Cluster::prepare(1, &[]);
+fn prepared() -> Cluster {
+    let cluster = Cluster::prepare(1, &[]);
     for (name, flags, ..) in &IDENTITIES[1..] {
         let mut issue = raftmap(&["cert", "client", "--cluster", "authority", "--name", name, "--out", name]);
         Ended::of(issue.args(*flags).current_dir(cluster.dir.path()).output().unwrap()).code(0);
     }
+    cluster
+}
+
+async fn cluster() -> Cluster {
+    let mut cluster = prepared();
     cluster.spawn_all().await;
     cluster
 }
@@ -162,6 +167,158 @@ async fn every_call_is_allowed_or_refused_as_the_identity_says() {
     }
 }
 
+/// Commands that stay under `app/`. Each ends with 0 or 1 if it is allowed.
+const COMMANDS_UNDER_APP: &[(Needs, &str)] = &[
+    (Needs::Nothing, "status"),
+    (Needs::Nothing, "status --ready"),
+    (Needs::Nothing, "member list"),
+    (Needs::Nothing, "quota"),
+    (Needs::Read, "get app/first"),
+    (Needs::Read, "get app/first --stale"),
+    (Needs::Read, "scan app/"),
+    (Needs::Read, "scan app/ --json-lines"),
+    (Needs::Read, "watch app/ --after 0 --limit 1"),
+    (Needs::Read, "export --prefix app/"),
+    (Needs::Write, "put app/k v"),
+    (Needs::Write, "put app/k v --for 1h"),
+    (Needs::Write, "append app/k v"),
+    (Needs::Write, "add app/n"),
+    (Needs::Write, "cas app/k 1 v"),
+    (Needs::Write, "touch app/k --for 1h"),
+    (Needs::Write, "transact steps.jsonl"),
+    (Needs::Write, "lock app/job --ttl 1h -- true"),
+    (Needs::Write, "lock app/job --ttl 1h --try -- true"),
+    (Needs::Write, "import ahead.jsonl"),
+    (Needs::Write, "import ahead.jsonl --if-absent"),
+    (Needs::Write, "bench --prefix app/ --op follow --clients 1 --seconds 1"),
+    (Needs::Write, "delete app/k"),
+    (Needs::Write, "delete --prefix app/"),
+];
+
+const COMMANDS_BEYOND_APP: &[(Needs, &str)] = &[
+    (Needs::Read, "export"),
+    (Needs::Read, "mapreduce status"),
+    (Needs::Write, "mapreduce run --map cat --reduce cat --out JOB --job JOB --servers SERVERS steps.jsonl"),
+    // The job is done, so a worker only reads.
+    (Needs::Read, "mapreduce work --job job-identity-1"),
+    (Needs::Operator, "backup --out map.backup"),
+    (Needs::Operator, "member remove 9"),
+    (Needs::Operator, "member allow 9"),
+    (Needs::Operator, "member lead 1"),
+    (Needs::Operator, "quota auto"),
+    (Needs::Operator, "cert revoke 0707070707070707070707070707070707070707070707070707070707070707"),
+];
+
+/// Commands that work on files or on nodes of their own, and `init`, which has its own test.
+const WITHOUT_A_CLUSTER: &[&str] = &[
+    "serve",
+    "init",
+    "restore",
+    "log verify",
+    "log dump",
+    "cert new-cluster",
+    "cert node",
+    "cert client",
+    "cert new-authority",
+    "cert drop-authority",
+    "cert show",
+    "demo",
+    "torture",
+    "check",
+    "completions",
+    "man",
+];
+
+/// The subcommands at and below `words`, as `--help` lists them.
+fn subcommands(words: &[&str]) -> Vec<String> {
+    let help = run(&[words, &["--help"]].concat()).code(0);
+    let Some((_, listed)) = help.text().split_once("\nCommands:\n") else { return vec![words.join(" ")] };
+    let names = listed.lines().map_while(|line| line.strip_prefix("  ")?.split(' ').next());
+    let names = names.filter(|name| !["", "help"].contains(name));
+    names.flat_map(|name| subcommands(&[words, &[name]].concat())).collect()
+}
+
+#[test]
+fn every_subcommand_has_a_row() {
+    let rows = COMMANDS_UNDER_APP.iter().chain(COMMANDS_BEYOND_APP).map(|(_, line)| line);
+    let rows = Vec::from_iter(rows.chain(WITHOUT_A_CLUSTER).map(|line| format!("{line} ")));
+    let mut missing = subcommands(&[]);
+    assert!(missing.contains(&"member lead".into()), "{missing:?}");
+    missing.retain(|name| !rows.iter().any(|row| row.starts_with(&format!("{name} "))));
+    assert!(missing.is_empty(), "add a row for each of {missing:?}");
+}
+
+/// Runs a command beside the identities.
+fn run_as(cluster: &Cluster, identity: &str, line: &str) -> Ended {
+    let line = line.replace("SERVERS", &cluster.servers()).replace("JOB", &format!("job-{identity}"));
+    let (line, program) =
+        line.split_once(" -- ").map_or((&*line, None), |(line, program)| (line, Some(program)));
+    let mut command = raftmap(&Vec::from_iter(line.split(' ')));
+    if !line.starts_with("mapreduce")
+        && !WITHOUT_A_CLUSTER.iter().any(|name| *name != "init" && line.starts_with(name))
+    {
+        command.args(["--timeout", TIMEOUT]);
+    }
+    command.args(program.into_iter().flat_map(|program| ["--", program]));
+    command.current_dir(cluster.dir.path()).env("RAFTMAP_SERVERS", cluster.servers());
+    Ended::run(command.env("RAFTMAP_IDENTITY", identity))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_command_is_allowed_or_refused_as_the_identity_says() {
+    let cluster = cluster().await;
+    let write = |name, text: &str| std::fs::write(cluster.dir.path().join(name), text).unwrap();
+    write("steps.jsonl", "{\"do\":\"put\",\"key\":\"app/k\",\"value\":\"v\"}\n");
+    for (identity, _, under_app, beyond) in IDENTITIES {
+        let version = cluster.clerk().put("app/first", "v").await.unwrap();
+        // From a cluster whose log is longer, so that the import has to advance this one.
+        let index = version + 100;
+        write(
+            "ahead.jsonl",
+            &format!("{{\"key\":\"app/i\",\"value\":\"v\"}}\n{{\"pairs\":1,\"index\":{index}}}\n"),
+        );
+        for (may, commands) in [(under_app, COMMANDS_UNDER_APP), (beyond, COMMANDS_BEYOND_APP)] {
+            for &(needs, line) in commands {
+                cluster.clerk().put("app/first", "v").await.unwrap();
+                let ended = run_as(&cluster, identity, line);
+                let is_refused =
+                    ["permission denied", "not allowed"].iter().any(|it| ended.stderr.contains(it));
+                let codes = if is_refused { 4..=4 } else { 0..=1 };
+                // No operation may end within the benchmark's second.
+                let is_right =
+                    ended.code.is_some_and(|code| codes.contains(&code)) || line.starts_with("bench");
+                assert!(
+                    is_right && is_refused == (needs > may),
+                    "{identity} may {may:?}, `{line}`: {ended:?}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_operator_bootstraps() {
+    let mut cluster = prepared();
+    cluster.founders.clear();
+    cluster.spawn(1);
+    for (identity, _, _, may) in IDENTITIES.into_iter().rev() {
+        let ended = run_as(&cluster, identity, "init --peers 1=SERVERS");
+        assert_eq!(ended.code == Some(0), may == Needs::Operator, "{identity}: {ended:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_member_is_no_operator_until_it_is_allowed() {
+    let cluster = cluster().await;
+    run_as(&cluster, "", "cert node --cluster authority --id 9 --out removed").code(0);
+    run_as(&cluster, "removed", "member remove 9").code(0);
+    for line in ["member allow 9", "backup --out map.backup", "member remove 8"] {
+        assert!(run_as(&cluster, "removed", line).code(4).stderr.contains("not allowed"));
+    }
+    run_as(&cluster, "operator", "member allow 9").code(0);
+    run_as(&cluster, "removed", "backup --out map.backup").code(0);
+}
+
 #[tokio::test]
 async fn each_write_of_a_batch_is_allowed_or_refused_by_itself() {
     let cluster = cluster().await;
@@ -179,15 +336,7 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
     let cluster = cluster().await;
     let dir = cluster.dir.path();
     std::fs::write(dir.join("pairs.env"), "z=1\n").unwrap();
-    let as_client = |identity: &str, line: &str| {
-        let mut words = Vec::from_iter(line.split(' '));
-        if !["cert", "mapreduce"].contains(&words[0]) {
-            words.splice(1..1, ["--timeout", TIMEOUT]);
-        }
-        let mut command = raftmap(&words);
-        command.current_dir(dir).env("RAFTMAP_SERVERS", cluster.addresses[&1].to_string());
-        Ended::of(command.env("RAFTMAP_IDENTITY", identity).output().unwrap())
-    };
+    let as_client = |identity: &str, line: &str| run_as(&cluster, identity, line);
     let mapreduce = "mapreduce run --map cat --reduce cat --out out --servers SERVERS pairs.env";
     for (line, named) in [
         ("put z v", "writing the key \"z\""),
@@ -197,7 +346,7 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
         ("import pairs.env", "\"z\""),
         ("watch z", "\"z\""),
         ("lock z -- true", "\"z/"),
-        (&mapreduce.replace("SERVERS", &cluster.addresses[&1].to_string()), "\"mapreduce/"),
+        (mapreduce, "\"mapreduce/"),
     ] {
         let refused = as_client("writes-app", line);
         let is_named = refused.stderr.contains("permission denied") && refused.stderr.contains(named);
@@ -207,11 +356,7 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
     as_client("writes-app", "lock app/job --ttl 1h -- true").code(0);
     as_client("reads-app", "export --prefix app/").code(0);
     as_client("", "cert client --cluster authority --name jobs --write mapreduce/ --out jobs").code(0);
-    as_client(
-        "jobs",
-        &mapreduce.replace("SERVERS", &cluster.addresses[&1].to_string()).replace("--out out", "--out done"),
-    )
-    .code(0);
+    as_client("jobs", &mapreduce.replace("--out out", "--out done")).code(0);
     as_client("", "cert client --cluster authority --name jobs?v=1 --out never").code(2);
     as_client("reads-all", "export").code(0);
     as_client("reads-app", "status").code(0);

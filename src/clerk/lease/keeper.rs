@@ -17,7 +17,7 @@ use crate::clerk::fork::ProcessBound;
 use crate::clerk::watch::cursor::Cursor;
 use crate::clerk::watch::stream::{PAUSE, Task, WAIT_MS};
 use crate::clerk::{Clerk, Reads};
-use crate::kv::{Condition, Transacted, Transaction};
+use crate::kv::{Condition, Limits, Prefixed, Transacted, Transaction, TransactionError};
 
 /// The shortest and longest TTL of a lease.
 const TTL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
@@ -51,6 +51,7 @@ pub struct Lease {
 pub(in crate::clerk) struct Keeper {
     pub(in crate::clerk) clerk: Clerk,
     pub(in crate::clerk) ttl: Duration,
+    limits: Limits,
     runtime: Handle,
     kept: Mutex<BTreeMap<Kept, Arc<Sure>>>,
     /// Inserts and removals in flight hold the read lock, so taking the write lock waits for them.
@@ -101,6 +102,7 @@ impl Clerk {
         let keeper = Arc::new(Keeper {
             clerk,
             ttl,
+            limits: self.limits().await?,
             runtime,
             kept: Mutex::default(),
             under_way: Arc::default(),
@@ -109,6 +111,16 @@ impl Clerk {
         });
         keeper.renewal.get_or_init(|| Task(tokio::spawn(renew(Arc::downgrade(&keeper), ttl))));
         Ok(Lease { keeper })
+    }
+
+    /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.
+    pub(super) fn check_renewable(&self, place: &Place, ttl: Duration, limits: &Limits) -> Result<()> {
+        let mut renewal = self.of_lease(place.renew(Transaction::new(), ttl));
+        renewal.put_behind(&self.prefix);
+        let Err(TransactionError::Length { length, limit }) = renewal.check(limits) else { return Ok(()) };
+        Err(Error::TooLarge(format!(
+            "renewing this key takes a transaction of {length} bytes, and the limit is {limit}: use a shorter name"
+        )))
     }
 }
 
@@ -198,9 +210,10 @@ impl Keeper {
     pub(in crate::clerk) async fn store(
         self: &Arc<Self>,
         insert: Transaction,
-        place: impl FnOnce(u64) -> Place + Send + 'static,
+        place: impl Fn(u64) -> Place + Send + 'static,
     ) -> Result<Option<Held>> {
         self.clerk.check_usable()?;
+        self.clerk.check_renewable(&place(u64::MAX), self.ttl, &self.limits)?;
         if self.kept().len() >= KEYS_MAX {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }

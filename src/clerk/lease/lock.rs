@@ -143,7 +143,7 @@ impl Lease {
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
         Ok(self
             .keeper
-            .store(store, |version| Place { key, version })
+            .store(store, move |version| Place { key: key.clone(), version })
             .await?
             .map(|held| Lock { held, is_claim: true }))
     }
@@ -260,7 +260,8 @@ impl Lock {
         }
         let (keeper, key) = (self.held.keeper.clone(), self.held.place.key.clone());
         let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
-        let Some(held) = keeper.store(store, |version| Place { key, version }).await? else {
+        let Some(held) = keeper.store(store, move |version| Place { key: key.clone(), version }).await?
+        else {
             let found = keeper.clerk.get(&self.held.place.key).await?;
             return Err(Error::Unmet { condition: 0, current: found.map_or(0, |found| found.version) });
         };

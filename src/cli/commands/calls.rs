@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use raftmap::net::identity::{self, Rights};
 use raftmap::{Address, Clerk, ClusterUuid, Compared, ConnectOptions, Keys, Reads, admin};
 use serde_json::json;
 
@@ -45,6 +46,13 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn options(&self) -> ConnectOptions {
         ConnectOptions { identity: self.identity.clone() }
+    }
+
+    /// A key that this identity may write, if it may write any: for a request that must name a key, and changes nothing.
+    pub(crate) fn writable_key(&self) -> Vec<u8> {
+        let rights = self.identity.as_deref().and_then(|dir| identity::show(dir).ok()?.name.role.rights());
+        let shortest = rights.iter().flat_map(Rights::writable).min_by_key(|prefix| prefix.len());
+        shortest.filter(|prefix| !prefix.is_empty()).unwrap_or(b"i").to_vec()
     }
 
     /// The `--servers` list, or else the standalone node.
@@ -424,14 +432,19 @@ impl Delete {
 }
 
 async fn delete_all(cluster: &Cluster, prefix: &[u8], style: Style) -> Outcome {
-    let clerk = cluster.connect()?;
-    // Probe first: if the cluster is unreachable, the command can report that nothing was deleted.
-    clerk.get("any").await?;
-    let partly = |error| {
-        Failure::from(error).and("some keys may be gone, run it again for the rest").with_exit(Exit::Unknown)
-    };
-    let deleted = clerk.delete_all(Keys::prefix(prefix)).await.map_err(partly)?;
+    let (clerk, mut deleted) = (cluster.connect()?, 0);
+    let result = clerk.delete_all_counting(Keys::prefix(prefix), &mut deleted).await;
     let _expires = clerk.with_deadline(CLOSE_MAX).close_session().await;
+    result.map_err(|error| match error {
+        raftmap::Error::Unknown(_) | raftmap::Error::SessionExpired => Failure::new(
+            Exit::Unknown,
+            "no answer came in time: some keys may be gone, run it again for the rest",
+        ),
+        error if deleted > 0 => Failure::from(error)
+            .and(&format!("{deleted} keys are gone, the rest are not"))
+            .with_exit(Exit::Unknown),
+        error => error.into(),
+    })?;
     let printed = style.print(|| format!("{deleted} keys deleted"), || json!({ "deleted": deleted }));
     done(printed, if deleted > 0 { Exit::Done } else { Exit::No })
 }

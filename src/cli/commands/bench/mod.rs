@@ -98,6 +98,9 @@ pub(crate) struct Args {
     /// Number of distinct keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
     keys: u64,
+    /// Put this before every key, as a restricted client must
+    #[arg(long, default_value = "", hide_default_value = true)]
+    prefix: String,
     /// Percentage of operations that are reads instead
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     read_ratio: u8,
@@ -119,7 +122,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     };
     let clerks = connect(&args, &target)?;
     wait_for_leader(&clerks).await?;
-    let works = Work::of_each(args.op, args.clients, &clerks, &target).await?;
+    let works = Work::of_each(args.op, args.clients, &clerks, &target.clerk()?.within(&args.prefix)).await?;
     let before = target.counted().await;
     let begin = Instant::now() + WARM_UP;
     let end = begin + Duration::from_secs(args.seconds);
@@ -148,7 +151,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
 
 fn connect(args: &Args, target: &Target) -> Result<Vec<Clerk>, Failure> {
     let clerks = args.clerks.unwrap_or(args.clients.div_ceil(CLIENTS_PER_CLERK));
-    (0..clerks.min(args.clients)).map(|_| target.clerk()).collect()
+    (0..clerks.min(args.clients)).map(|_| Ok(target.clerk()?.within(&args.prefix))).collect()
 }
 
 /// A linearizable read succeeds only if there is a leader.
@@ -157,9 +160,9 @@ async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), Failure> {
     let end = Instant::now() + LEADER_WAIT;
     loop {
         let left = end.saturating_duration_since(Instant::now());
-        match clerk.with_deadline(left).len().await {
+        match clerk.with_deadline(left).read_index().await {
             Ok(_) => return Ok(()),
-            Err(error) if left.is_zero() => return Err(error.into()),
+            Err(error) if left.is_zero() || clerk.is_refused_by_all() => return Err(error.into()),
             Err(_) => tokio::time::sleep(AFTER_ERROR).await,
         }
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use raftmap::{Clerk, Error, Event, Keys, Lease, Versioned, Watch};
 
 use super::Op;
-use super::target::Target;
 use crate::cli::exit::Failure;
 
 /// The TTL of leases, and the timeout for a watch to report a change.
@@ -27,9 +26,9 @@ impl Work {
         op: Op,
         clients: u32,
         clerks: &[Clerk],
-        target: &Target,
+        watcher: &Clerk,
     ) -> Result<Vec<Self>, Failure> {
-        let (watcher, mut works) = (target.clerk()?, Vec::new());
+        let mut works = Vec::new();
         for (number, clerk) in (0..clients).zip(clerks.iter().cycle()) {
             works.push(match op {
                 Op::Put => Self::Put,

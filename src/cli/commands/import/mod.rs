@@ -110,7 +110,7 @@ struct Done {
 /// Checks the file, then puts it batch by batch.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let clerk = args.cluster.connect()?;
-    let mut versions = Versions::new(&clerk, args.max_advance);
+    let mut versions = Versions::new(&clerk, args.cluster.writable_key(), args.max_advance);
     let source = args.checked(&clerk, &mut versions).await?;
     let format = source.format;
     let (mut batches, end) = args.read_in_batches(source);

@@ -17,6 +17,8 @@ const AT_ONCE: u64 = 256;
 /// Tracks the versions seen in an import, and the index that the log has reached.
 pub(super) struct Versions<'a> {
     clerk: &'a Clerk,
+    /// The key that the entries name. The client must have the right to write it.
+    key: Vec<u8>,
     /// Entries that may still be written.
     allowance: u64,
     /// Set by `--max-advance 0`: write no entries, and accept the risk.
@@ -28,8 +30,8 @@ pub(super) struct Versions<'a> {
 }
 
 impl<'a> Versions<'a> {
-    pub(super) fn new(clerk: &'a Clerk, allowance: u64) -> Self {
-        Self { clerk, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
+    pub(super) fn new(clerk: &'a Clerk, key: Vec<u8>, allowance: u64) -> Self {
+        Self { clerk, key, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
     }
 
     /// Refuses a key that `insert` created at a version the log cannot be advanced to: a later `insert` could overwrite it.
@@ -60,7 +62,7 @@ impl<'a> Versions<'a> {
         while self.reached < target {
             progress.tell(|| format!("advancing the log, at entry {} of {target}", self.reached));
             let entries = (target - self.reached).min(AT_ONCE);
-            write_entries(self.clerk, entries).await?;
+            write_entries(self.clerk, &self.key, entries).await?;
             self.reached += entries;
             self.allowance -= entries;
         }
@@ -79,11 +81,11 @@ impl<'a> Versions<'a> {
 }
 
 /// Writes no-op entries: a compare-and-put with an impossible version takes an entry and changes nothing, in every release.
-async fn write_entries(clerk: &Clerk, entries: u64) -> raftmap::Result<()> {
+async fn write_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap::Result<()> {
     let mut writes = JoinSet::new();
     for _ in 0..entries {
-        let clerk = clerk.clone();
-        writes.spawn(async move { clerk.compare_and_put("i", u64::MAX, "").await.map(drop) });
+        let (clerk, key) = (clerk.clone(), key.to_vec());
+        writes.spawn(async move { clerk.compare_and_put(key, u64::MAX, "").await.map(drop) });
     }
     writes.join_all().await.into_iter().collect()
 }

@@ -1,0 +1,87 @@
+//! Removing a range of any size, whatever the cluster's limits.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::error::{Error, Result};
+use super::load::is_in_doubt;
+use super::writes::written;
+use super::{Clerk, Forget, Reads};
+use crate::kv::{AbortReason, Aborted, COUNTED_MAX, Command, Keys, Pair, Prefixed, Scan, Transaction};
+
+/// Single deletes in flight.
+const AT_ONCE: usize = 64;
+
+impl Clerk {
+    /// Removes all of `keys`, however many, and returns their number. Not atomic: the keys are removed in ascending order, in
+    /// transactions of up to 1,024 that each have the client's deadline. Other clients may see a partial result, and a key that
+    /// is stored meanwhile may remain.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
+    /// # let map = map.with_deadline(std::time::Duration::from_secs(60));
+    /// map.put("tmp/a", "1").await?;
+    /// assert_eq!(map.delete_all(raftmap::Keys::prefix("tmp/")).await?, 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit), for the transaction that failed. Earlier ones are applied; a retry removes the rest.
+    pub async fn delete_all(&self, keys: Keys) -> Result<u64> {
+        let mut removed = 0;
+        self.delete_all_counting(keys, &mut removed).await.map(|()| removed)
+    }
+
+    /// As [`delete_all`](Self::delete_all). `removed` counts the keys that are known to be removed, also after an error.
+    #[doc(hidden)]
+    pub async fn delete_all_counting(&self, mut keys: Keys, removed: &mut u64) -> Result<()> {
+        // The key that equals the prefix could not be named within it.
+        keys.put_behind(&self.prefix);
+        let clerk = Self { prefix: Bytes::new(), ..self.with_one_cluster().with_reads(Reads::Newest) };
+        let mut scan = Scan { keys, after: None, limit: COUNTED_MAX };
+        loop {
+            let page = clerk.scan(scan.clone()).await?;
+            let Some((first, last)) = page.pairs.first().zip(page.pairs.last()) else { return Ok(()) };
+            match clerk
+                .done(Transaction::new().clear(Keys::range(first.key.clone()..=last.key.clone())))
+                .await
+            {
+                Ok((_, count)) => *removed += count.unsigned_abs(),
+                // Keys were inserted into the page's range since the scan.
+                Err(Error::Undone(Aborted { why: AbortReason::TooMany, .. })) if scan.limit > 1 => {
+                    scan.limit /= 2;
+                    continue;
+                }
+                // A transaction holds one key and one value, so the two bounds of a range may be too long for it.
+                Err(Error::TooLarge(_)) => {
+                    for pairs in page.pairs.chunks(AT_ONCE) {
+                        clerk.delete_each(pairs, removed).await?;
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+            scan.after = Some(last.key.clone());
+        }
+    }
+
+    /// Deletes the keys concurrently. Of several errors, one that leaves an outcome unknown is returned.
+    async fn delete_each(&self, pairs: &[Pair], removed: &mut u64) -> Result<()> {
+        let begin = |pair: &Pair| {
+            let call = self.begin_write(Command::Delete { key: pair.key.clone() })?;
+            Ok((Forget { shared: &self.shared, id: Some(call.0) }, call))
+        };
+        let (impatient, mut failed) = (self.resolving(Duration::ZERO), None);
+        for (guard, call) in pairs.iter().map(begin).collect::<Result<Vec<_>>>()? {
+            guard.keep();
+            // After one timeout, each further delete would wait out its own.
+            let clerk = if failed.is_some() { &impatient } else { self };
+            match clerk.finish_write(call).await.and_then(written).and_then(|written| written.delete()) {
+                Ok(existed) => *removed += u64::from(existed),
+                Err(error) => failed = failed.filter(is_in_doubt).or(Some(error)),
+            }
+        }
+        failed.map_or(Ok(()), Err)
+    }
+}
